@@ -344,7 +344,7 @@ def test_records_of_an_epoch_to_which_nothing_leads_are_corruption():
 def test_a_log_that_leads_to_an_epoch_whose_engine_is_another_one_here_is_a_matter_of_configuration():
     records = [LoggedRecord(1, RecordKind.EPOCH_TRANSITION, 0, canonical(link_from(governed())))]
     newer = msgspec.structs.replace(SPECS["other"], version=99)
-    with pytest.raises(ConfigurationError, match="leads to epoch 1: other 99 is installed here"):
+    with pytest.raises(ConfigurationError, match="cannot run epoch 1 from its log: other 99 is installed here"):
         recover(place(0), None, records, 2, find_engine=lambda name: newer)
     with pytest.raises(ConfigurationError, match="no engine can be found"):
         recover(place(0), None, records, 2)

@@ -26,14 +26,17 @@ class _Held(msgspec.Struct):
     requests: Sequence[bytes]
     then: Callable[[Sequence[Reason | None]], None]
     refusals: Sequence[Reason | None] = ()
-    """The results of the first attempt; empty until that attempt has finished."""
+    """The results of the first round of checks, which are empty until that round has finished."""
 
 
 class Checks:
     """Schedules the application's checks, with at most one group of requests in flight per connection."""
 
     def __init__(self, context: TurnContext, reads: Readers | None) -> None:
-        """Create an empty queue. Without `reads`, as on an observer, failed checks are not retried."""
+        """Create an empty queue of checks.
+
+        If `reads` is None, as it is on an observer, failed checks are not retried.
+        """
         self._context = context
         self._reads = reads
         self._held: dict[Hashable, _Held] = {}
@@ -48,7 +51,10 @@ class Checks:
         requests: Sequence[bytes],
         then: Callable[[Sequence[Reason | None]], None],
     ) -> None:
-        """Queue requests for checking. Unless the connection closes, `then` receives a refusal or None for each."""
+        """Queue a connection's requests for the application's checks.
+
+        Unless the connection closes first, the `then` callback receives a refusal or None for each request.
+        """
         self._held[connection] = _Held(holder, requests, then)
         self._due[connection] = None
         self._run_next()

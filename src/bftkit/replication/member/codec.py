@@ -36,7 +36,10 @@ _FRAMES = {
     REPLICA_KIND: (FrameType.CONTROL, FrameType.BULK),
     ENGINE_KIND: (FrameType.VOTE, FrameType.PROPOSAL),
 }
-"""Allowed frame types by envelope kind. The type determines cost and priority, so senders must not choose it freely."""
+"""The allowed frame types for each envelope kind.
+
+Senders must not choose the frame type freely, because it determines the cost and priority of a message.
+"""
 
 PRIORITIES = {
     FrameType.CONTROL: CONTROL,
@@ -61,28 +64,45 @@ class Opened(msgspec.Struct, frozen=True, gc=False):
     """A decoded frame."""
 
     message: Any
-    """The verified message; None if it belongs to another epoch, or `REDUNDANT` if it was dropped unverified."""
+    """The verified message.
+
+    The value is None if the message belongs to another epoch, and `REDUNDANT` if it was dropped unverified.
+    """
     epoch: int | None
-    """The sender's epoch; None for a batch body, which does not carry it."""
+    """The sender's epoch, or None if the frame is a batch body."""
 
 
 class MessageCodec(Protocol):
-    """The codec interface that a member uses. `PeerCodec` is the production implementation."""
+    """The codec interface that a member uses.
+
+    `PeerCodec` is the production implementation.
+    """
 
     def encode(self, message: Any) -> Encoded:
-        """Encode a message as one frame; raise FrameTooLarge if it does not fit."""
+        """Encode a message as one frame.
+
+        Raises:
+            FrameTooLarge: If the message exceeds the frame size limit.
+        """
         ...
 
     def open(
         self, sender: ReplicaIndex, frame: Frame, verify: VerifySignature, is_redundant: IsRedundant
     ) -> Opened | None:
-        """Decode and verify a frame. Return None if it is for another group; raise WireError if it is invalid."""
+        """Decode and verify a frame, or return None if the frame belongs to another group.
+
+        Raises:
+            WireError: If the frame is invalid.
+        """
         ...
 
 
 @lru_cache
 def _codec_of(messages: Any) -> Codec[Any]:
-    """Return the cached codec of a union: creating one takes a thousand times as long as encoding a message."""
+    """Return the codec for a union of message types.
+
+    The result is cached because creating a codec takes a thousand times as long as encoding a message.
+    """
     return Codec(messages)
 
 
@@ -96,7 +116,10 @@ class PeerCodec:
         self.replica: Codec[Any] = _codec_of(AnyReplicaMessage)
 
     def frame_type(self, message: Any) -> FrameType:
-        """Return the frame type for a message. `encode` may still send a very large vote as a `PROPOSAL`."""
+        """Return the frame type for a message.
+
+        `encode` may still send a very large vote as a `PROPOSAL`.
+        """
         kind, spec = type(message), self.settings.spec
         if kind in _REPLICA_TYPES:
             return FrameType.BULK if isinstance(message, BULK_MESSAGES) else FrameType.CONTROL
@@ -106,7 +129,11 @@ class PeerCodec:
         return FrameType.BODY if kind is BatchBody else FrameType.VOTE
 
     def encode(self, message: Any) -> Encoded:
-        """Encode a message as one frame; raise FrameTooLarge if it does not fit."""
+        """Encode a message as one frame.
+
+        Raises:
+            FrameTooLarge: If the message exceeds the frame size limit.
+        """
         kind, settings = self.frame_type(message), self.settings
         if kind is FrameType.BODY:
             return body_frame(message.header, message.blob)
@@ -125,9 +152,12 @@ class PeerCodec:
         verify: VerifySignature,
         is_redundant: IsRedundant = nothing_is_redundant,
     ) -> Opened | None:
-        """Decode and verify a frame. Return None if it is for another group; raise WireError if it is invalid.
+        """Decode and verify a frame, or return None if the frame belongs to another group.
 
         Messages from another epoch are returned only if they are `CROSS_EPOCH_MESSAGES`, whose format never changes.
+
+        Raises:
+            WireError: If the frame is invalid.
         """
         settings = self.settings
         if frame.type is FrameType.BODY:
@@ -137,7 +167,7 @@ class PeerCodec:
         if envelope.group != self._group:
             return None
         if envelope.kind not in _FRAMES:
-            raise MalformedMessage(f"the envelope has unknown kind {envelope.kind}")
+            raise MalformedMessage(f"the envelope has unknown kind {envelope.kind}; expected one of {sorted(_FRAMES)}")
         if frame.type not in _FRAMES[envelope.kind]:
             raise MalformedMessage(f"envelope kind {envelope.kind} is not allowed in a frame of type {frame.type.name}")
         if envelope.kind == REPLICA_KIND:
@@ -154,13 +184,21 @@ class PeerCodec:
 
 
 def body_frame(header: bytes, blob: bytes | memoryview) -> Encoded:
-    """Encode a batch body as one frame without copying its blob; raise FrameTooLarge if it does not fit."""
+    """Encode a batch body as one frame without copying its blob.
+
+    Raises:
+        FrameTooLarge: If the body exceeds the frame size limit.
+    """
     start = bytes(encode_body(header, blob)[0])
     return Encoded(PROPOSALS, (frame_header(FrameType.BODY, len(start) + len(blob)) + start, blob))
 
 
 def received_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
-    """Parse a batch body from a peer; raise MalformedMessage if its header is invalid."""
+    """Parse a batch body received from a peer.
+
+    Raises:
+        MalformedMessage: If the batch header is invalid.
+    """
     try:
         return parse_body(header, blob)
     except ValueError as error:

@@ -12,7 +12,7 @@ from bftkit.replication.replica.settings import ReplicaSettings
 
 
 class Verifier(Protocol):
-    """Verifies signatures and caches the valid ones; see `bftkit.protocol.wire.auth.SignatureVerifier`."""
+    """Verifies signatures and caches the valid ones (see `bftkit.protocol.wire.auth.SignatureVerifier`)."""
 
     misses: int
     """Number of cache misses, each of which required a real verification."""
@@ -29,7 +29,10 @@ class Verifier(Protocol):
 
 
 class Environment(msgspec.Struct, frozen=True, kw_only=True):
-    """Keys, randomness and the wall clock, injected so that the member stays pure. None of the functions may block."""
+    """Keys, randomness and the wall clock, injected so that the member stays pure.
+
+    None of the functions may block.
+    """
 
     verifier: Verifier
     signer_in: Callable[[ReplicaSettings], Callable[[bytes], bytes]]
@@ -46,13 +49,19 @@ class Environment(msgspec.Struct, frozen=True, kw_only=True):
     read_clock: Callable[[], int]
     """Returns the wall-clock time in Unix milliseconds."""
     codec_in: Callable[[ReplicaSettings], MessageCodec] = PeerCodec
-    """Returns the codec for an epoch. The simulator's codec passes most messages by reference."""
+    """Returns the codec for an epoch.
+
+    The simulator's codec passes most messages by reference.
+    """
     has_signer: bool = False
     """Whether a remote signer signs votes, through `SignRequest` effects instead of `signer_in`."""
 
 
 class Counters(msgspec.Struct):
-    """Event counts since the member started. `bftkit.node.monitoring.metrics` describes each counter."""
+    """Event counts since the member started.
+
+    `bftkit.node.monitoring.metrics` describes each counter.
+    """
 
     turns: int = 0
     steps: int = 0
@@ -70,7 +79,10 @@ class Counters(msgspec.Struct):
 
 
 class TurnContext(Protocol):
-    """The subset of `MemberContext` that is needed to serve clients. Observers provide it too."""
+    """The subset of `MemberContext` that is needed to serve clients.
+
+    Observers provide it too.
+    """
 
     now: int
     counters: Counters
@@ -87,13 +99,19 @@ class MemberContext:
         self.now: int = now
         """The monotonic clock in milliseconds."""
         self.settings: ReplicaSettings = settings
-        """Settings of the epoch used on the wire. They lag behind the replica's until a new epoch is durable."""
+        """The settings for the epoch in which messages are currently encoded and decoded.
+
+        These settings lag behind the replica's settings until a new epoch is durable.
+        """
         self.codec: MessageCodec = codec
         self.effects: list[Any] = []
         self.inputs: deque[Any] = deque()
         """Replica inputs generated during this turn, such as the member's own votes."""
         self.timers: TimerHeap[str | Callable[[], None]] = TimerHeap()
-        """Pending timers. The replica's timers are keyed by name, and the member's by their callback."""
+        """Pending timers.
+
+        The replica's timers are keyed by name, and the member's by their callback.
+        """
         self.counters: Counters = Counters()
 
     def call_later(self, delay_ms: int, method: Callable[[], None]) -> None:

@@ -24,7 +24,7 @@ FULL_DISK_RETRY_MS = 500
 """Delay before retrying a write to a full disk."""
 
 DISK_IS_FULL = "space on its disk, and cannot vote or acknowledge anything until space is freed"
-"""What a member with a full disk waits for, in `status` and `explain`."""
+"""The text that `status` and `explain` show after "waiting for" when the disk is full."""
 
 HIGH_BYTES = 32 * 1024 * 1024
 """Unsynced log size above which batch bodies and requests are dropped, to reserve the remaining buffer for votes."""
@@ -36,7 +36,10 @@ MAX_HELD_OUTPUTS = 16_384
 """Number of outputs held by the durability gate above which peer messages are dropped and timers are postponed."""
 
 MAX_QUEUED_CHUNKS = 32
-"""Maximum number of snapshot chunks queued for the disk. Additional chunks are dropped and requested again."""
+"""Maximum number of snapshot chunks queued for the disk.
+
+Additional chunks are dropped and requested again.
+"""
 
 
 class Disk:
@@ -58,7 +61,7 @@ class Disk:
         self._is_due = False
         """Whether a timer has requested a sync in this turn."""
         self._idle_since: int | None = None
-        """When the first record since the last sync was appended."""
+        """The time at which the first record since the last sync was appended."""
 
     def _append(self, output: Append) -> int:
         self._context.effects.append(output)
@@ -67,7 +70,10 @@ class Disk:
         return self._appended
 
     def trim(self, output: Trim) -> None:
-        """Delete records after the next sync: they may be needed until their successors are durable."""
+        """Schedule old log records for deletion after the next sync.
+
+        The deletion is deferred because the records may be needed until their replacements are durable.
+        """
         self._trim_below = max(self._trim_below, output.below_index)
 
     def end_turn(self) -> None:

@@ -33,7 +33,10 @@ class Connection(Hashable, Protocol):
 
     @property
     def holder(self) -> bytes:
-        """The name in the client's certificate. Quotas apply per name, because anyone can generate more keys."""
+        """The name in the client's certificate.
+
+        Quotas apply per name, because anyone can generate more keys.
+        """
         ...
 
 
@@ -41,7 +44,7 @@ class Connection(Hashable, Protocol):
 
 
 class TransmitFrame(msgspec.Struct, frozen=True, gc=False):
-    """Queue a signed message for these peers."""
+    """Queue a signed message for transmission to `peers`."""
 
     peers: tuple[str, ...]
     encoded: Encoded
@@ -49,21 +52,24 @@ class TransmitFrame(msgspec.Struct, frozen=True, gc=False):
 
 
 class TransmitBody(msgspec.Struct, frozen=True, gc=False):
-    """Read a batch body from the log and queue it for a peer. Do nothing if the body has been deleted."""
+    """Read a batch body from the log and queue it for a peer, unless the body has been deleted."""
 
     peer: str
     body: outputs.SendBody
 
 
 class PausePeer(msgspec.Struct, frozen=True, gc=False):
-    """Pause or resume reading from a peer. A new connection always starts unpaused."""
+    """Pause or resume reading from a peer.
+
+    A new connection always starts unpaused.
+    """
 
     peer: str
     is_paused: bool
 
 
 class TraceReceived(msgspec.Struct, frozen=True, gc=False):
-    """Hand a peer's TRACE frame to the driver, before the batch that it refers to is appended."""
+    """Pass a peer's TRACE frame to the driver before the traced batch is appended to the log."""
 
     peer: str
     payload: bytes | memoryview
@@ -73,7 +79,7 @@ class TraceReceived(msgspec.Struct, frozen=True, gc=False):
 
 
 class Respond(msgspec.Struct, frozen=True):
-    """Write whole frames to a client, in one write."""
+    """Send complete frames to a client in a single write."""
 
     connection: Connection
     frames: list[bytes]
@@ -94,7 +100,10 @@ class Disconnect(msgspec.Struct, frozen=True):
 
 
 class RunQueries(msgspec.Struct, frozen=True):
-    """Run these readers' queries, now that the state is recent enough. The driver responds with `Queried`."""
+    """Run the queries for `readers`, now that the state is recent enough.
+
+    The driver responds with `Queried`.
+    """
 
     readers: list[Any]
 
@@ -116,11 +125,14 @@ class Announce(msgspec.Struct, frozen=True, gc=False):
     """Announce to all current and future clients whether this member is available for commands."""
 
     problem: str
-    """Why the member is unavailable; empty if it is available."""
+    """Why the member is unavailable, or an empty string if it is available."""
 
 
 class AnnounceLead(msgspec.Struct, frozen=True, gc=False):
-    """Announce to all clients whether this member leads a crash-tolerant group. Using the leader saves a hop."""
+    """Announce to all clients whether this member leads a crash-tolerant group.
+
+    Clients prefer the leader because sending commands to it saves a network hop.
+    """
 
     leads: bool
 
@@ -138,13 +150,19 @@ class Sync(msgspec.Struct, frozen=True, gc=False):
 
 
 class Synced(msgspec.Struct, frozen=True, gc=False):
-    """The result of `Sync`: the log is durable up to `index`, which is None if the disk was full."""
+    """The result of a `Sync` effect.
+
+    The log is durable up to `index`. If the disk was full, `index` is None.
+    """
 
     index: int | None
 
 
 class ReadChunk(msgspec.Struct, frozen=True, gc=False):
-    """Read a snapshot chunk for a peer. The driver responds with `ChunkRead`."""
+    """Read a snapshot chunk for a peer.
+
+    The driver responds with `ChunkRead`.
+    """
 
     epoch: int
     request: outputs.SendSnapshotChunk
@@ -152,7 +170,10 @@ class ReadChunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChunkRead(msgspec.Struct, frozen=True, gc=False):
-    """The result of `ReadChunk`. `chunk` is None if the snapshot was deleted or is corrupt."""
+    """The result of `ReadChunk`.
+
+    `chunk` is None if the snapshot was deleted or is corrupt.
+    """
 
     job: ReadChunk
     chunk: SnapshotChunk | None
@@ -173,13 +194,19 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True):
-    """Run a job on a shard's worker. The driver responds with `Verified`; each shard has one job at a time."""
+    """Run a signature verification job on a shard's worker.
+
+    The driver responds with `Verified`. Each shard runs one job at a time.
+    """
 
     shard: int
     frames: list[PeerFrame]
     """Frames to decode with the codec of the driver's current epoch."""
     claims: list[SignedBytes]
-    """Client signatures. The member looks up their keys, because workers have no access to the sessions."""
+    """The client signatures to verify.
+
+    The member looks up the public keys, because workers have no access to the sessions.
+    """
 
 
 class Verified(msgspec.Struct, frozen=True):
@@ -217,7 +244,7 @@ class BatchAnswers(msgspec.Struct, frozen=True):
     trusted_origin: int | None = None
     """The member that created the batch, if it was created and ordered in the same crash-tolerant epoch."""
     epoch: int = 0
-    """The epoch whose membership `trusted_origin` indexes."""
+    """The epoch in which `trusted_origin` is a valid member index."""
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -232,15 +259,15 @@ class Sampled(msgspec.Struct, frozen=True, gc=False):
     """The result of the driver's check for stalled work, which runs every `member.health.CHECK_MS`."""
 
     stall: str = ""
-    """A description of the stalled work; empty if nothing is stalled."""
+    """A description of the stalled work, or an empty string if nothing is stalled."""
     disk_hangs: bool = False
 
 
 class SignerConnection(msgspec.Struct, frozen=True, gc=False):
-    """The driver has connected to the signer, or cannot reach it."""
+    """Notification that the driver has connected to the remote signer or has failed to reach it."""
 
     problem: str = ""
-    """Why the signer is unreachable; empty if a connection was just established."""
+    """Why the signer is unreachable, or an empty string if a connection was just established."""
 
 
 class HandedOver(msgspec.Struct, frozen=True, gc=False):

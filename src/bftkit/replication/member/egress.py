@@ -28,7 +28,10 @@ from bftkit.replication.replica.rollback.incarnation import with_signed_mark
 from bftkit.replication.replica.settings import ReplicaSettings
 
 VOTE_DELAY_MS = 150
-"""Delay for a lagging member's votes: long enough for the others to form a quorum, but below the retransmit timeout."""
+"""Delay before a lagging member sends its votes.
+
+The delay is long enough for the other members to form a quorum, but shorter than the retransmission timeout.
+"""
 
 PORTION_BYTES = 524_288
 """Maximum size of a burst of old batch bodies, after which the driver gets time for other work."""
@@ -37,7 +40,10 @@ PORTION_PAUSE_MS = 5
 """Pause between bursts of old batch bodies."""
 
 MAX_QUEUED_BODIES = 8_192
-"""Maximum number of batch bodies queued for one peer. Additional requests are dropped, and the peer retries."""
+"""Maximum number of batch bodies queued for one peer.
+
+Additional requests are dropped, and the peer retries.
+"""
 
 
 def is_vote(spec: EngineSpec, message: Any) -> bool:
@@ -47,7 +53,10 @@ def is_vote(spec: EngineSpec, message: Any) -> bool:
 
 
 def with_signature(message: Any, settings: ReplicaSettings, sign: Callable[[bytes], bytes]) -> Any:
-    """Return the message, signed if its type requires it. A relayed message keeps its original signature."""
+    """Return the message, signed if its type requires it.
+
+    A relayed message keeps its original signature.
+    """
     if type(message) is PeerStatus:
         return with_signed_mark(message, settings.genesis.config, sign)
     if not isinstance(message, SignedMessage) or getattr(message, "signature", None):
@@ -120,7 +129,10 @@ class Egress:
         return signature
 
     def _transmit(self, peers: tuple[str, ...], message: Any) -> Encoded | None:
-        """Encode and queue a message. If it does not fit in a frame, report it and return None."""
+        """Encode and queue a message, and return the encoded frame.
+
+        If the message exceeds the frame size limit, emit a report and return None instead.
+        """
         context = self._context
         try:
             encoded = context.codec.encode(message)
@@ -156,7 +168,11 @@ class Egress:
     # -- bodies that others fetch -----------------------------------------------------------------
 
     def send_body(self, output: SendBody) -> None:
-        """Send a stored batch body: immediately if a vote may depend on it, otherwise paced and round robin by peer."""
+        """Send a stored batch body to a peer.
+
+        An undecided body is sent immediately because a vote may depend on it. Committed bodies are paced, and the peers
+        are served round robin.
+        """
         peer, digest = self._names[output.to], output.ref.digest
         if not self._bodies.is_committed(digest):
             self._transmit_body(peer, output)

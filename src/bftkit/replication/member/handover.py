@@ -21,7 +21,10 @@ TRANSFER_TIMEOUT_MS = 1_000
 """Maximum duration of a handover."""
 
 RETRY_MS = 10
-"""Interval between handover attempts. An attempt can fail because the target is not up to date."""
+"""Interval between handover attempts.
+
+An attempt can fail because the target is not up to date.
+"""
 
 CHECK_INTERVAL_MS = 500
 """Interval between checks for whether this member is too slow to lead."""
@@ -40,7 +43,7 @@ class Handover:
         self._disk_hangs = self._is_stopping = False
         self._checks_at = context.now + CHECK_INTERVAL_MS
         self._until: int | None = None
-        """Deadline of the current handover; None if no handover is in progress."""
+        """Deadline of the current handover, or None if no handover is in progress."""
         self._target: ReplicaIndex | None = None
         self._has_led = False
         self._checks_as_deputy = 0
@@ -56,7 +59,10 @@ class Handover:
                 self._return_lead()
 
     def _return_lead(self) -> None:
-        """Return leadership to the epoch's first leader once it has caught up, to balance leaders across machines."""
+        """Transfer leadership back to the epoch's first leader once that member has caught up.
+
+        This keeps the leaders of different groups spread across machines.
+        """
         replica, first = self._replica, self._replica.settings.context.leaders.leader(0)
         if not replica.settings.spec.transfers_lead or not replica.peers.connected[first]:
             self._checks_as_deputy = 0
@@ -69,7 +75,10 @@ class Handover:
                 self._context.inputs.append(TransferLeadership(self._context.now, first))
 
     def stop(self) -> None:
-        """Start or extend the handover for a shutdown. Emits `HandedOver` when it ends."""
+        """Start or extend a leadership handover because the node is shutting down.
+
+        The member emits `HandedOver` when the handover ends.
+        """
         self._is_stopping = True
         self._context.effects.append(Announce(STOPPING))
         self._begin()
@@ -105,7 +114,7 @@ class Handover:
         return self._disk.is_full or self._disk_hangs
 
     def _can_decide(self) -> bool:
-        """Return whether a handover can succeed: another member remains, and a quorum is able to vote."""
+        """Return whether a handover can succeed, which requires another available member and a voting quorum."""
         replica, staying = self._replica, len(_staying(self._replica))
         # This member counts as a voter only if it can persist its vote.
         voters = staying + (not self._is_disk_stuck)

@@ -45,7 +45,10 @@ exactly level, and a single check could pass merely because it ran just after a 
 """
 
 EXECUTION_CHECKS = 3
-"""Execution lag, in health checks, that a caught-up replica may have. A busy group has a similar backlog."""
+"""Maximum execution lag for a caught-up replica, measured in health check intervals.
+
+Some lag is tolerated because every member of a busy group has a similar backlog.
+"""
 
 BEHIND_CHECKS = 10
 """A replica counts as lagging once it is missing decisions that the group made this many checks ago."""
@@ -62,7 +65,10 @@ class QuorumLostReport(Report, frozen=True, tag="quorum lost"):
 
 
 class CatchingUp:
-    """Detects whether a replica lags behind its group. Call `check` at regular intervals."""
+    """Detects whether a replica lags behind its group.
+
+    Call `check` at regular intervals.
+    """
 
     def __init__(self) -> None:
         self.is_behind: bool = False
@@ -98,7 +104,10 @@ class Duration:
         self._sampled_ms = self._milliseconds = 0
 
     def sample(self, value: object, now_ms: int) -> int:
-        """Record a sample and return how long the value has been unchanged, in milliseconds; always 0 for None."""
+        """Record a sample and return how long the value has been unchanged, in milliseconds.
+
+        If `value` is None, the result is always 0.
+        """
         is_same = value is not None and value == self._value
         self._milliseconds = self._milliseconds + min(now_ms - self._sampled_ms, LONGEST_STEP_MS) if is_same else 0
         self._value, self._sampled_ms = value, now_ms
@@ -134,7 +143,7 @@ class Health:
         """The last log position that the member replays at startup."""
         self._stall = ""
         self.problem: str = CATCHING_UP
-        """Why the member is unavailable; empty if it is responsive, caught up and connected to a quorum."""
+        """Why the member is unavailable, or an empty string if it is responsive, caught up and has a quorum."""
         self.silent_peers: tuple[str, ...] = ()
         """Connected peers whose status or ping response is overdue."""
         self._catching_up = CatchingUp()
@@ -146,7 +155,7 @@ class Health:
         self._held, self._held_ms = Duration(), 0
         self._had_quorum = False
         self._led_in: tuple[int, int] | None = None
-        """Epoch and view in which this member led at the last check."""
+        """The current epoch and view at the last health check, or None if this member was not the leader."""
 
     def check(self, sample: Sampled) -> None:
         """Report what has changed since the last check, and notify the clients."""
@@ -256,7 +265,7 @@ class Health:
     # -- readiness --------------------------------------------------------------------------------
 
     def activity(self) -> Activity | None:
-        """Return what keeps this member from answering a read now; None if it is ready."""
+        """Return the activity that currently prevents this member from serving reads, or None if it is ready."""
         return self._own_activity() or self._activity_in_group()
 
     def _own_activity(self) -> Activity | None:

@@ -39,7 +39,10 @@ PORTION_FRAMES, PORTION_BYTES = 32, 32_768
 """Frame and byte limits between two rate limit checks for a peer, in a Byzantine fault-tolerant epoch."""
 
 PORTIONS_PER_TURN = 4
-"""Maximum number of rounds over the inboxes per turn. One socket read may yield hundreds of expensive requests."""
+"""Maximum number of passes over the peer inboxes in one call to `take`.
+
+The limit is needed because one socket read may yield hundreds of expensive requests.
+"""
 
 SUSPECTED_PAUSES = 8
 """Number of times that a peer's backlog is throttled before the peer is suspected of being a faulty leader."""
@@ -48,7 +51,10 @@ LONG_BODY_BYTES = 1_024
 """Size above which a single batch may contain enough signatures to justify a round trip to a worker."""
 
 MAX_EARLY_BYTES = 8 * 1024 * 1024
-"""Maximum size of the next epoch's messages buffered per peer. Additional messages are dropped."""
+"""Maximum size of the next epoch's messages buffered per peer.
+
+Additional messages are dropped.
+"""
 
 MAX_EARLY_MESSAGES = 4_096
 """Maximum number of the next epoch's messages buffered per peer."""
@@ -68,7 +74,11 @@ class NextEpochBuffer(Generic[T]):
         self._used: dict[ReplicaIndex, tuple[int, int]] = {}
 
     def hold(self, sender: ReplicaIndex, message: T, size: int) -> bool:
-        """Buffer a message; return False and drop it if the sender has exhausted its quota."""
+        """Buffer a message for the next epoch.
+
+        Returns:
+            False if the message was dropped because the sender has exhausted its quota.
+        """
         count, total = self._used.get(sender, (0, 0))
         if count >= MAX_EARLY_MESSAGES or total + size > MAX_EARLY_BYTES:
             return False
@@ -96,7 +106,7 @@ class _Inbox:
         self.pauses = 0
         """How many times the rate limiter has delayed this backlog."""
         self.verifying: list[Frame] = []
-        """The frames that are in the worker pipeline, until `ticket` has no pending items."""
+        """The frames whose signatures the worker pipeline is verifying."""
         self.ticket: Ticket | None = None
 
 
@@ -113,7 +123,10 @@ class Ingress:
         pipeline: SignaturePipeline | None,
         deliver: Callable[[Received], None],
     ) -> None:
-        """Create empty inboxes. `deliver` must step the replica immediately, so that surplus votes can be skipped."""
+        """Create empty peer inboxes.
+
+        The `deliver` callback must step the replica immediately, so that surplus votes can be skipped.
+        """
         self._context = context
         self._replica = replica
         self._executor = executor
@@ -138,11 +151,11 @@ class Ingress:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the next turn can process any queued frames."""
+        """Whether any queued frames are ready to be processed."""
         return any(not (one.is_in_debt or (one.ticket and one.ticket.pending)) for one in self.waiting.values())
 
     def receive(self, peer: str, frames: Sequence[Frame]) -> None:
-        """Queue frames for the next turn."""
+        """Queue a peer's frames for the next call to `take`."""
         inbox = self.waiting.get(peer)
         if inbox is None:
             inbox = self.waiting[peer] = _Inbox()
@@ -206,7 +219,7 @@ class Ingress:
     def _pause(self, peer: str, inbox: _Inbox) -> None:
         """Throttle a peer that exceeded its rate limit.
 
-        Eventually suspect it, as it would stall the group as leader.
+        A peer that is throttled repeatedly is also suspected, because a throttled leader would stall the group.
         """
         context, settings = self._context, self._replica.settings
         inbox.is_in_debt, inbox.pauses = True, inbox.pauses + 1
@@ -263,7 +276,10 @@ class Ingress:
             self._rate_limiter.charge(peer, us + extra_us)
 
     def _is_redundant_body(self, settings: ReplicaSettings, sender: ReplicaIndex, body: BatchBody) -> bool:
-        """Return whether a batch is not needed. The sender is charged only if it could have known that."""
+        """Return whether a batch body is redundant.
+
+        The body counts against the sender's rate limit only if the sender could have known that it was redundant.
+        """
         if not settings.distrusts:
             return False  # nothing is verified or charged, and the replica drops what it does not need
         ref, replica = body.ref, self._replica
@@ -274,7 +290,10 @@ class Ingress:
         return not is_needed
 
     def _without_message(self, sender: ReplicaIndex, frame: Frame, opened: Opened | None) -> Received | None:
-        """Count a frame that is redundant or belongs to another epoch. Buffer it if that epoch has not begun."""
+        """Handle a frame that is redundant or belongs to another epoch.
+
+        A frame from a future epoch is buffered until the next epoch begins.
+        """
         context, epoch = self._context, self._context.settings.epoch
         if opened is not None and opened.message is REDUNDANT:
             context.counters.surplus += 1
@@ -300,7 +319,10 @@ class Ingress:
         return any(frame.type is FrameType.BODY and len(frame.payload) > LONG_BODY_BYTES for frame in frames)
 
     def _items(self, peer: str, frames: Sequence[Frame]) -> Iterator[Item]:
-        """Yield the pipeline items for these frames. Malformed frames are skipped here and rejected later."""
+        """Yield the pipeline items for these frames.
+
+        Malformed frames are skipped here and rejected later.
+        """
         settings = self._context.settings
         sender = settings.membership.index(peer)
         for frame in frames if sender is not None else ():
@@ -318,7 +340,10 @@ class Ingress:
 
 
 def _portion(frames: Sequence[Frame]) -> int:
-    """Return how many leading frames to process together. Stop after a request, whose response may be expensive."""
+    """Return how many frames from the front of the queue to process together.
+
+    The group ends after a control frame, because responding to a request may be expensive.
+    """
     size = 0
     for count, frame in enumerate(frames, 1):
         size += len(frame.payload)

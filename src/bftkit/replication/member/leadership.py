@@ -27,7 +27,10 @@ PING_SPACING_MS = 100
 
 
 class LeaderReport(Report, frozen=True, tag="leader"):
-    """The leader has changed. `leader` is None if no member is backed by a quorum."""
+    """The leader has changed.
+
+    `leader` is None if no member is backed by a quorum.
+    """
 
     leader: str | None
     view: int
@@ -54,7 +57,7 @@ _UNKNOWN = _Stance()
 
 
 class Leadership:
-    """Tracks the leader. It is the single source of truth for events, status, metrics and client announcements."""
+    """Tracks the current leader for events, status, metrics and client announcements."""
 
     def __init__(
         self,
@@ -70,15 +73,21 @@ class Leadership:
         self._requests = requests
         self._read_clock = read_clock
         self.leader: str | None = None
-        """The member that a quorum backs; a `LeaderReport` follows each change."""
+        """The name of the leader that a quorum backs, or None if there is no such leader.
+
+        Every change emits a `LeaderReport`.
+        """
         self.is_led: bool = False
-        """Whether a leader serves this member. In a Byzantine fault-tolerant group, peers may relay its messages."""
+        """Whether this member is following a working leader.
+
+        In a Byzantine fault-tolerant group, the leader's messages may arrive indirectly through peers.
+        """
         self.tolerated_failures: int = -1
-        """How many more of the reachable, active voters may fail before the quorum is lost; -1 without a quorum."""
+        """Number of additional voter failures that the group can tolerate, or -1 if it has no quorum."""
         self.leaders_named: int = 0
         """Number of times that this member has recognised a new leader."""
         self.is_due: bool = False
-        """Whether this turn must end with `update`."""
+        """Whether `update` must be called after the current inputs have been processed."""
         self.unanswered: dict[str, int] = {}
         """The send time of the oldest unanswered ping, by peer."""
         self.results: dict[str, PingResult] = {}
@@ -88,7 +97,7 @@ class Leadership:
         self._silent: tuple[str, ...] = ()
         self._can_vote = True
         self._findings: object = None
-        """The inputs of the last `update`, other than connections and pings; used to detect changes."""
+        """The health check results at the last `update`, stored to detect changes."""
         self._pinged_at, self._pings_at = context.now, context.now + PING_MS
         self._says_it_leads = False
 
@@ -136,7 +145,10 @@ class Leadership:
             self._send(peer, answers=True)
 
     def _connected(self, peers: tuple[ReplicaIndex, ...]) -> list[str]:
-        """Return the names of the connected peers; an empty list while the replica's new epoch is not yet durable."""
+        """Return the names of the connected peers.
+
+        The list is empty while the replica's new epoch is not yet durable.
+        """
         replica, settings = self._replica, self._replica.settings
         if self._context.settings.epoch != settings.epoch:
             return []
@@ -188,7 +200,10 @@ class Leadership:
                 self._send(peer)
 
     def _preferred(self, fit: list[ReplicaIndex]) -> ReplicaIndex | None:
-        """Pick the first healthy member in name order. Each group of a sharded cluster starts at a different offset."""
+        """Pick the first healthy member in name order.
+
+        Each group of a sharded cluster starts at a different offset.
+        """
         settings = self._replica.settings
         first = settings.context.leaders.leader(0) if isinstance(settings.genesis.config.first_turn, int) else 0
         return min(fit, key=lambda member: (member < first, member), default=None)
@@ -226,6 +241,9 @@ class Leadership:
 
 
 def _backed_by(needed: int, backed: list[ReplicaIndex]) -> ReplicaIndex | None:
-    """Return the member with at least `needed` backers, if any. Only the median can have a majority."""
+    """Return the member with at least `needed` backers, or None if there is no such member.
+
+    Only the median is checked, because `needed` is a majority.
+    """
     median = sorted(backed)[len(backed) // 2] if backed else None
     return median if median is not None and backed.count(median) >= needed else None

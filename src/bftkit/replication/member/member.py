@@ -57,7 +57,10 @@ class StepObserver(Protocol):
     """Hooks between a member and its replica, which the simulator uses to check invariants and inject faults."""
 
     def stepped(self, event: ReplicaInput | None, produced: list[Any]) -> list[Any]:
-        """Inspect the outputs of a step and return them, possibly altered. `event` is None when the replica starts."""
+        """Inspect the outputs of a step and return them, possibly altered.
+
+        `event` is None when the replica starts.
+        """
         ...
 
     def performing(self, released: list[Any]) -> None:
@@ -139,7 +142,10 @@ class MemberMachine:
             self._results |= {SignAnswer: signing.on_answer, effects.SignerConnection: signing.on_connection}
 
     def _output_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
-        """Map replica output types to handlers. Outputs without a handler become effects unchanged."""
+        """Map replica output types to handlers.
+
+        Outputs without a handler become effects unchanged.
+        """
         return {
             Send: self.egress.send,
             Broadcast: self.egress.broadcast,
@@ -157,7 +163,10 @@ class MemberMachine:
         }
 
     def _result_handlers(self) -> dict[type[Any], Callable[[Any], None]]:
-        """Map result types to handlers. Values without a handler are passed to the replica as inputs."""
+        """Map result types to handlers.
+
+        Values without a handler are passed to the replica as inputs.
+        """
         return {
             effects.Synced: self._on_synced,
             effects.Applied: self._on_applied,
@@ -174,7 +183,7 @@ class MemberMachine:
     # -- input ------------------------------------------------------------------------------------
 
     def start(self, run: bytes) -> None:
-        """Schedule `Replica.start` for the next turn."""
+        """Schedule `Replica.start` for the next call to `turn`."""
 
         def start() -> None:
             produced = self.replica.start(
@@ -197,18 +206,21 @@ class MemberMachine:
         self._done.append(partial(self.reads.add, read))
 
     def done(self, *results: effects.Result | GossipChunkRead | ReplicaInput) -> None:
-        """Queue effect results and other replica inputs for the next turn."""
+        """Queue effect results and other replica inputs for the next call to `turn`."""
         self._done.extend(results)
 
     def hand_over(self) -> None:
-        """Begin a graceful shutdown, which always ends with `HandedOver`. The driver must refuse new requests."""
+        """Begin a graceful shutdown, which always ends with `HandedOver`.
+
+        The driver must refuse new requests.
+        """
         self.leadership.is_due = True
         self._done.append(partial(self.handover.stop))
 
     # -- turns ------------------------------------------------------------------------------------
 
     def deadline(self) -> int | None:
-        """Return the monotonic time in milliseconds at which the next turn is due, or None if nothing is scheduled."""
+        """Return when `turn` must next be called, in monotonic milliseconds, or None if nothing is scheduled."""
         if self._done or (self.ingress.waiting and self.ingress.is_ready) or self.requests.is_ready:
             return self.context.now
         return self.context.timers.next_deadline()

@@ -22,17 +22,20 @@ class Pauses:
         self.pauses_ms: dict[int, int] = {}
         """Duration of the pause before each epoch, by epoch number."""
         self.handovers_ms: dict[int, int] = {}
-        """How much of each pause had elapsed when this member entered the new epoch."""
+        """The pause time that had already elapsed when this member entered each epoch, by epoch number."""
         self.is_measuring: bool = False
         """Whether an epoch has ended and no later epoch has answered a request yet."""
         self._ended = -1
         """Number of the epoch that ended most recently."""
         self._since: int | None = None
-        """Start time of the current pause; None outside a pause."""
+        """Start time of the current reconfiguration pause, or None if there is no pause."""
         self._recovered = replica.commits.position
 
     def end_turn(self) -> None:
-        """Start or stop timing a pause. Needed only while `is_measuring` or after the epoch has ended."""
+        """Start or stop timing a reconfiguration pause.
+
+        The call can be skipped unless `is_measuring` is true or the epoch has ended.
+        """
         context, replica = self._context, self._replica
         end, epoch = replica.epoch_end.position, context.settings.epoch
         if end is not None:
@@ -51,7 +54,10 @@ class Pauses:
                 self._stop()
 
     def on_applied(self, result: Applied) -> None:
-        """Update the pause when replies are sent. Needed only while `is_measuring`."""
+        """Update the pause measurement when replies are sent to clients.
+
+        The call can be skipped unless `is_measuring` is true.
+        """
         end = self._replica.epoch_end.position
         if any(batch.epoch > self._ended for batch in result.batches):
             self._stop()

@@ -19,7 +19,10 @@ PERIOD_MS = 50
 """Interval between refills of the token buckets."""
 
 SHARE_US_PER_MS = 100
-"""Base refill rate for f peers combined: a tenth of a core, which is enough to fetch 30 MB per second."""
+"""Base refill rate for f peers combined, in microseconds of CPU time per millisecond.
+
+A tenth of a core is enough for those peers to fetch 30 MB per second.
+"""
 
 BURST_US = 100_000
 """Capacity of a token bucket in microseconds, which is also the maximum debt."""
@@ -42,7 +45,7 @@ class RateLimiter:
         self._charged_us[peer] += us
 
     def is_in_debt(self, peer: str) -> bool:
-        """Return whether a peer has exceeded its rate limit, after refilling the buckets if that is due."""
+        """Return whether a peer has exceeded its rate limit, after applying any refill that is due."""
         if self._context.now >= self._period_since + PERIOD_MS:
             self._refill()
         return self._left_us[peer] < 0

@@ -47,26 +47,35 @@ class Read(msgspec.Struct, frozen=True):
     reader: Any
     """The driver's opaque handle for the read, which is passed back in effects."""
     client: bytes = b""
-    """Identifies the client for fair queueing; empty for a local read by the embedding program."""
+    """The client's identity for fair queueing, which is empty for a local read by the embedding program."""
     epoch: int | None = None
-    """The epoch against which the client validates the answer; None for a local read."""
+    """The epoch against which the client validates the answer, or None for a local read."""
     is_stale: bool = False
     """Whether the reader accepts an arbitrarily stale state."""
     then: Callable[[Reason | None], None] | None = None
-    """Callback that replaces the effects for an internal read. It receives the refusal, or None on success."""
+    """Completion callback for an internal read, which produces no effects.
+
+    The callback receives the refusal reason, or None on success.
+    """
 
 
 class Readers:
-    """A member's pending reads. Each read from the driver ends in exactly one `RunQueries` or `RefuseRead`."""
+    """A member's pending reads.
+
+    Each read from the driver ends in exactly one `RunQueries` or `RefuseRead`.
+    """
 
     def __init__(self, context: MemberContext, replica: Replica, first_token: int) -> None:
         self._context = context
         self._replica = replica
         self._queue: ReadQueue[Read] = ReadQueue(first_token)
         self._running: deque[Read] = deque()
-        """Reads that have been passed to the state machine and are not answered yet."""
+        """Reads that have been passed to the state machine but have not been answered yet."""
         self.has_readers: bool = False
-        """Whether any reads may be queued. If False, `end_turn` can be skipped."""
+        """Whether any reads may be queued.
+
+        If False, `end_turn` can be skipped.
+        """
 
     def __len__(self) -> int:
         return len(self._queue)

@@ -63,7 +63,10 @@ MAX_TOKENS = 65_536
 """Number of recent submissions whose client is tracked, so that the replica's refusals can be routed back."""
 
 TURN_REPLY_BYTES = 32 << 20
-"""Maximum reply bytes per connection and turn. Additional replies are dropped, and the client retransmits."""
+"""Maximum size of the replies sent to one connection in a single write.
+
+Additional replies are dropped, and the client retransmits its requests.
+"""
 
 LAGGING_RETRY_MS = 100
 """Retry delay after a temporary refusal, such as for a session that this lagging member does not know yet."""
@@ -78,18 +81,27 @@ PER_CLIENT = 8
 """Number of requests to validate for one client before moving on to the next client."""
 
 PER_TURN = 128
-"""Maximum number of requests validated per turn. Each costs a signature verification and delays peer messages."""
+"""Maximum number of client requests validated in one call to `take`.
+
+The limit is needed because each request costs a signature verification, which delays peer messages.
+"""
 
 MAX_PASSED = 512
 MAX_PASSED_BYTES = 2 << 20
-"""Limits on the number and total size of the queued requests from one observer. Additional requests are dropped."""
+"""Limits on the number and total size of the queued requests from one observer.
+
+Additional requests are dropped.
+"""
 
 MAX_OFFLOADED_BYTES = 16_384
-"""Maximum size of a request that workers verify. For larger requests, hashing costs more than verification."""
+"""Maximum size of a request that workers verify.
+
+For larger requests, hashing costs more than verification.
+"""
 
 
 def check_problem(check: Callable[[bytes], None] | None, commands: Sequence[bytes]) -> Reason | None:
-    """Return why the state machine's `check` rejects a command; None if all commands pass or there is no `check`."""
+    """Return why the state machine's `check` rejects a command, or None if all commands pass or there is no `check`."""
     if check is None:
         return None
     for command in commands:
@@ -124,25 +136,34 @@ class ConnectedClient:
 
     def __init__(self, connection: Connection, *, is_observer: bool) -> None:
         self.is_observer: bool = is_observer
-        """Whether this is an observer forwarding its clients' requests. Observers compute the replies themselves."""
+        """Whether this is an observer forwarding its clients' requests.
+
+        Observers compute the replies themselves.
+        """
         self.connection: Connection | None = None if is_observer else connection
-        """The connection, or None after it closes, so that outstanding tokens do not keep its buffers alive."""
+        """The client's connection, or None once the connection has closed.
+
+        The reference is cleared so that outstanding request tokens do not keep the connection's buffers alive.
+        """
         self.public_key: bytes = b"" if is_observer else connection.public_key
         self.holder: bytes = connection.holder
         self.tag: bytes | None = None
         self.one_suffices: bool = False
         self.requests: deque[bytes | memoryview] = deque()
         self.reply_bytes: int = 0
-        """Total size of the replies queued for this client in the current turn."""
+        """Total size of the replies queued for this client since the last flush."""
         self.is_paused: bool = False
         self.is_held: bool = False
-        """Whether the client has requests in `Checks`. Its later requests wait, to preserve their order."""
+        """Whether the application is still checking some of this client's requests.
+
+        If true, the client's later requests wait so that their order is preserved.
+        """
         self.ticket: Ticket | None = None
         """Tracks the queued requests after they have been submitted to the worker pipeline."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether the next turn can process this client's requests."""
+        """Whether this client's queued requests are ready to be processed."""
         return not self.is_held and (self.ticket is None or not self.ticket.pending)
 
 
@@ -153,10 +174,16 @@ class _Token(msgspec.Struct, frozen=True):
 
 
 class ClientRequests(ABC):
-    """Request handling shared by members and observers. Valid requests become `Submitted` inputs."""
+    """Request handling shared by members and observers.
+
+    Valid requests become `Submitted` inputs.
+    """
 
     _session_holder = b""
-    """The holder name required in all new sessions; if empty, each client uses the name in its certificate."""
+    """The holder name required in all new sessions.
+
+    If empty, each client uses the name in its certificate.
+    """
 
     def __init__(self, context: TurnContext, executor: Executor, verifier: Verifier, checks: Checks) -> None:
         self._context = context
@@ -175,24 +202,30 @@ class ClientRequests(ABC):
         self.waiting: dict[ConnectedClient, None] = {}
         """The clients with queued requests, in round-robin order."""
         self.replies: dict[ConnectedClient, list[bytes]] = {}
-        """The reply frames to send at the end of this turn, by client."""
+        """The reply frames that `end_turn` will send, by client."""
         self.closed: str = ""
-        """Why all requests are refused; empty while they are accepted."""
+        """Why all client requests are being refused, or an empty string while they are accepted."""
         self.is_stopping: bool = False
-        """Whether the member is shutting down gracefully. It then accepts `CloseSession` even if `closed` is set."""
+        """Whether the member is shutting down gracefully.
+
+        If true, the member accepts `CloseSession` requests even when `closed` is set.
+        """
         self.last_refusal: str = ""
         self.refusals: Counter[RefusalCode] = Counter()
-        """Refused requests since the start, by reason."""
+        """Number of requests refused since startup, by refusal code."""
 
     # -- connections ------------------------------------------------------------------------------
 
     def connect(self, connection: Connection) -> None:
-        """Register a connection. It receives all replies for its key until `listen` narrows them down."""
+        """Register a client connection.
+
+        The connection receives all replies for its public key until `listen` sets a filter.
+        """
         self._clients[connection] = client = ConnectedClient(connection, is_observer=False)
         self._add_listener(client)
 
     def listen(self, connection: Connection, tag: bytes | None, *, one_suffices: bool) -> None:
-        """Send a connection only the replies with the given tag; see `bftkit.client.admin_messages.Listen`."""
+        """Send a connection only the replies with the given tag (see `bftkit.client.admin_messages.Listen`)."""
         client = self._clients[connection]
         self._remove_listener(client)
         client.tag, client.one_suffices = tag, one_suffices
@@ -227,7 +260,7 @@ class ClientRequests(ABC):
     # -- requests ---------------------------------------------------------------------------------
 
     def receive(self, connection: Connection, requests: Iterable[bytes | memoryview]) -> None:
-        """Queue encoded requests for the next turn."""
+        """Queue a client's encoded requests for validation."""
         client = self._clients[connection]
         client.requests.extend(requests)
         self.waiting[client] = None
@@ -239,7 +272,7 @@ class ClientRequests(ABC):
 
     @property
     def is_ready(self) -> bool:
-        """Whether the next turn can process any queued requests."""
+        """Whether any queued client requests are ready to be processed."""
         return bool(self.waiting) and any(client.is_ready for client in self.waiting)
 
     def _take_turns(self, limits: Limits) -> None:
@@ -292,7 +325,10 @@ class ClientRequests(ABC):
             self._context.effects.append(PauseClient(client.connection, is_paused))
 
     def _check_some(self, client: ConnectedClient, count: int, accepted: list[Submission]) -> None:
-        """Validate a client's next `count` requests. Append valid requests to `accepted` and refuse the rest."""
+        """Validate a client's next `count` requests.
+
+        Valid requests are appended to `accepted`, and the rest are refused.
+        """
         for _ in range(count):
             data = client.requests.popleft()
             try:
@@ -389,18 +425,21 @@ class ClientRequests(ABC):
         self.replies.setdefault(client, []).append(self._frame(place.busy(reason, retry_after_ms)))
 
     def on_refuse(self, refuse: Refuse) -> None:
-        """Send a client the replica's refusal of its request."""
+        """Notify a client that the replica refused its request."""
         token = self._tokens.pop(refuse.token, None)
         if token is not None:
             self._refuse(token.client, token.request, refuse.reason, refuse.retry_after_ms)
 
     def _frame(self, reply: AnyReply) -> bytes:
-        """Encode a reply with its header. Network connections split long replies into several frames."""
+        """Encode a reply with its header.
+
+        Network connections split long replies into several frames.
+        """
         payload = _encode_reply(reply)
         return message_header(FrameType.REPLY, len(payload)) + payload
 
     def end_turn(self) -> None:
-        """Flush this turn's replies, with one write per client."""
+        """Flush the queued replies, with one write per client."""
         replies, self.replies = self.replies, {}
         for client, frames in replies.items():
             client.reply_bytes = 0
@@ -428,10 +467,16 @@ class Requests(ClientRequests):
         self._disk = disk
         self._pipeline = pipeline
         self._observers: dict[bytes, ConnectedClient] = {}
-        """The observers with queued requests, by name. Each observer is scheduled as a single client."""
+        """The observers with queued requests, by name.
+
+        Each observer is scheduled as a single client.
+        """
 
     def on_passed(self, connection: Connection, message: PassOn) -> None:
-        """Queue requests forwarded by an observer. Drop them if its queue is full; the clients will retry."""
+        """Queue the client requests that an observer has forwarded.
+
+        If the observer's queue is full, the requests are dropped and the clients retry them.
+        """
         self._observers = {name: each for name, each in self._observers.items() if each.requests or each.is_held}
         client = self._observers.setdefault(connection.holder, ConnectedClient(connection, is_observer=True))
         if message.requests and len(client.requests) < MAX_PASSED and sum(map(len, client.requests)) < MAX_PASSED_BYTES:
@@ -498,7 +543,10 @@ class Requests(ClientRequests):
 
 
 class RequestId(msgspec.Struct, frozen=True, gc=False):
-    """Identifies a request by session and first sequence number, or by read nonce. Empty for session requests."""
+    """Identifies a request by its session and first sequence number, or by its read nonce.
+
+    Requests that open or close a session have an empty identifier.
+    """
 
     session: SessionId = (0, 0)
     first: int = 0
@@ -513,7 +561,7 @@ class RequestId(msgspec.Struct, frozen=True, gc=False):
 
 
 def request_id(message: AnyRequest | AnyReply) -> RequestId:
-    """Return the identifier of a request, from the request or from a reply to it."""
+    """Extract the request identifier from a request or a reply."""
     match message:
         case OpenSession() | SessionOpened() | CloseSession() | SessionClosed():
             return RequestId()

@@ -18,13 +18,19 @@ from bftkit.replication.member.context import MemberContext, Verifier
 from bftkit.replication.member.effects import PeerFrame, Verified, Verify
 
 MIN_ITEMS = 8
-"""Minimum backlog of frames or requests for using workers. A round trip to a worker costs a few verifications."""
+"""Minimum backlog of frames or requests at which signature workers are used.
+
+A smaller backlog is verified inline, because a round trip to a worker costs as much as a few verifications.
+"""
 
 JOB_ITEMS = 256
 """Maximum number of frames and signatures in one job, which is about 16 ms of work."""
 
 CAPACITY = (1_024, 1_024, 1_024)
-"""Capacity of each shard's channel, by priority. The member verifies any overflow itself."""
+"""Capacity of each shard's channel, by priority.
+
+The member verifies any overflow itself.
+"""
 
 JOB_TIMEOUT_MS = 100
 """How long the member waits for a worker before it verifies the signatures itself."""
@@ -34,7 +40,7 @@ Item = tuple[bytes, int, PeerFrame | SignedBytes]
 
 
 class SignaturePipeline(WorkerPipeline[PeerFrame | SignedBytes]):
-    """A member's worker pipeline: emits jobs as `Verify` effects and caches the verified signatures."""
+    """A worker pipeline that emits its jobs as `Verify` effects and caches the verified signatures."""
 
     def __init__(self, context: MemberContext, verifier: Verifier, workers: int, min_items: int) -> None:
         super().__init__(workers, CAPACITY, JOB_ITEMS, JOB_TIMEOUT_MS)
@@ -64,7 +70,10 @@ class SignaturePipeline(WorkerPipeline[PeerFrame | SignedBytes]):
 
 
 def valid_signatures(job: Verify, codec: PeerCodec | None, verify: VerifySignature) -> list[SignedBytes]:
-    """Run a job in a worker and return its valid signatures. Without a codec, verify only client signatures."""
+    """Run a job in a worker and return its valid signatures.
+
+    Without a codec, verify only client signatures.
+    """
     valid: list[SignedBytes] = []
 
     def note(public_key: bytes, statement: bytes, signature: bytes) -> bool:

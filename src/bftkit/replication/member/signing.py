@@ -40,10 +40,16 @@ EXPLAINED_MS = 60_000
 """How long a signer's refusal remains visible in the member's status and diagnostics."""
 
 REFUSALS_IN_A_ROW = 4
-"""Number of consecutive refused votes that marks the signer as refusing. A few are normal after a restart."""
+"""Number of consecutive refused votes after which the signer's state becomes `REFUSING`.
+
+A few refusals are tolerated because they are normal after a restart.
+"""
 
 EXTRA_CAPACITY = 1_024
-"""Queue capacity beyond four statements per position of the engine's window. On overflow, the oldest is dropped."""
+"""Spare capacity of the signing queue, beyond four statements per position in the engine's window.
+
+If the queue overflows, the oldest statement is dropped.
+"""
 
 
 class SignerReport(Report, frozen=True, tag="signer"):
@@ -53,7 +59,10 @@ class SignerReport(Report, frozen=True, tag="signer"):
 
 
 class SignerRefusedReport(Report, frozen=True, tag="signer refused"):
-    """The signer refused a statement that the replica's own guard allowed. Reported at most once per response."""
+    """The remote signer refused a statement that the replica's own double-signing guard allowed.
+
+    This report is emitted at most once per signer response.
+    """
 
     statement: Statement
 
@@ -79,11 +88,14 @@ class SigningQueue:
         self._refusals = self._dropped = self._answers = self._latency_ms = self._total_latency_ms = 0
         self._state = SignerState.READY
         self.problem: str = ""
-        """Why the signer is not signing in time; empty if it is healthy."""
+        """Why the signer is not signing in time, or an empty string if it is healthy."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Advance the signer to the new epoch. Queued messages are dropped, as the old epoch's end is certified."""
+        """Advance the signer to the new epoch.
+
+        Queued messages are dropped, as the old epoch's end is certified.
+        """
         self._dropped += len(self._waiting)
         self._waiting.clear()
         self._signatures.clear()
@@ -93,7 +105,7 @@ class SigningQueue:
         self._must_ask = True
 
     def put(self, output: Send | Broadcast) -> None:
-        """Queue a message if it needs a new signature; otherwise send it immediately."""
+        """Send a message immediately, or queue it if it needs a new signature."""
         message = output.message
         if not isinstance(message, SignedMessage) or getattr(message, "signature", None):
             self._send(output)
@@ -125,7 +137,7 @@ class SigningQueue:
     # -- requests ---------------------------------------------------------------------------------
 
     def probe(self) -> None:
-        """Schedule a request for this turn if the signer has been idle for `PROBE_MS`."""
+        """Schedule a health probe if the remote signer has been idle for `PROBE_MS`."""
         self._must_ask |= self._open is None and self._context.now - self._asked_at >= PROBE_MS
 
     def end_turn(self) -> None:
@@ -192,7 +204,10 @@ class SigningQueue:
                 self._enter(SignerState.READY, "")
 
     def _invalid(self, request: SignRequest, answer: SignAnswer) -> str:
-        """Return why a signer's response is invalid, or "". A bad signature would make this member look faulty."""
+        """Return why the signer's response is invalid, or an empty string if it is valid.
+
+        The signatures are verified because sending a bad signature would make this member look faulty.
+        """
         if len(answer.results) != len(request.statements):
             return "its response has the wrong number of results"
         settings, verify = self._context.settings, self._verifier.verify

@@ -1,4 +1,4 @@
-"""Keep a member from skipping a log entry alone.
+"""Prevent a member from skipping a log entry unless a quorum skips it too.
 
 A member that skips an entry which the others execute gets a different state. The handshake connects only members with
 the same `node.skip`, but a member needs no connection to replay its own log. So execution pauses before the first
@@ -16,20 +16,29 @@ ApplyJob = Execute | SaveSnapshot | InstallSnapshot
 
 
 class SkipGate:
-    """Holds back apply jobs, in order, until a quorum is connected. The replica bounds the number of jobs."""
+    """Holds back apply jobs, in order, until a quorum is connected.
+
+    The replica bounds the number of jobs.
+    """
 
     def __init__(
         self, context: MemberContext, replica: Replica, skip: Iterable[tuple[int, int]], executed: int
     ) -> None:
-        """Find the first entry to skip after height `executed`. `skip` contains pairs of height and index."""
+        """Find the first entry to skip after height `executed`.
+
+        `skip` contains pairs of height and index.
+        """
         self._context = context
         self._replica = replica
         self.height: int | None = min((at for at, index in skip if at > executed and index != READS), default=None)
-        """The first height that needs a quorum; None if there is none, or once a quorum has been connected."""
+        """The first height whose execution requires a connected quorum.
+
+        The value is None if no entry is skipped or a quorum has already connected.
+        """
         self.held: list[ApplyJob] = []
 
     def put(self, job: ApplyJob) -> None:
-        """Pass a job on to the driver, or hold it."""
+        """Pass an apply job to the driver, unless the job must wait for a quorum."""
         skips = self.height is not None and isinstance(job, Execute) and job.first_height + len(job.refs) > self.height
         (self.held if self.held or skips else self._context.effects).append(job)
 
@@ -47,6 +56,6 @@ class SkipGate:
             self.height, self.held = None, []
 
     def reason(self) -> str:
-        """Explain to operators why execution is blocked; return an empty string if it is not."""
+        """Return why execution is blocked, or an empty string if no jobs are being held."""
         reason = f"it is waiting for a quorum of members with the same node.skip before executing height {self.height}"
         return reason if self.held else ""

@@ -1,4 +1,4 @@
-"""The timers of a member: a heap of deadlines."""
+"""A heap of deadlines that implements a member's timers."""
 
 from collections.abc import Hashable, Iterator
 from heapq import heapify, heappop, heappush
@@ -11,11 +11,14 @@ COMPACTION_FLOOR = 16
 
 
 class TimerHeap(Generic[K]):
-    """Deadlines of named timers; setting a name again replaces its deadline.
+    """Stores the deadlines of named timers.
 
-    It has no clock: the caller passes the time, in integer milliseconds of any monotonic clock. Cancelled and replaced
-    entries stay in the heap until they reach its top. When they outnumber the active ones, the heap is rebuilt. So its
-    size is at most twice the number of active timers plus a constant, and each operation takes O(log n) amortised.
+    Setting a timer again replaces its deadline. The heap has no clock, so the caller passes the monotonic time in
+    integer milliseconds.
+
+    Cancelled and replaced entries stay in the heap until they reach the top or outnumber the active timers, which
+    triggers a rebuild. The size is therefore at most twice the number of active timers plus a constant, and each
+    operation takes O(log n) amortised time.
     """
 
     __slots__ = ("_heap", "_live", "_order")
@@ -46,7 +49,7 @@ class TimerHeap(Generic[K]):
         self._compact()
 
     def cancel(self, key: K) -> bool:
-        """Cancel a timer; return whether it was active."""
+        """Cancel a timer and return whether it was active."""
         if self._live.pop(key, None) is None:
             return False
         self._compact()
@@ -70,7 +73,7 @@ class TimerHeap(Generic[K]):
         self._compact()  # with fewer active timers, the stale entries may now outnumber them
 
     def next_deadline(self) -> int | None:
-        """Return the earliest deadline in milliseconds, or None without timers."""
+        """Return the earliest deadline in milliseconds, or None if no timer is active."""
         heap, live = self._heap, self._live
         while heap:
             deadline_ms, order, key = heap[0]

@@ -1,4 +1,4 @@
-"""An observer's log: verify, store and execute the commits that sources supply, across epochs."""
+"""Verify, store and execute the commits that an observer receives from its sources."""
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -33,7 +33,7 @@ from bftkit.replication.replica.sync.checkpoints import PendingSnapshots
 from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog, SnapshotSchedule
 
 MAX_UNMATCHED = 64
-"""Maximum number of unmatched local checkpoints, and likewise of unmatched certificates."""
+"""Maximum number of local checkpoints that may wait for a certificate, and vice versa."""
 
 
 class ComparedCheckpoints:
@@ -41,14 +41,17 @@ class ComparedCheckpoints:
 
     def __init__(self, stable: CheckpointCertificate) -> None:
         self.stable: CheckpointCertificate = stable
-        """The newest certificate that the state has matched."""
+        """The newest checkpoint certificate that matched the local state."""
         self.newest: int = stable.position
         """Position of the newest certificate received."""
         self._own: dict[int, Checkpoint] = {}
         self._certified: dict[int, CheckpointCertificate] = {}
 
     def recover(self, certificate: CheckpointCertificate) -> None:
-        """Restore a stable checkpoint from the log. The newest checkpoint is compared again after replay."""
+        """Restore a stable checkpoint from the log.
+
+        The newest checkpoint is compared again after replay.
+        """
         if certificate.position > self.stable.position:
             self.stable, self.newest = certificate, max(self.newest, certificate.position)
             self._certified = {certificate.position: certificate}
@@ -72,7 +75,7 @@ class ComparedCheckpoints:
         self._certified = {at: each for at, each in self._certified.items() if at <= position}
 
     def take_pair(self, position: int) -> tuple[Checkpoint, CheckpointCertificate] | None:
-        """Remove and return the local checkpoint and the certificate at `position`; None unless both are present."""
+        """Remove and return the local checkpoint and the certificate at `position`, or None if either is missing."""
         if position in self._own and position in self._certified:
             return self._own.pop(position), self._certified.pop(position)
         return None
@@ -80,7 +83,7 @@ class ComparedCheckpoints:
 
 class _LoggedRun(NamedTuple):
     last: int
-    """The run's last effective position. Commits after the end of the epoch are excluded."""
+    """The last position in the commit run that lies within its epoch."""
     run: CommitRun
 
 
@@ -94,10 +97,13 @@ class LoggedBody(NamedTuple):
 
 
 class ObservedChain:
-    """The verified part of a group's history. Effects for the driver accumulate in `outputs`."""
+    """The verified part of a group's history.
+
+    Effects for the driver accumulate in `outputs`.
+    """
 
     def __init__(self, epochs: KnownEpochs, settings_in: Callable[[Genesis], ReplicaSettings]) -> None:
-        """Create a chain; call `recover` before using it.
+        """Create an empty chain, which must be initialised with `recover` before use.
 
         `settings_in` returns the settings of an arbitrary member of an epoch. It raises if the engine or the
         application is not installed.
@@ -106,7 +112,7 @@ class ObservedChain:
         self._settings_in = settings_in
         self.outputs: list[Any] = []
         self.halted: str = ""
-        """Why the observer has stopped permanently; empty while it is running."""
+        """Why the observer has stopped permanently, or an empty string while it is running."""
         self.snapshots: list[tuple[CheckpointCertificate, MerkleRoot]] = []
         """The durable snapshots, newest first."""
         self.bodies: dict[bytes, LoggedBody] = {}
@@ -121,7 +127,9 @@ class ObservedChain:
         records: Iterable[LoggedRecord],
         next_index: int,
     ) -> None:
-        """Restore the chain from a snapshot and the log. `head` is None if there is no snapshot.
+        """Restore the chain from a snapshot and the log.
+
+        `head` is None if there is no snapshot.
 
         Raises:
             ConfigurationError: If a member wrote the log, or the observer cannot run one of its epochs.
@@ -191,7 +199,7 @@ class ObservedChain:
         """The position of each batch whose body is needed, in order."""
         self._is_sealed = False
         self._certified: CertifiedLog | None = None
-        """The epoch's remaining commits, if they must be verified against the handoff; otherwise None."""
+        """The epoch's remaining commits, or None unless they must be verified against the epoch handoff."""
         self._follow_handoff(epoch)
         try:
             self.settings: ReplicaSettings = self._settings_in(genesis)
@@ -242,7 +250,7 @@ class ObservedChain:
         return self.epochs.geneses[epoch].config.fault_model is FaultModel.CRASH
 
     def why_unavailable(self) -> str:
-        """Return why the state cannot be served to clients or observers, or an empty string if it can."""
+        """Return why the state cannot be served to clients or observers, or an empty string if it is available."""
         return self.halted or (NO_STATE if self.commits.lacks_state else "")
 
     @property
@@ -252,7 +260,10 @@ class ObservedChain:
         return Reached(len(self.transitions), position, self.checkpoints.newest)
 
     def request(self) -> FetchSupply:
-        """Return the request for what is needed next. It changes whenever something useful has arrived."""
+        """Build a fetch request for the data that the observer needs next.
+
+        The request changes whenever useful data arrives.
+        """
         if self.commits.lacks_state:
             return FetchSupply(self.reached, needs_state=True)
         if self._certified is not None and self._certified.missing and not self._missing:
@@ -260,7 +271,10 @@ class ObservedChain:
         return FetchSupply(self.reached, tuple(ref.digest for ref in islice(self._missing, MAX_LISTED)))
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
-        """Yield the commit runs that cover the positions in `(after, last]`. Signed runs are never split."""
+        """Yield the commit runs that cover the positions in `(after, last]`.
+
+        Signed runs are never split.
+        """
         for end, run in islice(self._runs, bisect_right(self._runs, after, key=attrgetter("last")), None):
             if after >= last:
                 return
@@ -268,19 +282,29 @@ class ObservedChain:
             after = end
 
     def body_ref(self, digest: bytes) -> BatchRef | None:
-        """Return the reference of a stored body."""
+        """Return the batch reference for `digest`, or None if the body is not stored."""
         return self.bodies[digest].ref if digest in self.bodies else None
 
     # -- what sources supply ----------------------------------------------------------------------
 
     def take(self, supply: Supply) -> str | None:
-        """Verify and add supplied data; return why it is invalid, or None. The caller must hold a lease."""
+        """Verify the data from a source and add it to the chain.
+
+        The caller must hold an epoch lease.
+
+        Returns:
+            Why the data is invalid, or None if it is valid.
+        """
         problem = self._take_runs(supply.runs, supply.parent) or self._take_bodies(supply.bodies)
         self._advance()
         return problem or self._take_certificate(supply.stable)
 
     def take_links(self, links: Sequence[EpochTransition]) -> str | None:
-        """Verify and add new epoch transitions; return why a transition is invalid, or None."""
+        """Verify and add new epoch transitions.
+
+        Returns:
+            Why a transition is invalid, or None if all are valid.
+        """
         for link in links:
             if link.config.epoch > len(self.transitions):
                 if problem := self.epochs.link_problem(link):
@@ -301,7 +325,7 @@ class ObservedChain:
         return is_open and run.entries[0].position <= self.commits.position + 1 <= run.entries[-1].position
 
     def _take_page(self, certified: CertifiedLog, page: CommitRun, parent: bytes) -> str | None:
-        """Add positions that lead to a certified hash, and log those that continue the log."""
+        """Verify a page of commits against a certified hash, and append any commits that extend the log."""
         if problem := self.epochs.proofs_problem(self.settings, page):
             return problem
         if certified.add(parent, page.entries):
@@ -313,7 +337,11 @@ class ObservedChain:
         return None
 
     def _discard_invalid_log(self) -> int:
-        """Discard a log that contradicts the handoff, so that a snapshot is fetched; return the last valid height."""
+        """Discard a log that contradicts the epoch handoff, so that a snapshot is fetched instead.
+
+        Returns:
+            The last valid height.
+        """
         commits, later = self.commits, self.transitions[self.settings.epoch :]
         commits.certified_height = self.certified_height
         commits.skip_to_checkpoint(later[0].start)
@@ -389,7 +417,11 @@ class ObservedChain:
         self._compare(end.position)
 
     def _execute_next(self) -> bool:
-        """Pass the next position to the application; return False if its commit or a batch body is missing."""
+        """Pass the next log position to the application.
+
+        Returns:
+            False if the commit or one of its batch bodies is missing.
+        """
         commits, settings, changes = self.commits, self.settings, ChangeStateMachine(self.changes.state)
         if commits.next_refs is None:
             return False
@@ -418,7 +450,10 @@ class ObservedChain:
         return True
 
     def _seal(self, height: int) -> None:
-        """End the epoch at `height`. Later commits have no effect, even if their proofs are valid."""
+        """End the epoch at `height`.
+
+        Later commits have no effect, even if their proofs are valid.
+        """
         position = self.commits.next_position
         self.commits.truncate_at_epoch_end(position, height)
         place = bisect_right(self._runs, position - 1, key=attrgetter("last"))
@@ -438,7 +473,10 @@ class ObservedChain:
             self._compare(position)
 
     def _compare(self, position: int) -> None:
-        """Make a checkpoint stable once it is both executed and certified; stop if the two differ."""
+        """Mark a checkpoint as stable once it is both executed and certified.
+
+        If the local checkpoint differs from the certified checkpoint, the observer stops.
+        """
         if (pair := self.checkpoints.take_pair(position)) is None:
             return
         own, certificate = pair

@@ -1,4 +1,7 @@
-"""Verify that data belongs to the group's history. An observer never trusts its sources."""
+"""Verify that data belongs to the group's history.
+
+An observer never trusts its sources.
+"""
 
 from collections.abc import Iterable
 
@@ -30,7 +33,7 @@ class KnownEpochs:
         self.links: tuple[EpochTransition, ...] = ()
         self.geneses: list[Genesis] = [first]
         self._signers: list[tuple[Membership, bytes]] = [(first.config.membership(), first.domain())]
-        """Members and domain of each epoch."""
+        """The membership and signature domain for each epoch."""
 
     def add(self, link: EpochTransition) -> None:
         """Append a verified transition."""
@@ -57,7 +60,10 @@ class KnownEpochs:
         return problem or self._claims_problem(epoch, certificate.certificate.claims())
 
     def proofs_problem(self, settings: ReplicaSettings, run: CommitRun) -> str | None:
-        """Return why a commit run is malformed or has an invalid proof, or None. Members apply the same checks."""
+        """Return why a commit run is malformed or has an invalid proof, or None.
+
+        Members apply the same checks.
+        """
         if len(fit_one_message(run.entries)) < len(run.entries):
             return "commit run is too long"  # with its bodies it might not fit into an answer to the next observer
         message = Commits(run.entries, 0, run.epoch)
@@ -72,7 +78,11 @@ class KnownEpochs:
         return None if self._verify(members.public_key(run.signer), run.statement(domain), run.signature) else FORGED
 
     def has_correct_signer(self, certificate: CheckpointCertificate) -> bool:
-        """Return whether a transition, or a member that is correct in the newest epoch, backs a valid certificate."""
+        """Return whether a verified certificate can still be trusted.
+
+        It can be trusted if it is the start of an epoch, or if its signers include a correct member of the newest
+        epoch.
+        """
         votes, then = certificate.certificate, self.geneses[epoch_at(self.links, certificate.position)]
         return votes is None or includes_correct_member(votes.signers, then.config, self.geneses[-1].config)
 

@@ -33,7 +33,10 @@ class _Download:
 
 
 class Fetcher:
-    """Manages an observer's fetch requests: at most one per source, and usually only one in total."""
+    """Sends an observer's fetch requests and verifies the responses.
+
+    Each source has at most one outstanding request, and usually only one source is asked at a time.
+    """
 
     def __init__(self, context: MemberContext, chain: ObservedChain, sources: Sources, lease: ObserverLease) -> None:
         self._lease = lease
@@ -44,7 +47,7 @@ class Fetcher:
         self.installing: Neighbour | None = None
         """The source of the snapshot that the application is installing."""
         self._download_at: int | None = None
-        """When to fall back to a snapshot if no source supplies the log; None while the log is being supplied."""
+        """When to fall back to a snapshot if no source supplies the log, or None while the log is being supplied."""
         self._turn_ms = SILENCE_MS
         """Download timeout that applies while another source also offers a snapshot.
 
@@ -109,7 +112,7 @@ class Fetcher:
         return self._chain.epochs.certificate_problem(certificate)
 
     def _is_proven(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
-        """Return whether the size and hash of an offered snapshot are proven; see `StateTransfer`."""
+        """Return whether the size and hash of an offered snapshot are proven (see `StateTransfer`)."""
         is_certified = certifies_bytes(certificate.checkpoint, head) and self._chain.epochs.has_correct_signer(
             certificate
         )
@@ -125,7 +128,7 @@ class Fetcher:
         return has.exceeds(request.after) and has.position >= request.through and self._lease.is_valid
 
     def ask(self) -> None:
-        """Send any requests for blocks or snapshot chunks that are due."""
+        """Send any block or snapshot chunk requests that are due."""
         now, reached, placed = self._context.now, self._chain.reached, self._sources.placed
         for source in placed:
             if source.offer is not None and source.offer[0].position <= reached.position:
@@ -180,7 +183,10 @@ class Fetcher:
         return download
 
     def _begin(self, offering: list[Neighbour]) -> _Download:
-        """Start a download. Prefer a partly downloaded snapshot, then a member's snapshot, then the newest."""
+        """Choose a snapshot offer and start downloading it.
+
+        A partly downloaded snapshot is preferred, then a member's snapshot, then the newest snapshot.
+        """
         old = self._download
         begun = None if old is None else (old.certificate.checkpoint, old.head)
         offers = [(source, *source.offer) for source in offering if source.offer is not None]

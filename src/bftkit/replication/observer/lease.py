@@ -1,8 +1,8 @@
-"""The epoch lease of an observer, and the requests that it relays for other observers; see `reconfig.lease`.
+"""Maintain an observer's epoch lease, and relay lease requests for other observers.
 
-An observer accepts no position and no snapshot without a lease, with any engine: only a lease shows that it knows all
-epochs, and so which keys it may still trust. It renews the lease while it is idle too, because the lease is also its
-only evidence that it is not cut off from the members.
+With any engine, an observer accepts commits and snapshots only while it holds a lease (see `reconfig.lease`). Only a
+lease proves that the observer knows all epochs, and therefore which keys it may still trust. An idle observer renews
+its lease too, because it has no other evidence that it can still reach the members.
 """
 
 from bftkit.core.checkpoint import CheckpointCertificate
@@ -17,7 +17,7 @@ from bftkit.replication.observer.sources import VISIT_MS, Neighbour, ObserverEnv
 from bftkit.replication.replica.messages import EpochConfirmation, snapshot_digest
 
 RETRY_MS = 500
-"""Initial delay between lease requests. It doubles after each failure, up to `VISIT_MS`."""
+"""Initial delay between lease requests, which doubles after each failure up to `VISIT_MS`."""
 
 
 class ObserverLease:
@@ -53,7 +53,10 @@ class ObserverLease:
         return not self._chain.commits.position and len(self._other_schema) >= self._config.quorum.weak
 
     def confirms_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:
-        """Return whether f + 1 members have listed a snapshot; if not, request their current lists."""
+        """Return whether f + 1 members have listed a snapshot in their epoch confirmations.
+
+        If too few have, this method also requests fresh confirmations.
+        """
         digest = snapshot_digest(certificate, head)
         if sum(digest in listed for listed in self._snapshots.values()) >= self._config.quorum.weak:
             return True
@@ -61,7 +64,11 @@ class ObserverLease:
         return False
 
     def update(self) -> list[tuple[bytes, EpochConfirmation]]:
-        """Count the confirmations that have arrived, and renew the lease; return those to relay, by observer name."""
+        """Process the received epoch confirmations, and renew the lease if necessary.
+
+        Returns:
+            The confirmations to relay, each with the name of the observer that requested it.
+        """
         if self._config is not self._chain.newest.config:
             self._enter_epoch()
         relayed, before = list[tuple[bytes, EpochConfirmation]](), self._lease.renew_at
@@ -86,7 +93,10 @@ class ObserverLease:
         return relayed
 
     def _request(self) -> None:
-        """Request a lease through the nearest neighbour. After a failure, ask all neighbours, including new ones."""
+        """Request an epoch lease through the neighbour closest to the members.
+
+        After a failed attempt, all neighbours are asked, including newly connected neighbours.
+        """
         now, neighbours = self._context.now, sorted(self._sources.neighbours.values(), key=self._sources.distance)
         if neighbours and now >= self._asked_at + min(VISIT_MS, RETRY_MS << max(0, min(self._attempts - 1, 8))):
             receivers = neighbours if self._attempts else neighbours[:1]
@@ -100,7 +110,7 @@ class ObserverLease:
             self._sources.request_confirmations(neighbour, FetchConfirmations(self._lease.nonce(now)))
 
     def relay(self, name: bytes, message: FetchConfirmations) -> None:
-        """Forward the nonce of another observer to a neighbour that is near the members."""
+        """Forward another observer's lease request towards the members."""
         routes = [each for each in self._sources.neighbours.values() if each.connection.holder != name]
         share = name, message.hops > 0
         if routes and message.hops < MAX_HOPS and self._relay.admit(message.nonce, share, name, self._context.now):

@@ -61,7 +61,7 @@ class ObserverMachine:
         context.call_later(0, self._tick)
 
     def why_unavailable(self) -> str:
-        """Return why the state cannot be served to clients, or an empty string if it can."""
+        """Return why the state cannot be served to clients, or an empty string if it is available."""
         return self.chain.why_unavailable() or (
             "the observer is installing a snapshot" if self._fetcher.installing else ""
         )
@@ -91,17 +91,20 @@ class ObserverMachine:
         return lags or is_executing or self._fetcher.installing is not None
 
     def done(self, *results: effects.Result | GossipChunkRead) -> None:
-        """Queue the results of completed effects for the next turn."""
+        """Queue the results of completed effects for the next call to `turn`."""
         self._done.extend(results)
 
     def deadline(self) -> int | None:
-        """Return the monotonic time in milliseconds at which the next turn is due, or None if none is scheduled."""
+        """Return when `turn` must next be called, in monotonic milliseconds, or None if nothing is scheduled."""
         if self.chain.halted:
             return None
         return self.context.now if self._done or self.requests.is_ready else self.context.timers.next_deadline()
 
     def turn(self, now: int, *, only_results: bool = False) -> list[Any]:
-        """Process pending events and return the effects in order. See `MemberMachine.turn` for the arguments."""
+        """Process pending events and return the effects in order.
+
+        See `MemberMachine.turn` for the arguments.
+        """
         context = self.context
         context.now = now
         self.counters.turns += 1

@@ -21,7 +21,10 @@ from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.observer.sources import VISIT_MS, Neighbour, Sources, put_bounded
 
 SHARE_BYTES = RECEIVED_BYTES // 5
-"""Bytes that an observer may forward per heartbeat for its own clients. Other observers share an equal quota."""
+"""Maximum number of bytes that an observer forwards for its own clients per heartbeat interval.
+
+Downstream observers share a second quota of the same size.
+"""
 
 USED_PER_LEFT = 4
 """Maximum ratio of one observer's usage to the remaining relay quota, so that it cannot starve other observers."""
@@ -57,7 +60,7 @@ class RelayedRequests(ClientRequests):
         """Bytes forwarded for each downstream observer in the current period, by name."""
 
     def take(self) -> None:
-        """Check a bounded number of requests; the valid ones become `Submitted`."""
+        """Validate a bounded number of client requests, and queue the valid requests for forwarding."""
         self._take_turns(self._chain.settings.limits)
 
     def _lacks_state(self) -> bool:

@@ -37,24 +37,36 @@ from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.replica.messages import EpochConfirmation, FetchSnapshot, SnapshotChunk
 
 SOURCES = 3
-"""Number of sources that an observer keeps, at most one of them a member. Also the limit on concurrent visits."""
+"""Number of sources that an observer keeps, of which at most one is a member.
+
+The same number limits concurrent visits to other nodes.
+"""
 
 TICK_MS = 250
 VISIT_MS = 4_000
-"""Maximum interval between visits. The interval starts at `TICK_MS` and doubles while the sources are healthy."""
+"""Maximum interval between visits, which are brief connections to other potential sources.
+
+The interval starts at `TICK_MS` and doubles while the current sources are healthy.
+"""
 
 DELIVERY_TIMEOUT_MS = 1_500
-"""Time in which the sources must deliver what a neighbour has announced."""
+"""Timeout for the sources to deliver the blocks that a neighbour has announced."""
 
 SILENCE_MS = 10_000
-"""Time without a message, or without the answer to a request, after which a neighbour is replaced."""
+"""Timeout after which a neighbour is replaced if it is silent or has not answered a request."""
 
 BACKOFF_MS = 1_000
 MAX_BACKOFF_MS = 64_000
-"""Maximum delay before an address is redialled. The delay starts at `BACKOFF_MS` and doubles with each fault."""
+"""Maximum delay before an address is redialled.
+
+The delay starts at `BACKOFF_MS` and doubles with each fault.
+"""
 
 MAX_REFERRERS = 16
-"""Number of neighbours whose latest referrals are kept. Each list is used equally often, so none can dominate."""
+"""Number of neighbours whose latest referrals are kept.
+
+Each list is used equally often, so none can dominate.
+"""
 
 MAX_BACKOFF_ENTRIES = 1_024
 """Maximum number of entries in each backoff table: one for addresses and one for faulty neighbours."""
@@ -91,9 +103,9 @@ class ObserverEnvironment(msgspec.Struct, frozen=True, kw_only=True):
     """Returns the wall clock in Unix milliseconds."""
     public_key: bytes
     record: bytes
-    """The observer's encoded address record; empty if it cannot be dialled."""
+    """The observer's encoded address record, which is empty if the observer accepts no gossip connections."""
     open_record: Callable[[bytes], SignedAddress | None]
-    """Decodes an address record; None if it is malformed or forged."""
+    """A function that decodes an address record, or returns None if the record is malformed or forged."""
     seeds: tuple[str, ...]
     members: tuple[str, ...] = ()
     """Member addresses from the configuration."""
@@ -103,19 +115,22 @@ class ObserverEnvironment(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(eq=False)
 class Neighbour:
-    """A member or an observer that this observer has dialled. All times use the monotonic clock."""
+    """A member or an observer that this observer has dialled.
+
+    All times use the monotonic clock.
+    """
 
     connection: Connection
     address: str
     heard_at: int | None = None
-    """Time of the neighbour's last message; None if a message has arrived since the last tick."""
+    """Time of the neighbour's last message, or None if a message has arrived since the last tick."""
     have: Have | None = None
     has_slot: bool = False
     has_claimed: bool = False
     owes_referral: bool = True
     promised: Reached = field(default_factory=Reached)
     promised_at: int = 0
-    """When `promised` was recorded: the announced progress that the observer has yet to reach."""
+    """The time at which the neighbour's announced progress was recorded in `promised`."""
     is_ahead: bool = False
     """Whether the observer failed to reach the neighbour's announced progress in time."""
     useful_at: int = 0
@@ -128,12 +143,18 @@ class Neighbour:
     announced_epoch: int = 0
     """The epoch that the neighbour had announced when `request` was sent."""
     answer: Supply | SnapshotChunk | None = None
-    """The response to `request`, held until the next turn verifies it."""
+    """The response to `request`, while it is awaiting verification."""
     owed_confirmations: int = 0
-    """Number of epoch confirmations that the neighbour may still send. Each costs a signature verification."""
+    """Number of epoch confirmations that the neighbour may still send.
+
+    The number is limited because each confirmation costs a signature verification.
+    """
     took_ms: int = 0
     waited_ms: int = 0
-    """Decaying sum of the neighbour's recent response times. `took_ms` is the latest response time."""
+    """Decaying sum of the neighbour's recent response times.
+
+    `took_ms` is the latest response time.
+    """
     offer: tuple[CheckpointCertificate, MerkleRoot] | None = None
     """The snapshot that the neighbour offered instead of its log."""
 
@@ -163,13 +184,16 @@ class Sources:
         self._referred: dict[bytes, dict[bytes, SignedAddress]] = {}
         """The address records in each neighbour's latest referral, keyed by their encoding."""
         self._members: dict[bytes, tuple[SignedAddress, bytes]] = {}
-        """The newest record of each member's key, with its encoding."""
+        """The newest address record for each member and its encoded form, by public key."""
         self._redial_at: dict[str, int] = {}
         self._banned: dict[bytes, tuple[int, int]] = {}
         """The expiry time and duration of the ban on each faulty neighbour, by `identity`."""
         self._pause_ms, self._visit_at, self._visits_member = TICK_MS, context.now, False
         self._settled = self._settling = self._settles_at = 0
-        """The executed positions one and two periods ago. A source below `_settled` is lagging or withholding."""
+        """The executed positions one and two periods ago.
+
+        A source below `_settled` is lagging or withholding.
+        """
 
     # -- accessors --------------------------------------------------------------------------------
 
@@ -204,7 +228,11 @@ class Sources:
         return self._is_member_key(neighbour.connection.public_key)
 
     def identity(self, connection: Connection) -> bytes:
-        """Return a member's key, or else the name in the certificate: an observer can make new keys at will."""
+        """Return a stable identity for the node at the other end of a connection.
+
+        A member is identified by its public key. An observer is identified by the name in its certificate, because it
+        can generate new keys at will.
+        """
         return connection.public_key if self._is_member_key(connection.public_key) else connection.holder
 
     @property
@@ -244,7 +272,7 @@ class Sources:
             self.drop(visited[0], "the visit is over")
 
     def disconnect(self, connection: Connection) -> None:
-        """Forget a connection that has ended."""
+        """Unregister a closed connection."""
         neighbour = self.neighbours.pop(connection, None)
         if neighbour is not None and neighbour.has_slot:
             self.hurry()
@@ -267,7 +295,7 @@ class Sources:
         self._context.effects.append(SendGossip(neighbour.connection, message))
 
     def request_confirmations(self, neighbour: Neighbour, request: FetchConfirmations) -> None:
-        """Send a nonce to a neighbour, and stay connected for the answers."""
+        """Request epoch confirmations through a neighbour, and stay connected for the responses."""
         members = len(self._chain.newest.config.members)
         neighbour.owed_confirmations = min(neighbour.owed_confirmations + members, members * RELAYED_PER_SECOND)
         if not request.hops:
@@ -275,12 +303,15 @@ class Sources:
         self.send(neighbour, request)
 
     def take_confirmations(self) -> list[tuple[Neighbour, EpochConfirmation]]:
-        """Remove and return the confirmations that have arrived, each with its sender. They are not verified."""
+        """Remove and return the unverified epoch confirmations, each with the neighbour that sent it."""
         taken, self._confirmations = self._confirmations, []
         return taken
 
     def receive(self, connection: Connection, payloads: Iterable[bytes | memoryview]) -> None:
-        """Decode and handle a neighbour's messages. Responses are verified in the next turn."""
+        """Decode and handle a neighbour's messages.
+
+        Fetch responses are only stored here, and `Fetcher` verifies them later.
+        """
         for payload in payloads:
             neighbour = self.neighbours.get(connection)
             if neighbour is None:
@@ -345,7 +376,10 @@ class Sources:
             self.send(neighbour, ClaimSlot())
 
     def tick(self, *, is_busy: bool) -> None:
-        """Evaluate all neighbours and start a visit if one is due. Lag triggers no new claim while `is_busy`."""
+        """Evaluate all neighbours, and visit another potential source if a visit is due.
+
+        If `is_busy` is true, the observer is causing its own lag, so the lag triggers no claim for a serving slot.
+        """
         now = self._context.now
         if now >= self._settles_at:
             self._settles_at = now + VISIT_MS
@@ -388,7 +422,7 @@ class Sources:
     # -- visits -----------------------------------------------------------------------------------
 
     def hurry(self) -> None:
-        """Bring the next visit forward, starting with a member, because the current sources may not suffice."""
+        """Look for other sources sooner, starting with a member, because the current sources may not suffice."""
         if self._pause_ms == VISIT_MS:
             self._visits_member = False
         self._pause_ms, self._visit_at = TICK_MS, min(self._visit_at, self._context.now + TICK_MS)

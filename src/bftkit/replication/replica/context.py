@@ -46,7 +46,10 @@ class ReplicaContext:
         step_index: int,
         first: EpochConfig,
     ) -> None:
-        """Create the context from recovered state; `first` is the configuration of the replica's first epoch."""
+        """Create the context from recovered state.
+
+        `first` is the configuration of the replica's first epoch.
+        """
         self.settings: ReplicaSettings = settings
         """The replica's settings for the current epoch."""
         self.transitions: tuple[EpochTransition, ...] = transitions
@@ -54,7 +57,7 @@ class ReplicaContext:
         self.now: int = 0
         """The monotonic clock in milliseconds."""
         self.halted: str = ""
-        """Why this replica has stopped permanently; empty while it is running."""
+        """Why this replica has stopped permanently, or an empty string while it is running."""
         self.next_index: int = next_index
         """Log index of the next record."""
         self.step_index: int = step_index
@@ -85,7 +88,7 @@ class ReplicaContext:
         self._outputs.extend(outputs)
 
     def take_outputs(self) -> list[ReplicaOutput]:
-        """End the step: remove and return its outputs."""
+        """Remove and return the outputs of the current step."""
         outputs, self._outputs = self._outputs, []
         return outputs
 

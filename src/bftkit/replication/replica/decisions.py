@@ -39,7 +39,10 @@ class Decisions:
         """
 
     def decide(self, entry: CommitEntry) -> None:
-        """Log the next decided position, whether the engine decided it or a peer proved it, and execute it."""
+        """Log the next commit and schedule its execution.
+
+        The commit may come from the local engine or from a peer.
+        """
         refs = self._commits.add(entry, self._context.append(RecordKind.COMMIT, entry, barrier=False))
         self._budget.on_decided(refs)
         self._dissemination.on_decided(entry, refs)

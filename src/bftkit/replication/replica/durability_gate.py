@@ -52,7 +52,10 @@ class DurabilityGate:
         return len(self._waiting)
 
     def submit(self, outputs: Iterable[ReplicaOutput]) -> list[ReplicaOutput]:
-        """Submit outputs in order and return those that can be performed now. `durable` releases the rest."""
+        """Submit outputs in order and return those that can be performed now.
+
+        `durable` releases the rest.
+        """
         ready: list[ReplicaOutput] = []
         for output in outputs:
             kind = type(output)

@@ -42,7 +42,10 @@ from bftkit.replication.replica.signing_guard import SigningGuard
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
 MAX_QUEUED_INPUTS = 4_096
-"""Maximum number of queued inputs for a paused engine. Excess messages are dropped; their senders retransmit them."""
+"""Maximum number of queued inputs for a paused engine.
+
+Excess messages can be dropped because their senders retransmit them.
+"""
 
 ENGINE_TIMER = "engine/"
 """Name prefix that distinguishes engine timers from replica timers."""
@@ -87,7 +90,7 @@ class EngineHost:
             Reject: self.report_misbehaviour,
             **self._requests,
         }
-        """The handler of each engine output; `_perform` records `Persist` itself."""
+        """The handler for each engine output type except `Persist`, which `_perform` handles directly."""
 
     # -- epochs ---------------------------------------------------------------------------------------------------
 
@@ -104,29 +107,38 @@ class EngineHost:
         self.start()
 
     def start(self) -> None:
-        """Start the engine, now or as soon as enough members have returned this replica's marks."""
+        """Start the engine, unless too few members have echoed this replica's progress mark."""
         self.is_pending = self._incarnations.awaits_marks
         if not (self.is_pending or self.guard.epoch_closed):
             self._perform(self.engine.start(self._context.now))
 
     def close_epoch(self) -> None:
-        """Stop signing anything but the handoff in this epoch, and notify the engine ahead of all queued inputs."""
+        """Close the current epoch, so that only the epoch handoff may still be signed.
+
+        The engine is notified ahead of all queued inputs.
+        """
         self.guard.close_epoch()
         self.inputs.appendleft(EpochEnded(self._context.now, self._commits.position))
 
     # -- inputs ---------------------------------------------------------------------------------------------------
 
     def queue(self, event: EngineInput) -> None:
-        """Queue an input for the engine. It is delivered in the same step unless the engine is paused."""
+        """Queue an input for the engine.
+
+        The input is delivered in the same step unless the engine is paused.
+        """
         self.inputs.append(event)
 
     def receive(self, event: Received) -> None:
-        """Queue an engine message, or drop it if voting is paused or the queue is full. Engines retransmit."""
+        """Queue a peer's message for the engine.
+
+        If voting is paused or the queue is full, the message is dropped. This is safe because engines retransmit.
+        """
         if not self._stall.voting_paused and len(self.inputs) < MAX_QUEUED_INPUTS:
             self.inputs.append(event)
 
     def deliver(self) -> bool:
-        """Deliver queued inputs to the engine and perform its outputs; return whether any input was delivered.
+        """Deliver the queued inputs to the engine, and return whether any input was delivered.
 
         After a pause, inputs about decisions come first. In order of arrival, a leader would learn of old batches
         before it learns that they are decided, and would propose them again at positions that are taken.
@@ -172,7 +184,7 @@ class EngineHost:
             self._context.emit(AccusedReport(f"member {evidence.signer} signed conflicting statements", evidence))
 
     def _perform(self, outputs: list[EngineOutput]) -> None:
-        """Turn the outputs of one engine step into outputs of the replica, in the same order.
+        """Convert the outputs of one engine step into replica outputs, preserving their order.
 
         All `Persist` records of the step and the newly signed slots become one log record, so that a crash cannot keep
         one without the other. The combined record is emitted at the first `Persist` or signed message. Persisting early
@@ -218,7 +230,11 @@ class EngineHost:
                 self._context.emit(ViewReport(f"view {status.view}, {status.mode}", status.view, status.leader))
 
     def _admit_signatures(self, outputs: list[Any]) -> tuple[list[EngineOutput], list[Statement]]:
-        """Check messages with the signing guard; return the refused outputs and the new statements."""
+        """Check outgoing messages against the double-signing guard.
+
+        Returns:
+            The refused outputs, and the new statements that must be logged.
+        """
         refused: list[EngineOutput] = []
         new_slots: list[Statement] = []
         for output in outputs:

@@ -29,9 +29,9 @@ class ExplainedParts(NamedTuple):
     mempool: Mempool
     tracks: Tracks
     silent_clocks: tuple[ReplicaIndex, ...] = ()
-    """The members whose clock readings the next batch waits for."""
+    """The members whose clock readings the next batch is waiting for."""
     held: str = ""
-    """Why commits are held, see `CommitGate.problem`."""
+    """Why commits are being held back, as reported by `CommitGate.problem`."""
 
 
 def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts) -> list[str]:

@@ -19,10 +19,13 @@ from bftkit.protocol.reconfig.governance import Agenda
 
 
 class Submission(msgspec.Struct, frozen=True, gc=False):
-    """One client request. The node has verified its signature."""
+    """A client request whose signature the node has verified."""
 
     token: int
-    """The runtime's identifier for this request, echoed by `Refuse`; 0 if the request may no longer be refused."""
+    """The runtime's identifier for this request, which `Refuse` echoes.
+
+    The token is 0 if the request may no longer be refused.
+    """
     key: bytes
     """Identifies the request, so that this replica does not put it into two batches."""
     data: bytes
@@ -32,11 +35,14 @@ class Submission(msgspec.Struct, frozen=True, gc=False):
     client: bytes = b""
     """The name in the client's certificate, used for fair queueing."""
     is_read: bool = False
-    """Whether the request is a read. Reads are batched separately from commands."""
+    """Whether the request is a read.
+
+    Reads are batched separately from commands.
+    """
 
 
 class Submitted(msgspec.Struct, frozen=True, gc=False):
-    """Clients submitted these requests since the last turn of the replica loop."""
+    """Client requests that have arrived since the previous iteration of the replica loop."""
 
     now: int
     submissions: tuple[Submission, ...]
@@ -51,13 +57,16 @@ class Executed(msgspec.Struct, frozen=True, gc=False):
     """The state root at this position, if `Execute` requested the roots."""
     sessions_root: bytes | None = None
     quick_commands: int | None = None
-    """Recent number of commands that the application executes in the target time for a batch; None if not measured."""
+    """Number of commands that the application can currently execute within the target time for a batch.
+
+    The value is None if the execution speed has not been measured.
+    """
     time_ms: int = 0
     """The agreed time of the state, in Unix milliseconds."""
     next_due_ms: int | None = None
-    """Due time of the application's earliest timer, in Unix milliseconds; None if no timer is set."""
+    """Due time of the application's earliest timer, in Unix milliseconds, or None if no timer is set."""
     agenda: Agenda | None = None
-    """The application's pending governance work; None unless it governs the group or accepts evidence."""
+    """The application's pending governance work, or None unless it governs the group or accepts evidence."""
     snapshot_root: bytes = b""
     """The value for `Checkpoint.snapshot_root`, if `Execute` requested the roots."""
 
@@ -84,7 +93,10 @@ class SnapshotFetched(msgspec.Struct, frozen=True, gc=False):
 
 
 class ChunksLost(msgspec.Struct, frozen=True, gc=False):
-    """The locally stored chunks of a snapshot download were damaged or deleted. No peer is at fault."""
+    """The locally stored chunks of a snapshot download were damaged or deleted.
+
+    No peer is at fault.
+    """
 
     now: int
     head: MerkleRoot
@@ -97,7 +109,7 @@ class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
     certificate: CheckpointCertificate
     head: MerkleRoot
     problem: str = ""
-    """Why the snapshot was rejected; empty if it was installed."""
+    """Why the snapshot was rejected, or an empty string if it was installed."""
     changes: ChangeState | None = None
     """Pending reconfigurations in the installed state."""
     is_outdated: bool = False
@@ -109,7 +121,10 @@ class SnapshotInstalled(msgspec.Struct, frozen=True, gc=False):
 
 
 class OrderControlCommand(msgspec.Struct, frozen=True):
-    """An operator requests a reconfiguration. The command's structure and signatures are already verified."""
+    """An operator requests a reconfiguration.
+
+    The command's structure and signatures are already verified.
+    """
 
     now: int
     command: AnyControl
@@ -122,7 +137,7 @@ class EngineLoaded(msgspec.Struct, frozen=True):
     name: str
     spec: EngineSpec | None
     problem: str = ""
-    """Why the engine cannot be used here; empty if it can."""
+    """Why this node cannot use the engine, or an empty string if the engine was loaded."""
 
 
 class ChainProvided(msgspec.Struct, frozen=True):
@@ -145,7 +160,10 @@ class TimeWanted(msgspec.Struct, frozen=True):
 
 
 class ConfirmationsWanted(msgspec.Struct, frozen=True):
-    """A client or an observer needs signed confirmations of the epoch. A `SendConfirmation` follows for each member."""
+    """A client or an observer needs signed confirmations of the epoch.
+
+    A `SendConfirmation` follows for each member.
+    """
 
     now: int
     nonce: bytes

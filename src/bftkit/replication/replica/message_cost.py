@@ -19,15 +19,19 @@ LONE_MESSAGE_US = 40
 """Additional microseconds for a message that needs its own event loop iteration, as requests and responses do."""
 
 DATA_BYTES_PER_US = 300
-"""Bytes of raw data received in one microsecond: the socket, TLS, copies and SHA-256. Measured on a node that is
-flooded with chunks."""
+"""Bytes of raw data received per microsecond, including the socket, TLS, copying and SHA-256.
+
+The value was measured on a node that was flooded with snapshot chunks.
+"""
 
 FIELD_BYTES_PER_US = 100
-"""Bytes of small fields decoded, or collected and encoded, in one microsecond. Measured with 64 commits of PBFT."""
+"""Bytes of structured fields decoded or encoded per microsecond, as measured with 64 PBFT commits."""
 
 SIGNATURE_US = 50
-"""Nominal cost of verifying one uncached Ed25519 signature, in microseconds. Rate limits scale with the ratio of this
-value to the measured time."""
+"""Nominal cost of verifying one uncached Ed25519 signature, in microseconds.
+
+Rate limits scale with the ratio of this value to the measured time.
+"""
 
 
 KNOWN_SIGNATURE_US = 10
@@ -38,7 +42,10 @@ Measured with PBFT view changes that hold 256 certificates.
 
 
 LISTED_US = 2
-"""Microseconds to check and to look up one batch in an offer or a request. Estimated with lists of 512."""
+"""Cost of validating and looking up one batch listed in an offer or a fetch request, in microseconds.
+
+The value was estimated with lists of 512 batches.
+"""
 
 
 def listed_us(message: Any) -> int:
@@ -57,7 +64,7 @@ def signing_us(message: Any) -> int:
 
 
 def data_length(message: Any) -> int:
-    """Return how many bytes of a message are raw data, which cost less than its fields."""
+    """Return the size of a message's raw data, which is cheaper to process than structured fields."""
     match message:
         case BatchBody():
             return len(message.blob)

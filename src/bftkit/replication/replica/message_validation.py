@@ -51,7 +51,7 @@ from bftkit.replication.replica.rollback.incarnation import NO_MARK, ProgressMar
 from bftkit.replication.replica.settings import ReplicaSettings
 
 IsRedundant = Callable[[ReplicaSettings, ReplicaIndex, Any], bool]
-"""Predicate for messages that can no longer have any effect; see `EngineSpec.is_redundant`.
+"""Predicate for messages that can no longer have any effect (see `EngineSpec.is_redundant`).
 
 Its arguments are the epoch's settings, the sender and the message.
 """
@@ -104,7 +104,9 @@ def validate_message(
         return None
     if kind is EpochConfirmation:
         if message.epoch != settings.epoch or not message.is_signed(settings.membership, settings.domain, verify):
-            raise MalformedMessage("epoch confirmation has an invalid signature")
+            raise MalformedMessage(
+                f"the epoch confirmation from member {message.signer} is not validly signed for epoch {settings.epoch}"
+            )
         return message
     if kind is SnapshotAvailable:
         return _validate_snapshot_offer(settings, verify, message)
@@ -132,7 +134,10 @@ def _authorize(settings: ReplicaSettings, sender: ReplicaIndex, request: str) ->
 def _without_invalid_marks(
     settings: ReplicaSettings, verify: VerifySignature, sender: ReplicaIndex, message: PeerStatus
 ) -> PeerStatus:
-    """Remove progress marks with invalid signatures. This is not misbehaviour: the signer's key may have changed."""
+    """Remove progress marks with invalid signatures from a peer's status.
+
+    An invalid signature does not count as misbehaviour here, because the signer's key may have changed.
+    """
 
     def is_valid(mark: ProgressMark, signer: ReplicaIndex) -> bool:
         key = settings.membership.public_key(signer)
@@ -153,18 +158,25 @@ def _verify_claims(
     verify: VerifySignature,
     sender: ReplicaIndex | None = None,
 ) -> None:
-    """Verify signatures against an epoch's membership. A learner's signature is valid only in its own message."""
+    """Verify signatures against an epoch's membership.
+
+    A learner's signature is valid only in its own message.
+    """
     for signer, statement, signature in claims:
         # Indices of learners follow those of the members. Only a learner's own message may have the signature of a
         # learner.
         if not 0 <= signer < len(membership) and signer != sender:
-            raise MalformedMessage("a signer is not a member")
+            raise MalformedMessage(f"a signer is not a member: got index {signer} in a group of {len(membership)}")
         if not verify(membership.public_key(signer), statement_bytes(domain, statement), signature):
             raise MalformedMessage(f"invalid signature from {membership.name(signer)}")
 
 
 def _verify_links(genesis: Genesis, links: Sequence[EpochTransition], verify: VerifySignature) -> Genesis:
-    """Return the genesis to which a chain of epoch transitions leads; raise MalformedMessage if it is not valid."""
+    """Verify a chain of epoch transitions and return the genesis of its last epoch.
+
+    Raises:
+        MalformedMessage: If the chain is invalid.
+    """
     try:
         return verify_epoch_chain(genesis, links, verify)
     except BrokenChain as error:
@@ -183,7 +195,9 @@ def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature,
         return None
     genesis = _verify_links(known, message.links, verify)
     if genesis.config.epoch != message.epoch:
-        raise MalformedMessage(f"the transitions in a snapshot offer do not lead to its epoch {message.epoch}")
+        raise MalformedMessage(
+            f"the snapshot offer is for epoch {message.epoch}, but its transitions lead to epoch {genesis.config.epoch}"
+        )
     # No checkpoint certifies the start of an epoch. The transition to that epoch does, and `_verify_links` has verified
     # it.
     if message.certificate == CheckpointCertificate(genesis.start, None):

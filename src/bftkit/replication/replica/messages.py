@@ -26,7 +26,10 @@ MAX_LISTED = 512
 
 
 LINKS_BYTES = 56 * 1024
-"""Maximum size of the epoch transitions in one message. This leaves room for a certificate in the 64 KiB frame."""
+"""Maximum size of the epoch transitions in one message.
+
+This leaves room for a certificate in the 64 KiB frame.
+"""
 
 
 MAX_RECENT_SNAPSHOTS = 8
@@ -57,7 +60,10 @@ class OfferBodies(ReplicaMessage, frozen=True, tag="offer-bodies"):
 
 
 class Probe(ReplicaMessage, frozen=True, tag="probe"):
-    """Measures the round-trip time to a member, which echoes it. Like a proposal, it queues behind batches."""
+    """A message that a member echoes, so that the sender can measure the round-trip time.
+
+    Like a proposal, a probe queues behind batch bodies.
+    """
 
     sent_ms: Number
     """Send time on the probing member's monotonic clock, in milliseconds."""
@@ -78,7 +84,7 @@ class VotedPosition(ReplicaMessage, frozen=True, tag="voted"):
 
 
 class Ping(ReplicaMessage, frozen=True, tag="ping"):
-    """A heartbeat that also names the leader that the sender supports; see `member.leadership`."""
+    """A heartbeat that also names the leader that the sender supports (see `member.leadership`)."""
 
     is_fit: bool = False
     """Whether the sender votes in this message's epoch and can reach a quorum."""
@@ -89,13 +95,16 @@ class Ping(ReplicaMessage, frozen=True, tag="ping"):
     """Whether the receiver should answer."""
     answers: bool = False
     time_ms: Integer = 0
-    """In a reply, the sender's wall clock in Unix milliseconds. The value is unsigned and used only for metrics."""
+    """In a reply, the sender's wall clock in Unix milliseconds.
+
+    The value is unsigned and used only for metrics.
+    """
 
 
 class CheckpointVote(
     SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="checkpoint"
 ):
-    """The state roots of the sender after it executed everything up to a position (PBFT §4.3: CHECKPOINT)."""
+    """A vote for the sender's state roots at a checkpoint position (CHECKPOINT in PBFT §4.3)."""
 
     checkpoint: Checkpoint
     signature: Signature = b""
@@ -112,7 +121,10 @@ class StableCheckpoint(ReplicaMessage, frozen=True, tag="stable"):
 
 
 class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
-    """The sender's progress. Replicas send it on connecting, and after the last commit until all have converged."""
+    """The sender's replication progress.
+
+    Replicas send their status when they connect, and repeat it after the last commit until all have converged.
+    """
 
     position: Number
     height: Number
@@ -120,13 +132,16 @@ class PeerStatus(ReplicaMessage, frozen=True, tag="progress"):
     wants_reply: bool = False
     """Whether the receiver should reply with its status, because that status is unknown or has not converged."""
     mark: ProgressMark | None = None
-    """The sender's progress mark as of its last signature; None if it has signed nothing since it started."""
+    """The sender's progress mark as of its last signature, or None if it has signed nothing since it started."""
     receiver_mark: ProgressMark | None = None
-    """The newest mark of the receiver that the sender has stored, or `NO_MARK`; None in a broadcast."""
+    """The receiver's newest progress mark, as stored by the sender.
+
+    The value is `NO_MARK` if the sender has stored no mark, and None in a broadcast.
+    """
     is_away: bool = False
     """Whether the sender is stopping or temporarily unable to lead, so that members should not wait for it."""
     receiver_is_away: bool = False
-    """Whether the sender considers the receiver unavailable as a leader; False in a broadcast."""
+    """Whether the sender considers the receiver unavailable as a leader (always False in a broadcast)."""
 
 
 class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
@@ -134,7 +149,10 @@ class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
 
     after: Number
     through: Number = 0
-    """If not 0, the answer must end with this position: the sender verifies backwards from a certified hash."""
+    """The position at which the response must end, or 0 if any position will do.
+
+    The sender sets this field when it is verifying commits backwards from a certified hash.
+    """
 
 
 class FetchState(ReplicaMessage, frozen=True, tag="fetch-state"):
@@ -146,22 +164,19 @@ class FetchState(ReplicaMessage, frozen=True, tag="fetch-state"):
 
 
 class Commits(ReplicaMessage, frozen=True, tag="commits"):
-    """Decided positions in order, each with its proof; the answer to `FetchCommits`."""
+    """The response to `FetchCommits`, which contains consecutive commits with their proofs."""
 
     entries: Annotated[tuple[CommitEntry, ...], Meta(max_length=MAX_LISTED)]
     position: Number
     """The sender's last decided position."""
     epoch: Number = 0
-    """The epoch whose members signed the proofs. It must be the receiver's current epoch."""
+    """The epoch whose members signed the proofs, which must be the receiver's current epoch."""
     parent: Digest = ZERO_DIGEST
     """The commit hash before the first entry."""
 
 
 class SnapshotAvailable(ReplicaMessage, frozen=True, tag="snapshot"):
-    """The sender's log no longer contains the requested positions.
-
-    It offers a snapshot at a certified position instead.
-    """
+    """An offer of a certified snapshot, sent when the requested commits are no longer in the sender's log."""
 
     certificate: CheckpointCertificate
     head: MerkleRoot
@@ -176,7 +191,10 @@ class SnapshotAvailable(ReplicaMessage, frozen=True, tag="snapshot"):
 
 
 class ConfirmEpoch(ReplicaMessage, frozen=True, tag="confirm-epoch"):
-    """Request an `EpochConfirmation`. A member of a later epoch answers with the transitions instead."""
+    """Request an `EpochConfirmation`.
+
+    A member of a later epoch answers with the transitions instead.
+    """
 
     nonce: Digest
     wants_relay: bool = False
@@ -184,7 +202,10 @@ class ConfirmEpoch(ReplicaMessage, frozen=True, tag="confirm-epoch"):
 
 
 class EpochConfirmation(ReplicaMessage, frozen=True, tag="confirmation"):
-    """A member's signed statement that it was still in `epoch` when it received `nonce`. Any party may relay it."""
+    """A member's signed statement that it was still in `epoch` when it received `nonce`.
+
+    Any party may relay it.
+    """
 
     epoch: Number
     nonce: Digest
@@ -193,25 +214,28 @@ class EpochConfirmation(ReplicaMessage, frozen=True, tag="confirmation"):
     """The member's recent snapshots, which an observer counts as snapshot offers."""
     signature: RunSignature = b""
     first_schema: OptionalDigest = b""
-    """Digest of the initial schema. An observer with a different schema must not replay the log from the start."""
+    """Digest of the initial schema.
+
+    An observer with a different schema must not replay the log from the start.
+    """
 
     def covered(self, domain: bytes) -> bytes:
-        """Return the bytes that the member signs in the domain of the epoch."""
+        """Return the bytes that the signature covers, given the epoch's signature domain."""
         return b"bftkit/epoch\x00" + domain + canonical((self.epoch, self.nonce, self.snapshots, self.first_schema))
 
     def is_signed(self, members: Membership, domain: bytes, verify: VerifySignature) -> bool:
-        """Return whether the signer is a member of an epoch, and has signed this message in that epoch's domain."""
+        """Return whether this confirmation has a valid signature from one of `members` in `domain`."""
         return self.signer < len(members) and verify(
             members.public_key(self.signer), self.covered(domain), self.signature
         )
 
 
 class EpochTransitions(ReplicaMessage, frozen=True, tag="handoffs"):
-    """The transitions from the epoch of the receiver to later ones."""
+    """The certified transitions that lead from the receiver's epoch to later epochs."""
 
     links: Links
     state_is_behind: bool = False
-    """Whether the sender lacks the log of the earlier epochs, and its oldest snapshot is newer than `links` reach."""
+    """Whether the sender has trimmed the earlier epochs' log and only has snapshots from beyond `links`."""
 
 
 class FetchSnapshot(ReplicaMessage, frozen=True, tag="fetch-snapshot"):
@@ -219,7 +243,10 @@ class FetchSnapshot(ReplicaMessage, frozen=True, tag="fetch-snapshot"):
 
     position: Positive
     head: MerkleRoot
-    """Identifies the snapshot. Chunks from different encodings of the same state cannot be mixed."""
+    """Identifies the snapshot.
+
+    Chunks from different encodings of the same state cannot be mixed.
+    """
     number: Number
 
 
@@ -241,7 +268,7 @@ class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
     """The sender has work to do, but this epoch has decided nothing."""
 
     voting_paused: bool
-    """Whether the sender pauses voting, so that the members can sign the end of the epoch safely."""
+    """Whether the sender has paused voting, so that the members can safely abandon the epoch."""
 
 
 class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="ready"):
@@ -333,7 +360,7 @@ AnyReplicaMessage = (
     | ClockReading
     | TransitionVote
 )
-"""Every message between replicas; the codec's union."""
+"""The union of all engine-independent message types, from which the codec is built."""
 
 CROSS_EPOCH_MESSAGES = (
     FetchBodies,
@@ -347,8 +374,10 @@ CROSS_EPOCH_MESSAGES = (
     SnapshotChunk,
     EpochTransitions,
 )
-"""Messages that are valid between replicas in different epochs. Positions continue across epochs, and each proof
-inside names its epoch."""
+"""Messages that are valid between replicas in different epochs.
+
+Positions continue across epochs, and each proof inside names its epoch.
+"""
 
 LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions, PeerStatus)
 """Broadcasts that learners receive too."""
@@ -404,7 +433,10 @@ def _commits_problem(context: EngineContext, spec: EngineSpec, message: Commits)
 
 
 def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> str | None:
-    """Return why a message is malformed, or None. The caller verifies signatures."""
+    """Return why a message is malformed, or None.
+
+    The caller verifies signatures.
+    """
     match message:
         case OfferBodies():
             for ref in message.refs:

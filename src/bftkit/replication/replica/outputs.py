@@ -27,12 +27,15 @@ class Append(msgspec.Struct, frozen=True, gc=False):
     """
 
     kind: int
-    """The record type; see `bftkit.replication.replica.records.RecordKind`."""
+    """The record type (see `bftkit.replication.replica.records.RecordKind`)."""
     payload: tuple[bytes | memoryview, ...]
-    """The encoded record; empty to rewrite a batch body that is already stored."""
+    """The encoded record, or an empty tuple to rewrite a batch body that is already stored."""
     barrier: bool
     ref: BatchRef | None = None
-    """The batch, if the record is a body. Its `content` is the SHA-256 of the payload."""
+    """The batch reference, if the record is a batch body.
+
+    The reference's `content` is the SHA-256 of the payload.
+    """
     epoch: int = 0
     """Epoch to which the record belongs."""
 
@@ -46,25 +49,43 @@ runtime keeps more than one only if earlier checkpoints become stable without a 
 
 
 class Execute(msgspec.Struct, frozen=True, gc=False):
-    """Execute the batches of one decided position, in order and after all earlier positions. `Executed` follows."""
+    """Execute the batches at one decided position, in order and after all earlier positions.
+
+    The runtime responds with `Executed`.
+    """
 
     position: int
     first_height: int
-    """Height of the first batch. The remaining batches have consecutive heights."""
+    """Height of the first batch.
+
+    The remaining batches have consecutive heights.
+    """
     refs: tuple[BatchRef, ...]
     certificate: QuorumCertificate | None
     roots: bool
     """Whether `Executed` must contain the roots, because this position is a checkpoint."""
     snapshot: bool
-    """Whether to keep the state at this position in memory until it or a later one is saved. See `STATES_KEPT`."""
+    """Whether to keep the state at this position in memory for a snapshot.
+
+    The state is kept until it is saved or superseded (see `STATES_KEPT`).
+    """
     epoch: int = 0
     """Epoch to which the position belongs."""
     trusts_members: bool = False
-    """Whether the members of this epoch trust each other. Then the signatures of clients are not verified again."""
+    """Whether the members of this epoch trust each other.
+
+    If true, client signatures are not verified again during execution.
+    """
     stable: int = 0
-    """Position of the stable checkpoint. States at earlier checkpoints are needed only for snapshots."""
+    """Position of the stable checkpoint.
+
+    States at earlier checkpoints are needed only for snapshots.
+    """
     reads: tuple[BatchRef, ...] = ()
-    """Read batches, which have no height. They are answered after the batches in `refs` are executed."""
+    """Read batches, which have no height.
+
+    They are answered after the batches in `refs` are executed.
+    """
 
 
 class SendBody(msgspec.Struct, frozen=True, gc=False):
@@ -81,7 +102,10 @@ class DeleteBodies(msgspec.Struct, frozen=True, gc=False):
 
 
 class SaveSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """Write the retained state at a stable checkpoint to disk, with its certificate. `SnapshotSaved` follows."""
+    """Write the retained state at a stable checkpoint to disk, together with its certificate.
+
+    The runtime responds with `SnapshotSaved`.
+    """
 
     certificate: CheckpointCertificate
     links: tuple[EpochTransition, ...] = ()
@@ -89,7 +113,7 @@ class SaveSnapshot(msgspec.Struct, frozen=True, gc=False):
 
 
 class SendSnapshotChunk(msgspec.Struct, frozen=True, gc=False):
-    """Send a chunk of the durable snapshot at a position, if it still exists."""
+    """Send a peer one chunk of the snapshot at `position`, unless the snapshot has been deleted."""
 
     to: ReplicaIndex
     position: int
@@ -97,7 +121,10 @@ class SendSnapshotChunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class StoreChunk(msgspec.Struct, frozen=True, gc=False):
-    """Store the next chunk of a snapshot that is being fetched. `ChunksLost` follows if that fails."""
+    """Store the next chunk of a snapshot that is being downloaded.
+
+    If the write fails, the runtime responds with `ChunksLost`.
+    """
 
     height: int
     head: MerkleRoot
@@ -110,7 +137,10 @@ class StoreChunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """Verify a fetched snapshot, restore it and make it durable. `SnapshotInstalled` follows."""
+    """Verify a downloaded snapshot, restore it and make it durable.
+
+    The runtime responds with `SnapshotInstalled`.
+    """
 
     certificate: CheckpointCertificate
     head: MerkleRoot
@@ -119,24 +149,32 @@ class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
     replaces_log: bool = False
     """Whether to install the snapshot even if the local state is ahead, because the local log was discarded."""
     certified_height: int = LARGEST_NUMBER
-    """Blocks above this height must be discarded: after the gap, no certified hash can ever link to them."""
+    """The height above which stored blocks must be discarded.
+
+    The snapshot leaves a gap in the history, so no certified hash could ever link to those blocks.
+    """
 
 
 class SendConfirmation(msgspec.Struct, frozen=True):
-    """Send a member's confirmation of the epoch to the requester in a `ConfirmationsWanted`."""
+    """Send a member's epoch confirmation in response to `ConfirmationsWanted`."""
 
     requester: Any
     confirmation: EpochConfirmation
 
 
 class LoadEngine(msgspec.Struct, frozen=True):
-    """Load an installed engine by name. `EngineLoaded` follows."""
+    """Load an installed engine by name.
+
+    The runtime responds with `EngineLoaded`.
+    """
 
     name: str
 
 
 class EnterEpoch(msgspec.Struct, frozen=True):
-    """Enter a new epoch. All later outputs belong to that epoch.
+    """Enter a new epoch.
+
+    All later outputs belong to that epoch.
 
     The runtime cancels the timers of the old engine, signs, encodes and decodes messages according to `settings` from
     now on, and closes its connections to replicas that are no longer part of the group.
@@ -147,18 +185,21 @@ class EnterEpoch(msgspec.Struct, frozen=True):
 
 
 class Trim(msgspec.Struct, frozen=True, gc=False):
-    """Delete the log records below an index."""
+    """Delete the log records below `below_index`."""
 
     below_index: int
 
 
 class Refuse(msgspec.Struct, frozen=True, gc=False):
-    """Notify a client that its request was refused. This submission will not be executed."""
+    """Notify a client that its request was refused.
+
+    This submission will not be executed.
+    """
 
     token: int
     reason: Reason
     retry_after_ms: int = 0
-    """Milliseconds after which the client may try again; 0 if it should not."""
+    """Delay before the client may retry, in milliseconds, or 0 if the refusal is permanent."""
 
 
 ReplicaOutput = (

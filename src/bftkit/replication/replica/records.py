@@ -11,33 +11,41 @@ from bftkit.replication.replica.rollback.incarnation import Incarnation, Progres
 
 
 class RecordKind(IntEnum):
-    """Kind of a log record. The numbers are on disk and never change."""
+    """The type of a log record.
+
+    The values must never change, because they are stored on disk.
+    """
 
     STEP = 1
-    """Everything that one engine step persisted: `StepRecord`."""
+    """A `StepRecord`, which holds everything that one engine step persisted."""
     BODY = 2
-    """A batch body: header, then blob; see `split_body`."""
+    """A batch body, stored as its header followed by its blob (see `split_body`)."""
     COMMIT = 3
     """A decided position: `bftkit.core.log.CommitEntry`."""
     STABLE = 4
     """A stable checkpoint: `bftkit.core.checkpoint.CheckpointCertificate`."""
     EPOCH_TRANSITION = 5
-    """The end of an epoch and the start of the next one: `reconfig.epoch_chain.EpochTransition`. All later
-    records belong to the next epoch."""
+    """An `EpochTransition`, after which all records belong to the next epoch."""
     INCARNATIONS = 6
-    """This replica's incarnations and its peers' marks: `IncarnationsRecord`.
+    """An `IncarnationsRecord`, which holds this replica's incarnations and its peers' progress marks.
 
     The newest record supersedes the others.
     """
     RUN = 7
-    """Decided positions in the log of an observer: `bftkit.replication.member.gossip.messages.CommitRun`."""
+    """A `CommitRun`, which holds consecutive commits in an observer's log."""
     AHEAD = 8
-    """A certified checkpoint that is not executed yet: `bftkit.core.checkpoint.CheckpointCertificate`."""
+    """A `CheckpointCertificate` for a position that has not been executed yet."""
 
     DISCARDED = 9
-    """A certified state replaced the epoch's log. The payload is the last height that is known to be valid."""
+    """A certified state replaced the epoch's log.
+
+    The payload is the last height that is known to be valid.
+    """
     NAMED = 10
-    """A proposer has used its fetch budget for a batch number: the proposer's index and a `BatchRef`."""
+    """Records that a proposer has used its fetch budget for a batch number.
+
+    The payload is the proposer's index and a `BatchRef`.
+    """
 
 
 class IncarnationsRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -46,13 +54,16 @@ class IncarnationsRecord(msgspec.Struct, frozen=True, array_like=True, forbid_un
     incarnations: tuple[Incarnation, ...] = ()
     """This replica's incarnations (process runs), oldest first."""
     peer_marks: tuple[tuple[str, ProgressMark], ...] = ()
-    """The newest mark of each other replica, by name."""
+    """Each peer's newest progress mark, by peer name."""
     lost_mark: ProgressMark | None = None
-    """Proof that the disk was rolled back. With it, the replica never votes again."""
+    """The progress mark that proves that the disk was rolled back, if any.
+
+    If this field is set, the replica never votes again.
+    """
     log: bytes = b""
     """Random identifier of this log, included in each of the replica's progress marks."""
     is_witnessed: bool = False
-    """Whether enough members have stored a mark of this log, so that the replica may have voted."""
+    """Whether enough members have stored a progress mark for this log to allow the replica to vote."""
 
 
 class SnapshotManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -65,11 +76,14 @@ class SnapshotManifest(msgspec.Struct, frozen=True, array_like=True, forbid_unkn
     links: WholeChain = ()
     """Every epoch transition since the first epoch."""
     database: Name = ""
-    """Name of the database that holds the state of a typed application; empty if the file itself holds the state."""
+    """Name of the database that holds a typed application's state.
+
+    The name is empty if the snapshot file itself holds the state.
+    """
 
 
 class SignedSlot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A signed statement, as the signing guard restores it."""
+    """A signed statement in the form in which the double-signing guard persists it."""
 
     kind: str
     view: int
@@ -78,13 +92,15 @@ class SignedSlot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Everything that one engine step persists: records of the engine, and the state of the signing guard."""
+    """The engine records and the double-signing guard state that one engine step persists."""
 
     records: tuple[bytes, ...]
     """The engine's records, encoded."""
     replaces_earlier: bool
-    """Whether earlier step records of the epoch are obsolete. Then `signed` holds all signed slots, otherwise only
-    new ones."""
+    """Whether this record supersedes the epoch's earlier step records.
+
+    If true, `signed` holds all signed slots. Otherwise it holds only the newly signed slots.
+    """
     min_view: int
     """`SigningGuard.min_view` after the step."""
     low_watermark: int
@@ -93,7 +109,11 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 def split_body(payload: bytes) -> tuple[bytes, memoryview]:
-    """Split a stored batch body into header and blob. Raise ValueError if the payload is too short."""
+    """Split a stored batch body into its header and its blob.
+
+    Raises:
+        ValueError: If the payload does not start with a complete header.
+    """
     end, left = 0, 1  # the header is one msgpack array, of scalars and nested arrays
     while left:
         head = payload[end : end + 3]
@@ -104,7 +124,7 @@ def split_body(payload: bytes) -> tuple[bytes, memoryview]:
         elif end:
             end = _skip_scalar(payload, end)
         else:
-            raise ValueError("stored batch body does not start with a header")
+            raise ValueError(f"stored batch body does not start with a header: expected a msgpack array, got {head!r}")
         left -= 1
     return payload[:end], memoryview(payload)[end:]
 
@@ -112,7 +132,7 @@ def split_body(payload: bytes) -> tuple[bytes, memoryview]:
 def _skip_scalar(payload: bytes, at: int) -> int:
     """Return the offset after the msgpack integer, boolean or short byte string that starts at `at`."""
     if at + 1 >= len(payload):
-        raise ValueError("stored batch body is truncated")
+        raise ValueError(f"stored batch body is truncated after {len(payload)} bytes")
     first = payload[at]
     # The msgpack formats uint 8 to uint 64, and bin 8: a type byte, then the value, or its length and the value.
     widths = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xC4: 1 + payload[at + 1]}
@@ -121,4 +141,4 @@ def _skip_scalar(payload: bytes, at: int) -> int:
         return at + 1
     if first in widths:
         return at + 1 + widths[first]
-    raise ValueError("stored batch body does not start with a header")
+    raise ValueError(f"stored batch body has an invalid header: unexpected type byte {first:#04x} at offset {at}")

@@ -61,7 +61,9 @@ def recover(
     links: tuple[EpochTransition, ...] = (),
     find_engine: Callable[[str], EngineSpec] | None = None,
 ) -> Replica:
-    """Rebuild a replica from its log. An empty log yields a new replica.
+    """Rebuild a replica from its log.
+
+    An empty log yields a new replica.
 
     Args:
         settings: Settings for the replica's first epoch. For a member that joins later, this is the epoch that it
@@ -124,17 +126,19 @@ def recover(
 def _settings_after(
     settings: ReplicaSettings, links: Sequence[EpochTransition], find_engine: Callable[[str], EngineSpec] | None
 ) -> ReplicaSettings:
-    """Return the settings of this replica in the last epoch of the log."""
+    """Return this replica's settings for the last epoch in the log."""
     if len(links) == settings.epoch:
         return settings
     last = links[-1]
     if find_engine is None:
-        raise ConfigurationError(f"the log leads to epoch {last.config.epoch}, but no engine can be found for it")
+        raise ConfigurationError(
+            f"the log leads to epoch {last.config.epoch}, but no engine can be found for it; pass `find_engine`"
+        )
     between = [link.genesis() for link in links[settings.epoch : -1]]
     try:
         return settings.after(last.genesis(), find_engine(last.config.engine), between)
     except ValueError as error:
-        raise ConfigurationError(f"the log leads to epoch {last.config.epoch}: {error}") from error
+        raise ConfigurationError(f"this replica cannot run epoch {last.config.epoch} from its log: {error}") from error
 
 
 class _History:
@@ -152,7 +156,7 @@ class _History:
         self.commits = CommitLog(base.checkpoint, settings.limits.checkpoint_interval)
         self.step_index: int | None = None
         self.continued_at: int | None = None
-        """Index of the first decision, checkpoint or epoch transition that the snapshot does not have."""
+        """Log index of the first commit, checkpoint or epoch transition that the snapshot does not cover."""
         self.incarnations: tuple[IncarnationsRecord | None, int | None] = (None, None)
         """The newest `IncarnationsRecord` and its index."""
         self.ahead: CheckpointCertificate | None = None
@@ -167,10 +171,16 @@ class _History:
         self._stables: list[CheckpointCertificate] = [base] if base.certificate is not None else []
         """Stable checkpoints of the current epoch."""
         self._bodies: dict[bytes, tuple[BatchBody, int]] = {}
-        """Each batch with the log index of its newest copy. Only control batches keep their blob."""
+        """Each batch with the log index of its newest copy.
+
+        Only control batches keep their blob.
+        """
 
     def take(self, record: LoggedRecord) -> None:
-        """Apply one record. Records from earlier epochs are ignored unless their kind is in `_CROSS_EPOCH_KINDS`."""
+        """Apply one record.
+
+        Records from earlier epochs are ignored unless their kind is in `_CROSS_EPOCH_KINDS`.
+        """
         if record.epoch > self._epoch:
             raise CorruptLog(f"record {record.index} is from epoch {record.epoch}, but the log has no transition to it")
         try:
@@ -223,7 +233,7 @@ class _History:
             case RecordKind.INCARNATIONS:
                 self.incarnations = (_incarnations.decode(record.payload), record.index)
             case _:
-                raise ValueError(f"unknown kind {record.kind}: a newer version of the library may have written it")
+                raise ValueError(f"unknown kind {record.kind}; a newer bftkit version may have written this record")
 
     def _follow(self, link: EpochTransition, index: int) -> None:
         """Replay a transition, deferring it until the log reaches an epoch that includes this replica.
@@ -262,13 +272,13 @@ class _History:
         self.ahead = None
 
     def stable(self, settings: ReplicaSettings) -> CheckpointCertificate:
-        """Return the newest stable checkpoint of the epoch that the log reaches, or the start of the epoch."""
+        """Return the epoch's newest stable checkpoint within the log, or the epoch's start if there is none."""
         reached = [known for known in self._stables if known.position <= self.commits.position]
         start = CheckpointCertificate(settings.genesis.start, None)
         return max((start, *reached), key=lambda certificate: certificate.position)
 
     def engine_records(self, spec: EngineSpec) -> list[Any]:
-        """Return the records that the engine of the epoch has persisted."""
+        """Return the records that the current epoch's engine has persisted."""
         decoder = msgspec.msgpack.Decoder(spec.records)
         records: list[Any] = []
         for index, step in self._steps.items():

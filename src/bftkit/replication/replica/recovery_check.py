@@ -66,7 +66,7 @@ def _chain_problem(first: Genesis, context: ReplicaContext) -> str | None:
 
 
 def _log_problem(settings: ReplicaSettings, commits: CommitLog, snapshot: CheckpointCertificate | None) -> str | None:
-    """Compare the log with the start of the epoch and with the snapshot."""
+    """Check that the log extends at least to the start of the epoch and to the snapshot."""
     if commits.position < settings.start:
         return f"epoch {settings.epoch} begins after position {settings.start}, but the log ends at {commits.position}"
     if snapshot is not None and commits.position < snapshot.position:
@@ -75,7 +75,7 @@ def _log_problem(settings: ReplicaSettings, commits: CommitLog, snapshot: Checkp
 
 
 def _engine_problem(decided: int, logged: int) -> str | None:
-    """Compare the last decision of the engine with the log."""
+    """Check that the log contains the engine's last decision."""
     if decided > logged:
         return f"the engine has decided up to position {decided}, but the log ends at {logged}"
     return None
@@ -88,7 +88,7 @@ def _executor_problem(
     snapshot: CheckpointCertificate | None,
     executor: Executor,
 ) -> str | None:
-    """Compare the application state with the log that continues it."""
+    """Check that the application state has the epoch and height that the log expects."""
     epoch = first.config.epoch
     if snapshot is not None:
         # A snapshot without a certificate is the start of an epoch, which the previous epoch's transition certifies.

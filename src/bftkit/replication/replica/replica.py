@@ -97,7 +97,9 @@ from bftkit.replication.replica.time.readings import READINGS_TIMER, ClockReadin
 
 
 class Replica:
-    """One replica of a group. The same instance is used across epochs.
+    """One replica of a group.
+
+    The same instance is used across epochs.
 
     `bftkit.replication.replica.recovery.recover` builds it from the log. Call `start` once, then `step` for each input.
     """
@@ -236,7 +238,7 @@ class Replica:
         return -1 if is_over or self.commits.lacks_state else self.commits.executed
 
     def is_redundant(self, settings: ReplicaSettings, sender: ReplicaIndex, message: Any) -> bool:
-        """Return whether a message can no longer have any effect; see `EngineSpec.is_redundant`."""
+        """Return whether a message can no longer have any effect (see `EngineSpec.is_redundant`)."""
         # The replica enters an epoch before the runtime does. Until then its engine is not that of `settings`.
         is_current = settings.epoch == self.context.settings.epoch
         # A learner runs no engine of that spec, and has no use for any of its messages.
@@ -247,7 +249,7 @@ class Replica:
     def start(
         self, now: int, sign: SignBytes, run: bytes = b"", read_clock: ReadClock = lambda: 0, secret: bytes = b""
     ) -> list[ReplicaOutput]:
-        """Start the replica: replay the commits after the snapshot, start the engine and offer it pending batches.
+        """Replay the commits after the snapshot and start the engine.
 
         Args:
             now: The monotonic clock, in milliseconds.
@@ -287,7 +289,7 @@ class Replica:
         return self._finish()
 
     def step(self, event: inputs.ReplicaInput) -> list[ReplicaOutput]:
-        """Process one input; return the outputs, which the caller must perform in this order.
+        """Process one input and return the outputs, which the caller must perform in order.
 
         `_input_handlers` shows what happens to each input. Its handler appends outputs and queues inputs for the
         engine; `_finish` then runs the engine until nothing is left to do.
@@ -331,7 +333,7 @@ class Replica:
         }
 
     def _message_handlers(self) -> dict[type[Any], Callable[[ReplicaIndex, Any], None]]:
-        """Return the handler of each message between replicas. All other messages go to the engine."""
+        """Return the handlers for engine-independent messages, by message type."""
         return {
             PeerStatus: self.detector.on_peer_status,
             FetchCommits: self.serving.on_fetch_commits,
@@ -415,7 +417,7 @@ class Replica:
         self.state_transfer.on_source_gone(event.peer)
 
     def _finish(self) -> list[ReplicaOutput]:
-        """Propose batches and run the engine until nothing is left to do; return all outputs of the step."""
+        """Propose batches and run the engine until it is idle, then return the step's outputs."""
         while not self.context.halted:
             if self.gate.is_holding:
                 self.gate.release()

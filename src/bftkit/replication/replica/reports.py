@@ -1,4 +1,7 @@
-"""Events that a replica reports to its runtime. Reports are emitted per state change, never per message."""
+"""Events that a replica reports to its runtime.
+
+Reports are emitted per state change, never per message.
+"""
 
 import msgspec
 
@@ -11,14 +14,17 @@ from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
 
 class Report(msgspec.Struct, frozen=True, gc=False):
-    """Base class for reports. Code must use the type and its fields, and never parse `detail`."""
+    """Base class for reports.
+
+    Code must use the type and its fields, and never parse `detail`.
+    """
 
     detail: str
     """A human-readable description of the event."""
 
     @property
     def label(self) -> str:
-        """Return a short name of this kind of report, for counters and traces."""
+        """Return a short name for this report type, for use in counters and traces."""
         return str(self.__struct_config__.tag)
 
 
@@ -46,7 +52,7 @@ class CaughtUpReport(Report, frozen=True, tag="caught up"):
     """The replica has fetched the commits that it lacked, or installed a snapshot."""
 
     certificate: CheckpointCertificate | None = None
-    """The installed snapshot's checkpoint certificate; None if the replica only fetched commits."""
+    """The installed snapshot's checkpoint certificate, or None if the replica only fetched commits."""
 
 
 class ChangeReport(Report, frozen=True, tag="change"):
@@ -96,19 +102,22 @@ class RejectedReport(Report, frozen=True, tag="rejected"):
 
 
 class AccusedReport(Report, frozen=True, tag="accused"):
-    """A member equivocated: it signed conflicting statements for the same slot."""
+    """A member equivocated by signing conflicting statements for the same slot."""
 
     evidence: Evidence
 
 
 class UnsignedReport(Report, frozen=True, tag="unsigned"):
-    """The signing guard refused a statement of this replica."""
+    """The double-signing guard refused one of this replica's statements."""
 
     statement: Statement
 
 
 class StatesDifferReport(Report, frozen=True, tag="states differ"):
-    """The members' states differ so that none can reach a quorum. The replica stops accepting commands."""
+    """The members' states have diverged so much that no checkpoint can reach a quorum.
+
+    The replica stops accepting commands as a result.
+    """
 
     height: int
 
@@ -132,7 +141,7 @@ class DivergedState(msgspec.Struct, frozen=True):
 
 
 class DivergedReport(Report, frozen=True, tag="diverged"):
-    """The state of the replica differs from the one that a quorum certified."""
+    """The replica's state differs from the state that a quorum certified."""
 
     states: DivergedState
 

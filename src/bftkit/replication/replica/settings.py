@@ -22,12 +22,15 @@ from bftkit.replication.replica.messages import LEARNER_MESSAGES
 
 
 class ReplicaTuning(msgspec.Struct, frozen=True):
-    """Local limits and delays. Replicas need not agree on them."""
+    """Local limits and delays, which may differ between replicas."""
 
     batches_in_flight: int = 2
     """Number of in-flight batches below which this replica closes the next batch immediately, however small."""
     collect_bytes: int = 2_097_152
-    """Maximum total size, in bytes, of the requests waiting for a batch. Additional requests are refused."""
+    """Maximum total size, in bytes, of the requests waiting for a batch.
+
+    Additional requests are refused.
+    """
     execution_lag: int = 192
     """Maximum number of decided positions that may await execution before client requests are refused."""
     fetch_retry_ms: int = 150
@@ -35,15 +38,24 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     progress_ms: int = 250
     """Delay between the last commit and the status message to peers, and between repeats until they converge."""
     sync_grace_ms: int = 150
-    """Delay before commits are requested from a peer that is ahead. They usually arrive through the engine first."""
+    """Delay before commits are requested from a peer that is ahead.
+
+    The replica waits because its own engine usually decides the same commits a moment later.
+    """
     sync_entries: int = 64
     """Maximum number of decided positions in one `Commits` message."""
     lease_ms: int = LEASE_MS
-    """Duration of an epoch lease. The simulator shortens it; a longer one would invalidate the fault tolerance."""
+    """Duration of an epoch lease.
+
+    The simulator shortens the lease. Lengthening it would invalidate the fault tolerance guarantees.
+    """
     snapshot_positions: int = 2048
     """Number of positions after which a snapshot is taken at the next checkpoint."""
     snapshot_bytes: int = 134_217_728
-    """Batch volume in bytes after which a snapshot is taken at the next checkpoint. Lowered if the state is small."""
+    """Batch volume, in bytes, after which a snapshot is taken at the next checkpoint.
+
+    A lower threshold applies if the state is small.
+    """
     snapshot_spread: float = 0.5
     """Maximum fraction, below 1, by which a member lowers its snapshot thresholds to stagger snapshots in the group."""
     max_log_bytes: int | None = None
@@ -52,9 +64,15 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     If None, the limit is 512 MiB to 2 GiB depending on free space, or four times the state size if that is larger.
     """
     snapshot_chunk_bytes: int = 262_144
-    """Snapshot chunk size, which must be the same on all members. See decision 0032 for the bandwidth it requires."""
+    """Snapshot chunk size, which must be the same on all members.
+
+    See decision 0032 for the bandwidth it requires.
+    """
     snapshot_bytes_per_s: int = 33_554_432
-    """Maximum rate at which snapshots are sent, to all peers together. It leaves bandwidth for votes and batches."""
+    """Maximum combined rate at which snapshots are sent to peers.
+
+    The limit leaves bandwidth for votes and batches.
+    """
 
 
 class InstalledApplication(NamedTuple):
@@ -63,20 +81,23 @@ class InstalledApplication(NamedTuple):
     name: str
     """The application's declared name, which defaults to its class name."""
     version: int
-    """The newest version that the application supports. All earlier versions are supported too."""
+    """The newest version that the application supports.
+
+    All earlier versions are supported too.
+    """
     is_typed: bool = False
     """Whether the state is stored as database rows.
 
     If so, taking a snapshot copies nothing, and a checkpoint's roots cover the snapshot's bytes.
     """
     skip: frozenset[tuple[int, int]] = frozenset()
-    """The log entries that the application skips; see `bftkit.core.skip`."""
+    """The log entries that the application skips (see `bftkit.core.skip`)."""
     needs_equal_offers: bool = False
     """Whether f + 1 members must offer the same snapshot, because checkpoints do not certify the snapshot's bytes."""
     schema: bytes = b""
     """The encoded schema of a typed program."""
     first_schema: bytes = b""
-    """Digest of the initial state's schema; empty if this node did not build that state itself."""
+    """Digest of the initial state's schema, which is empty unless this node built that state itself."""
 
 
 def declare_name(name: str) -> str:
@@ -108,10 +129,13 @@ class ReplicaSettings:
         self.spec = spec
         self.genesis = genesis
         self.earlier: dict[int, Genesis] = {}
-        """The genesis of each earlier epoch, by number, for verifying older snapshots. Populated by `after`."""
+        """The genesis of each earlier epoch, by epoch number.
+
+        `after` fills this mapping so that older snapshots can be verified.
+        """
         self.tuning: ReplicaTuning = tuning or ReplicaTuning()
         self.application = application
-        """The installed application; None if not yet known, in which case compatibility is not checked."""
+        """The installed application, or None if not yet known, in which case compatibility is not checked."""
         self.membership: Membership = genesis.config.membership()
         problem = (
             bounds_problem(genesis) or self._application_problem() or spec.leaders_problem(self.membership, options)
@@ -144,7 +168,10 @@ class ReplicaSettings:
         self.has_vote: bool = self.membership.has_vote(own)
         """Whether this replica is a member, not a learner."""
         self.distrusts: bool = spec.fault_model is FaultModel.BYZANTINE and self.membership.quorum.faults > 0
-        """Whether the epoch tolerates a Byzantine member. Only then are batches signed and members throttled."""
+        """Whether the epoch tolerates at least one Byzantine member.
+
+        If true, batches are signed and members are rate-limited.
+        """
 
     @property
     def name(self) -> str:
@@ -153,17 +180,17 @@ class ReplicaSettings:
 
     @property
     def is_typed(self) -> bool:
-        """Return whether the installed application is typed; see `InstalledApplication`."""
+        """Return whether the installed application is typed (see `InstalledApplication`)."""
         return self.application is not None and self.application.is_typed
 
     @property
     def needs_equal_offers(self) -> bool:
-        """Return whether a state transfer needs f + 1 equal offers; see `InstalledApplication`."""
+        """Return whether a state transfer needs f + 1 equal offers (see `InstalledApplication`)."""
         return self.application is not None and self.application.needs_equal_offers
 
     @property
     def first_schema(self) -> bytes:
-        """Return the digest of this node's initial schema; see `InstalledApplication`."""
+        """Return the digest of this node's initial schema (see `InstalledApplication`)."""
         return b"" if self.application is None else self.application.first_schema
 
     def skips_batch(self, height: int) -> bool:
@@ -197,7 +224,10 @@ class ReplicaSettings:
         return f"{self.name} runs version {version} of {installed.name}, not {wanted}" if version < wanted else None
 
     def audience(self, message: Any) -> tuple[ReplicaIndex, ...]:
-        """Return the receivers of a broadcast. Learners receive only what they need to follow the log."""
+        """Return the receivers of a broadcast.
+
+        Learners receive only what they need to follow the log.
+        """
         return self.others if isinstance(message, LEARNER_MESSAGES) else self.other_members
 
     def build_engine(self, stable: CheckpointCertificate, records: Sequence[Any]) -> ConsensusEngine[Any]:
@@ -208,7 +238,9 @@ class ReplicaSettings:
         return self.spec.build(self.context, self.genesis, stable, records)
 
     def after(self, genesis: Genesis, spec: EngineSpec, between: Sequence[Genesis] = ()) -> "ReplicaSettings":
-        """Return this replica's settings for a later epoch; `between` lists the intermediate epochs.
+        """Return this replica's settings for a later epoch.
+
+        `between` lists the genesis of each intermediate epoch.
 
         Raises:
             ValueError: If the epoch does not include this replica, the installed engine version differs, the installed
@@ -219,7 +251,11 @@ class ReplicaSettings:
         return settings
 
     def running(self, application: InstalledApplication) -> "ReplicaSettings":
-        """Return a copy of the settings with `application` installed; raise ValueError if it cannot run the epoch."""
+        """Return a copy of the settings with `application` installed.
+
+        Raises:
+            ValueError: If the application cannot run this epoch.
+        """
         settings = copy(self)  # the engine's context stays: it may have another schedule of leaders than a new one
         settings.application = application
         problem = settings._application_problem()
@@ -236,7 +272,12 @@ class ReplicaSettings:
         tuning: ReplicaTuning | None = None,
         application: InstalledApplication | None = None,
     ) -> Self:
-        """Return the settings of the replica with this name. Raise ValueError as `after` does."""
+        """Return the settings for the replica `name`.
+
+        Raises:
+            ValueError: If the epoch does not include the replica, or the engine or the application cannot run the
+                epoch.
+        """
         problem = engine_problem(genesis.config, spec)
         if problem is not None:
             raise ValueError(problem)
@@ -248,7 +289,7 @@ class ReplicaSettings:
 
 
 def engine_problem(config: EpochConfig, spec: EngineSpec) -> str | None:
-    """Return why an installed engine is not the one that a configuration names, or None."""
+    """Return why the installed engine `spec` is incompatible with `config`, or None if it is compatible."""
     if (spec.name, spec.version) != (config.engine, config.engine_version):
         return f"{spec.name} {spec.version} is installed here, not {config.engine} {config.engine_version}"
     if spec.fault_model is not config.fault_model:

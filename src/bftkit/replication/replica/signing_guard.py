@@ -21,7 +21,9 @@ from bftkit.replication.replica.records import SignedSlot, StepRecord
 _UNKNOWN_KIND = SigningRule()
 
 _REPLICA_KINDS = {CHECKPOINT_KIND: SigningRule(guarded=False)}
-"""Checkpoint votes are not bound to a view: they concern executed positions.
+"""Signing rules for the statements that the replica signs independently of the engine.
+
+Checkpoint votes are not bound to a view, because they concern executed positions.
 
 After a restart, a replica may sign a different checkpoint for the same position. The log and the application determine
 the state, so the state differs only if the application was fixed. Without this exception, members whose states had
@@ -38,7 +40,7 @@ class SigningGuard:
         self.enter_epoch(rules)
 
     def enter_epoch(self, rules: Mapping[str, SigningRule]) -> None:
-        """Reset the guard for a new epoch, using the new engine's signing rules."""
+        """Reset the double-signing guard for a new epoch, using the new engine's signing rules."""
         # The replica's own kinds come last, so that no engine can redefine them.
         self._rules = {**rules, **_REPLICA_KINDS}
         self._slots: dict[tuple[str, int, int], bytes] = {}
@@ -47,7 +49,10 @@ class SigningGuard:
         self.low_watermark: int = 0
         """Statements at or below this position are refused."""
         self.epoch_closed: bool = False
-        """Whether the epoch has ended. Only the statement that ends it may still be signed."""
+        """Whether the epoch has ended.
+
+        If true, only the epoch handoff may still be signed.
+        """
 
     def close_epoch(self) -> None:
         """Refuse every statement in this epoch from now on, except the handoff."""
@@ -138,7 +143,10 @@ class SigningGuard:
         return tuple([SignedSlot(s.kind, s.view, s.position, s.content) for s in statements])
 
     def restore(self, record: StepRecord, *, with_checkpoints: bool = False) -> None:
-        """Restore the guard's state from a logged step. Only a signer also restores checkpoint votes."""
+        """Restore the double-signing guard from a logged engine step.
+
+        Checkpoint votes are restored only if `with_checkpoints` is true, which a remote signer requires.
+        """
         # Such a record contains all slots that still matter.
         if record.replaces_earlier:
             self._slots.clear()

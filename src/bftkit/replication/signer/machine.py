@@ -1,4 +1,6 @@
-"""The remote signer for one member of one group. Each request yields a record to persist, followed by a response.
+"""The remote signer for one member of one group.
+
+Each request yields a record to persist, followed by a response.
 
 The signer does not trust the node (decision 0088). The domain, the key and the signing rules follow from the signer's
 own genesis, which only a verified transition replaces. The limits of its guard follow from what it has signed.
@@ -22,18 +24,24 @@ from bftkit.replication.replica.signing_guard import SigningGuard
 from bftkit.replication.signer.messages import SignAnswer, SignRefusal, SignRequest
 
 SLOTS_PER_POSITION = 16
-"""Maximum number of slots that the guard stores per retained position. PBFT needs two."""
+"""Maximum number of slots that the double-signing guard stores per retained position.
+
+For comparison, PBFT needs two slots per position.
+"""
 
 
 class SignerRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One record in the log of a signer."""
+    """One record in a remote signer's log."""
 
     step: StepRecord
-    """The state of the guard, as in the log of a replica."""
+    """The state of the double-signing guard, in the same format as in a replica's log."""
     genesis: Genesis | None = None
-    """The genesis of the signer's epoch; set only in a record that replaces all earlier records."""
+    """The genesis of the signer's epoch, or None unless this record replaces all earlier records."""
     may_have_decided: bool = False
-    """Whether a vote that could have led to a commit was signed in this epoch. The flag outlives the vote's slot."""
+    """Whether a vote that could have led to a commit was signed in this epoch.
+
+    The flag outlives the vote's slot.
+    """
 
     @property
     def replaces_earlier(self) -> bool:
@@ -83,9 +91,13 @@ class SignerMachine:
         find_engine: Callable[[str], EngineSpec],
         verify: VerifySignature,
     ) -> None:
-        """Restore the signer from its log; raise ValueError if the log has no record with the full state.
+        """Restore the signer from its log.
 
-        `keys` has the public keys that the driver can sign with, and may grow. `find_engine` may raise EngineError.
+        `keys` holds the public keys that the driver can sign with, and may grow later. `find_engine` may raise
+        EngineError.
+
+        Raises:
+            ValueError: If the log has no record with the full state.
         """
         self._name = name
         self._keys = keys
@@ -100,13 +112,13 @@ class SignerMachine:
 
     def _load(self, records: list[SignerRecord]) -> None:
         if not records or records[0].genesis is None:
-            raise ValueError("the first record of the signing guard is missing")
+            raise ValueError(f"cannot restore the signer for {self._name}: the first record of its log is missing")
         self.genesis: Genesis = records[0].genesis
-        """The only epoch in which the signer signs."""
+        """The genesis of the signer's current epoch, which is the only epoch in which it signs."""
         config, members = self.genesis.config, self.genesis.config.membership()
         own = members.index(self._name)
         self.public_key: bytes | None = None if own is None else members.public_key(own)
-        """The member's key in the signer's epoch; None if that epoch does not include the member."""
+        """The member's key in the signer's epoch, or None if that epoch does not include the member."""
         self._digest, self._domain = self.genesis.digest(), self.genesis.domain()
         self._fallback = None if config.fallback is None else fallen_back_genesis(self.genesis).digest()
         # A correct member votes within one window above its stable checkpoint, so it needs no older slots than these.
@@ -152,21 +164,28 @@ class SignerMachine:
         return SignerVerdict(record, self.public_key or b"", answer)
 
     def snapshot(self) -> SignerRecord:
-        """Return a record that replaces all earlier ones."""
+        """Return a record of the signer's full state, which replaces all earlier records."""
         guard = self._guard
         step = StepRecord((), True, guard.min_view, guard.low_watermark, guard.snapshot())
         return SignerRecord(step, self.genesis, self._may_have_decided)
 
     def forget_checkpoints(self) -> SignerRecord:
-        """Allow checkpoints to be signed again after the application was fixed; return the record to persist.
+        """Allow checkpoints to be signed again after the application has been fixed.
 
-        Only the signer's operator may cause this, never the node.
+        Only the signer's operator may trigger this, never the node.
+
+        Returns:
+            The record to persist.
         """
         self._guard.restore(self.snapshot().step)
         return self.snapshot()
 
     def _follow(self, request: SignRequest) -> str:
-        """Follow the request's epoch transitions; return why they are invalid, or an empty string."""
+        """Advance the signer through the epoch transitions in a request.
+
+        Returns:
+            Why the transitions are invalid, or an empty string if they are valid.
+        """
         links = [link for link in request.links if link.config.epoch > self.genesis.config.epoch]
         if links:
             try:
@@ -192,9 +211,9 @@ class SignerMachine:
         return self._engine_problem or ""
 
     def _objection(self, statement: Statement) -> str | None:
-        """Return why a statement must be refused, or None.
+        """Return why a statement must be refused, or None if there is no objection.
 
-        This checks the rules that the guard leaves to the replica.
+        This checks the rules that the double-signing guard normally leaves to the replica.
         """
         kind, view, position = statement.slot
         # An operator's signature and a clock reading are statements too.
@@ -214,7 +233,10 @@ class SignerMachine:
         return signed.kind == CHECKPOINT_KIND or (signed.kind in self._rules and self._rules[signed.kind].decides)
 
     def _forget_old_slots(self) -> None:
-        """Delete slots of old positions and abandoned views; the guard refuses every content for them afterwards."""
+        """Delete the signed slots for old positions and abandoned views.
+
+        This is safe because the double-signing guard refuses all statements for these slots afterwards.
+        """
         highest = max((slot.position for slot in self._guard.snapshot()), default=0)
         self._guard.stable(highest - self._kept_positions)
         self._guard.forget_abandoned_views()

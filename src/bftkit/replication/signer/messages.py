@@ -15,7 +15,9 @@ MAX_STATEMENTS = 64
 
 
 class SignRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="sign"):
-    """A request to sign statements in order. An empty request only checks whether the signer is ready.
+    """A request to sign statements in order.
+
+    An empty request only checks whether the signer is ready.
 
     A member has at most one outstanding request, and resends it unchanged until it is answered. A driver therefore
     needs no queue: it drops a request if it is disconnected, or if it has already sent that number on the current
@@ -27,20 +29,23 @@ class SignRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """Sequence number of the request, counted since the member started."""
     epoch: Number
     genesis: Digest
-    """Digest of the epoch's genesis. The signer only compares it with its own."""
+    """Digest of the epoch's genesis, which must match the signer's own genesis."""
     statements: Annotated[tuple[Statement, ...], Meta(max_length=MAX_STATEMENTS)] = ()
     links: Links = ()
     """The transitions that follow the epoch that the signer last reported."""
 
 
 class SignRefusal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The signing guard refused a statement. The member drops the corresponding message."""
+    """The signing guard refused a statement.
+
+    The member drops the corresponding message.
+    """
 
     reason: LongText
 
 
 class SignAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="signed"):
-    """The answer to the request with this group and number."""
+    """The signer's response to the `SignRequest` with the same group and number."""
 
     group: Number
     number: Number
@@ -69,7 +74,10 @@ class SignerState(StrEnum):
 
 
 class SignerStatus(msgspec.Struct, frozen=True):
-    """A member's view of its remote signer. The counters are reset when the member starts."""
+    """A member's view of its remote signer.
+
+    The counters are reset when the member starts.
+    """
 
     state: SignerState
     problem: str
@@ -77,7 +85,7 @@ class SignerStatus(msgspec.Struct, frozen=True):
     waiting: int
     """Number of statements waiting for a signature."""
     refusals: int
-    """Number of statements that the signer's guard has refused."""
+    """Number of statements that the signer's double-signing guard has refused."""
     dropped: int
     """Number of statements dropped unsigned because they became obsolete or the queue was full."""
     answers: int

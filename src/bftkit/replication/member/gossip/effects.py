@@ -14,7 +14,11 @@ from bftkit.replication.replica.outputs import SendSnapshotChunk
 
 
 class SendGossip(msgspec.Struct, frozen=True):
-    """Write `payload` as one frame. Close the connection if its queue is full; do nothing if it is already closed."""
+    """Send a gossip message as one frame.
+
+    The driver closes the connection if the send queue is full, and ignores this effect if the connection is already
+    closed.
+    """
 
     connection: Connection
     message: GossipMessage | ReplicaMessage
@@ -22,7 +26,11 @@ class SendGossip(msgspec.Struct, frozen=True):
     """Digests of the batch bodies to include in a `Supply`."""
 
     def payload(self, read_body: Callable[[bytes], tuple[bytes, bytes | memoryview] | None]) -> bytes:
-        """Return the encoded message; `read_body` returns header and blob for a digest, or None."""
+        """Return the encoded message, including any requested batch bodies.
+
+        Args:
+            read_body: Returns the header and blob for a digest, or None if the body is not stored.
+        """
         if not self.digests:
             return canonical(self.message)
         bodies = tuple(filter(None, map(read_body, self.digests)))
@@ -30,7 +38,10 @@ class SendGossip(msgspec.Struct, frozen=True):
 
 
 class CloseGossip(msgspec.Struct, frozen=True):
-    """Close a gossip connection. The state machine ignores any later events from it."""
+    """Close a gossip connection.
+
+    The state machine ignores any later events from it.
+    """
 
     connection: Connection
     reason: str
@@ -39,7 +50,10 @@ class CloseGossip(msgspec.Struct, frozen=True):
 
 
 class ReadGossipChunk(msgspec.Struct, frozen=True):
-    """Read a snapshot chunk for an observer. The driver responds with `GossipChunkRead`."""
+    """Read a snapshot chunk for an observer.
+
+    The driver responds with `GossipChunkRead`.
+    """
 
     connection: Connection
     request: SendSnapshotChunk
@@ -47,13 +61,19 @@ class ReadGossipChunk(msgspec.Struct, frozen=True):
 
 
 class GossipChunkRead(msgspec.Struct, frozen=True):
-    """The result of `ReadGossipChunk`. `chunk` is None if the snapshot was deleted or is corrupt."""
+    """The result of `ReadGossipChunk`.
+
+    `chunk` is None if the snapshot was deleted or is corrupt.
+    """
 
     job: ReadGossipChunk
     chunk: SnapshotChunk | None
 
 
 class DialSource(msgspec.Struct, frozen=True, gc=False):
-    """Connect to the client port of a member or an observer. The driver neither reports nor retries failures."""
+    """Connect to the client port of a member or an observer.
+
+    The driver neither reports nor retries failures.
+    """
 
     address: str

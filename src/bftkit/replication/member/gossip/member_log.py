@@ -43,13 +43,16 @@ class MemberLog:
         return list(filter(None, (self._replica.serving.snapshot, self._replica.serving.older_snapshot)))
 
     def why_unavailable(self) -> str:
-        """Return why this replica must not serve its log, or an empty string if it may."""
+        """Return why this replica must not serve its log, or an empty string if the log is available."""
         if not self._context.settings.has_vote:
             return "it has no vote"
         return self._replica.halted or (NO_STATE if self.commits.lacks_state else "")
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
-        """Yield the positions from `after` + 1 through `last`, signed if the current epoch is crash-tolerant."""
+        """Yield commit runs that cover the positions in `(after, last]`.
+
+        Commit runs from the current epoch are signed if that epoch is crash-tolerant.
+        """
         settings = self._context.settings
         while entries := self.commits.after(after, min(SUPPLY_POSITIONS, last - after)):
             run = CommitRun(epoch, fit_one_message(entries))
@@ -60,5 +63,5 @@ class MemberLog:
             yield run
 
     def body_ref(self, digest: bytes) -> BatchRef | None:
-        """Return the reference of a stored body."""
+        """Return the batch reference for `digest`, or None if the body is not stored."""
         return self._replica.bodies.ref_of(digest)

@@ -54,7 +54,10 @@ class Reached(GossipMessage, frozen=True):
 
 
 class CommitRun(GossipMessage, frozen=True):
-    """Consecutive log entries from one epoch. Crash-tolerant entries have no proofs, so a member signs the run."""
+    """Consecutive log entries from one epoch.
+
+    In a crash-tolerant epoch, a member signs the entries because they carry no proofs.
+    """
 
     epoch: Number
     entries: Annotated[tuple[CommitEntry, ...], Meta(min_length=1, max_length=MAX_LISTED)]
@@ -62,7 +65,7 @@ class CommitRun(GossipMessage, frozen=True):
     signature: RunSignature = b""
 
     def statement(self, domain: bytes) -> bytes:
-        """Return the bytes that the member signs in the domain of the epoch."""
+        """Return the bytes that a member signs to attest to these entries, prefixed with the epoch's `domain`."""
         return b"bftkit/run\x00" + domain + digest_of("run", (self.epoch, self.entries))
 
 
@@ -70,10 +73,13 @@ class CommitRun(GossipMessage, frozen=True):
 
 
 class BeginVisit(GossipMessage, frozen=True, tag="visit"):
-    """An observer's first message. The source responds with `Referral` and `Have`."""
+    """An observer's first message.
+
+    The source responds with `Referral` and `Have`.
+    """
 
     record: _Record
-    """The observer's encoded address record; empty if it does not accept connections from other observers."""
+    """The observer's encoded address record, which is empty if the observer accepts no gossip connections."""
 
 
 class ClaimSlot(GossipMessage, frozen=True, tag="claim"):
@@ -81,18 +87,27 @@ class ClaimSlot(GossipMessage, frozen=True, tag="claim"):
 
 
 class FetchSupply(GossipMessage, frozen=True, tag="fetch-supply"):
-    """Request the log after `after`, or the batch bodies in `digests`. The source responds with one `Supply`."""
+    """Request the log entries that follow `after`, or the batch bodies listed in `digests`.
+
+    The source responds with one `Supply`.
+    """
 
     after: Reached
     digests: Annotated[tuple[Digest, ...], Meta(max_length=MAX_LISTED)] = ()
     needs_state: bool = False
     """Whether the observer needs a snapshot instead of log entries."""
     through: Number = 0
-    """If not 0, the answer must be one run that ends with this position; see `CertifiedLog`."""
+    """The position at which the response must end, or 0 if any position will do.
+
+    If nonzero, the response must be a single commit run, which `CertifiedLog` verifies.
+    """
 
 
 class FetchConfirmations(GossipMessage, frozen=True, tag="fetch-confirmations"):
-    """Request an `EpochConfirmation` from each member. An observer relays the request towards the members."""
+    """Request an `EpochConfirmation` from each member.
+
+    An observer relays the request towards the members.
+    """
 
     nonce: Digest
     hops: _Hops = 0
@@ -100,7 +115,10 @@ class FetchConfirmations(GossipMessage, frozen=True, tag="fetch-confirmations"):
 
 
 class PassOn(GossipMessage, frozen=True, tag="pass-on"):
-    """Forwards encoded client requests towards a member. There is no reply, because blocks contain the results."""
+    """Forwards encoded client requests towards a member.
+
+    There is no reply, because blocks contain the results.
+    """
 
     requests: Annotated[tuple[_Request, ...], Meta(max_length=MAX_LISTED)]
     hops: _Hops = 0
@@ -125,16 +143,16 @@ class SlotState(IntEnum):
 
 
 class Have(GossipMessage, frozen=True, tag="have"):
-    """Announces what the source can supply. It also serves as a heartbeat."""
+    """A heartbeat that announces the data that a source can supply."""
 
     reached: Reached
     slot: SlotState
     hops: _Hops
-    """The source's distance from the members; 0 for a member."""
+    """The number of hops between the source and the members, or 0 if the source is a member."""
 
 
 class Supply(GossipMessage, frozen=True, tag="supply"):
-    """The answer to `FetchSupply`, and to a `FetchSnapshot` whose snapshot is gone."""
+    """The response to `FetchSupply`, or to a `FetchSnapshot` for a snapshot that no longer exists."""
 
     links: Links = ()
     runs: Annotated[tuple[CommitRun, ...], Meta(max_length=65_536)] = ()
@@ -142,9 +160,9 @@ class Supply(GossipMessage, frozen=True, tag="supply"):
     """The header and blob of each included batch."""
     stable: CheckpointCertificate | None = None
     snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
-    """The source's newest snapshot, if its log may not suffice."""
+    """The source's newest snapshot, offered in case the source lacks the log entries that the observer needs."""
     parent: Digest = ZERO_DIGEST
-    """In the answer to a request with `through`, the commit hash before the run."""
+    """The commit hash that precedes the commit run, if the request specified `through`."""
 
 
 ToSource = BeginVisit | ClaimSlot | FetchSupply | FetchSnapshot | FetchConfirmations | PassOn

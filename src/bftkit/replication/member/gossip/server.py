@@ -50,17 +50,26 @@ TENURE_MS = 2_000
 """Minimum time for which an observer keeps its slot while others are waiting."""
 
 ROUND_MS = 5
-"""Minimum interval between serving rounds. Positions decided in between share one message and one signature."""
+"""Minimum interval between serving rounds.
+
+Positions decided in between share one message and one signature.
+"""
 
 DEFERRED_MS = 100
 """Maximum time by which a busy member postpones serving observers."""
 
 HEARTBEAT_MS = 1_000
-"""Interval between repeated `Have` announcements. Guests receive updates only at this interval."""
+"""Interval between repeated `Have` announcements.
+
+Guests receive updates only at this interval.
+"""
 
 SUPPLY_BYTES = 1 << 20
 SUPPLY_POSITIONS = 256
-"""Limits for one `Supply`: the size of its runs and, separately, of its bodies, and the number of positions."""
+"""Size and position limits for one `Supply` message.
+
+The size limit applies separately to the commit runs and to the batch bodies.
+"""
 
 REFERRED = 8
 """Number of recently connected observers whose address records are included in referrals."""
@@ -88,13 +97,13 @@ class ServedLog(Protocol):
         """The durable snapshots, newest first."""
 
     def why_unavailable(self) -> str:
-        """Return why the log must not be served; empty if it may."""
+        """Return why the log must not be served, or an empty string if the log is available."""
 
     def runs(self, epoch: int, after: int, last: int) -> Iterator[CommitRun]:
-        """Yield runs that cover an epoch's positions from `after` + 1 through `last`."""
+        """Yield commit runs that cover the positions of `epoch` in `(after, last]`."""
 
     def body_ref(self, digest: bytes) -> BatchRef | None:
-        """Return the reference of a stored body."""
+        """Return the batch reference for `digest`, or None if the body is not stored."""
 
 
 @dataclass(eq=False)
@@ -128,10 +137,13 @@ class GossipServer:
         self.slots = slots
         self.visitors: dict[Connection, _Visitor] = {}
         self._holders: dict[_Visitor, int] = {}
-        """The time at which each holder received its slot, oldest first."""
+        """The time at which each served observer received its serving slot, oldest first."""
         self._claims: dict[_Visitor, None] = {}
         self._records: dict[bytes, bytes] = {}
-        """Address records of recently connected observers, by name. They are unverified; recipients verify them."""
+        """Address records for recently connected observers, by name.
+
+        The records are stored unverified, because their recipients verify them.
+        """
         self._round_at = self._heartbeat_at = context.now - HEARTBEAT_MS
 
     @property
@@ -140,7 +152,10 @@ class GossipServer:
         return [visitor.connection.holder.decode() for visitor in self._holders]
 
     def connect(self, connection: Connection, records: Sequence[bytes] = ()) -> None:
-        """Register an observer's connection. `records` are the members' encoded address records."""
+        """Register an observer's connection.
+
+        `records` are the members' encoded address records.
+        """
         for other in [other for other in self.visitors if other.holder == connection.holder]:
             self._close(other, "the observer has reconnected")
         self.visitors[connection] = _Visitor(connection, records)
@@ -159,7 +174,7 @@ class GossipServer:
         self._context.effects.append(CloseGossip(connection, reason, is_fault))
 
     def receive(self, connection: Connection, payloads: Iterable[bytes | memoryview]) -> None:
-        """Decode an observer's messages and record its requests, which a later turn answers."""
+        """Decode an observer's messages and queue its requests for a later serving round."""
         for payload in payloads:
             visitor = self.visitors.get(connection)
             if visitor is None:
@@ -195,13 +210,16 @@ class GossipServer:
                 self._pass_on(visitor.connection, message)
 
     def send_confirmation(self, name: bytes, confirmation: EpochConfirmation) -> None:
-        """Send a confirmation to the observer with this name, if it is still connected."""
+        """Send an epoch confirmation to the observer `name`, unless that observer has disconnected."""
         self._context.effects += [SendGossip(each, confirmation) for each in self.visitors if each.holder == name]
 
     # -- rounds -----------------------------------------------------------------------------------
 
     def end_turn(self, *, is_busy: bool = False, hops: int = 0, records: Sequence[bytes] = ()) -> None:
-        """Serve the observers if a round is due. On an observer, `hops` is its distance from the members."""
+        """Serve the connected observers if a serving round is due.
+
+        If this node is itself an observer, `hops` is its distance from the members.
+        """
         context = self._context
         if context.now < self._round_at + (DEFERRED_MS if is_busy else ROUND_MS):
             context.call_later(ROUND_MS, self._round_is_due)
@@ -231,10 +249,10 @@ class GossipServer:
             self._round_at = context.now
 
     def _round_is_due(self) -> None:
-        """Do nothing. The timer only triggers a turn, and `end_turn` serves the round."""
+        """Wake the state machine so that `end_turn` serves the observers."""
 
     def _heartbeat_is_due(self) -> None:
-        """Do nothing. The timer only triggers a turn, and `end_turn` sends the heartbeat."""
+        """Wake the state machine so that `end_turn` sends the heartbeat."""
 
     def _grant_slots(self) -> None:
         for visitor in list(self._claims) if self.slots else ():
@@ -296,7 +314,7 @@ class GossipServer:
         return size + body_bytes
 
     def _runs(self, request: FetchSupply, last: int) -> tuple[tuple[CommitRun, ...], int]:
-        """Return the runs of one epoch that fit into an answer, and their size."""
+        """Return as many commit runs from one epoch as fit in a response, and their total size in bytes."""
         log, links, after = self._log, self._log.transitions, request.after.position
         if not log.commits.base <= after < last:
             return (), 0
@@ -316,7 +334,11 @@ class GossipServer:
         return tuple(runs), size
 
     def _read_chunk(self, visitor: _Visitor, request: FetchSnapshot) -> int:
-        """Ask the driver to read a snapshot chunk; return the chunk size, or 0 if there is no such chunk."""
+        """Ask the driver to read a snapshot chunk.
+
+        Returns:
+            The chunk size in bytes, or 0 if the chunk does not exist.
+        """
         for certificate, head in self._log.snapshots:
             if (certificate.position, head) == (request.position, request.head) and request.number < head.chunks:
                 self._log.commits.note_fetched()
@@ -327,7 +349,7 @@ class GossipServer:
         return 0
 
     def on_chunk_read(self, result: GossipChunkRead) -> None:
-        """Send a chunk to the observer that has requested it."""
+        """Send a snapshot chunk to the observer that requested it."""
         if (visitor := self.visitors.get(result.job.connection)) is not None:
             visitor.is_reading = False
             self._context.effects.append(SendGossip(visitor.connection, result.chunk or Supply()))

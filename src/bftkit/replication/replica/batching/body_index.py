@@ -24,10 +24,13 @@ If more are missing and bodies keep arriving, the rest are probably in flight.
 """
 
 TICKS_WHILE_FLOWING = 8
-"""Ticks after which a committed body is requested again although many others are arriving."""
+"""Number of ticks after which a committed body is requested again, even if other bodies are still arriving."""
 
 RENEWED_BYTES = 16_777_216
-"""Maximum size of the old bodies that are rewritten to the log at a time: a quarter of the write backlog limit."""
+"""Maximum total size of the old batch bodies that are rewritten to the log at a time.
+
+The value is a quarter of the write backlog limit.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -41,7 +44,10 @@ class _Fetch:
 
 
 class BodyIndex:
-    """References to batch bodies. Methods that request bodies return the messages to send."""
+    """An index of the batch bodies that are stored or being fetched.
+
+    Methods that request bodies return the messages to send.
+    """
 
     def __init__(self, settings: ReplicaSettings) -> None:
         self._settings = settings
@@ -99,7 +105,7 @@ class BodyIndex:
         return digest in self._held and digest not in self._decided_at
 
     def store(self, body: BatchBody, index: int) -> None:
-        """Add a body that was appended to the log at an index."""
+        """Add a batch body that was appended to the log at `index`."""
         digest = body.ref.digest
         self._held[digest] = body.ref
         self._index.pop(digest, None)  # keeps `_index` sorted, so that its first entry is the lowest
@@ -118,7 +124,10 @@ class BodyIndex:
     # -- fetch and serve ------------------------------------------------------------------------------------------
 
     def want(self, refs: Sequence[BatchRef], sources: tuple[ReplicaIndex, ...]) -> list[Send]:
-        """Request missing bodies from the first source. Retries go to the other sources, then to all peers."""
+        """Request missing bodies from the first source.
+
+        Retries go to the other sources, then to all peers.
+        """
         missing = [ref.digest for ref in refs if ref.digest not in self._held]
         for digest in missing:
             self._wanted[digest] = _Fetch(self._sources(sources))
@@ -133,7 +142,9 @@ class BodyIndex:
         return deque(peer for peer in dict.fromkeys((*first, *self._settings.others)) if peer != own)
 
     def ask_again(self, executed: int, requested: Container[bytes]) -> list[Send]:
-        """Request missing bodies from their next source. Call this at every tick.
+        """Request missing bodies from their next source.
+
+        Call this at every tick.
 
         A body is abandoned unless a position above `executed` needs it, or the engine has `requested` it.
         """
@@ -146,9 +157,9 @@ class BodyIndex:
         return self._request([digest for digest in self._wanted if not (flows and self._is_coming(digest))])
 
     def _is_coming(self, digest: bytes) -> bool:
-        """Count a tick and return whether to postpone the retry.
+        """Count a tick for a missing body and return whether to postpone its retry.
 
-        Only committed bodies, which block no vote, can wait.
+        Only committed bodies can wait, because no vote depends on them.
         """
         self._wanted[digest].ticks += 1
         return digest in self._decided_at and self._wanted[digest].ticks < TICKS_WHILE_FLOWING
@@ -168,7 +179,7 @@ class BodyIndex:
         ]
 
     def serve(self, sender: ReplicaIndex, digests: tuple[bytes, ...]) -> list[SendBody]:
-        """Return the outputs that send a peer the requested bodies, each once."""
+        """Return one `SendBody` output for each distinct requested body that is stored locally."""
         # Without `dict.fromkeys`, one small request that repeats a digest would make this replica send the body many
         # times.
         return [SendBody(sender, self._held[digest]) for digest in dict.fromkeys(digests) if digest in self._held]
@@ -190,7 +201,7 @@ class BodyIndex:
             self._decided_at.pop(ref.digest, None)
 
     def discard_through(self, position: int) -> tuple[bytes, ...]:
-        """Discard the batches committed up to `position`; return the digests of the stored bodies to delete."""
+        """Discard the batches committed up to `position`, and return the digests of the bodies to delete."""
         return self.discard([digest for digest, decided in self._decided_at.items() if decided <= position])
 
     def discard(self, digests: Sequence[bytes]) -> tuple[bytes, ...]:
@@ -213,7 +224,11 @@ class BodyIndex:
         return next(iter(self._index.values()), None)
 
     def note_needed(self, needed: int) -> int:
-        """Record the lowest log index needed for other records; return the lowest index needed including bodies."""
+        """Record the lowest log index that is needed for records other than batch bodies.
+
+        Returns:
+            The lowest log index that is needed when batch bodies are included.
+        """
         self._needed_before = needed
         return min(needed, self.oldest_index or needed)
 

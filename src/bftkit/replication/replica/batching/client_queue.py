@@ -1,4 +1,7 @@
-"""A fair queue for client requests: clients are served round-robin, and the busiest client is evicted first."""
+"""A fair queue for client requests.
+
+Clients are served round robin. If the queue is full, the busiest client's requests are evicted first.
+"""
 
 from collections import OrderedDict, deque
 from collections.abc import Iterator
@@ -6,11 +9,14 @@ from collections.abc import Iterator
 from bftkit.replication.replica.inputs import Submission
 
 TURN_BYTES = 65_536
-"""Bytes that one client may add to batches per turn; a longer request waits for several turns."""
+"""Number of bytes that each client may add to batches per scheduling round.
+
+A larger request waits until its client has accumulated enough credit.
+"""
 
 
 class _ClientQueue:
-    """The waiting requests of one client."""
+    """One client's queued requests."""
 
     __slots__ = ("credit", "requests", "returned", "size")
 
@@ -21,7 +27,7 @@ class _ClientQueue:
         self.size = 0
         """Total size of the client's queued requests, in bytes."""
         self.credit = 0
-        """Bytes that the client may still add to batches in its current turn."""
+        """Number of bytes that the client may still add to batches in the current scheduling round."""
 
 
 class RequestQueue:
@@ -77,7 +83,10 @@ class RequestQueue:
         self._queues.move_to_end(request.client, last=False)
 
     def first(self) -> Submission:
-        """Return the next request without removing it; the queue must not be empty."""
+        """Return the next request without removing it.
+
+        The queue must not be empty.
+        """
         while True:
             client, queue = next(iter(self._queues.items()))
             # A single client needs no credit, as no other client waits for a turn. With several, each pass over the
@@ -100,7 +109,7 @@ class RequestQueue:
         return request
 
     def is_heaviest(self, client: bytes, size: int) -> bool:
-        """Return whether a client that adds `size` bytes has at least the average amount waiting."""
+        """Return whether `client` would have at least the average backlog after queueing `size` more bytes."""
         queue = self._queues.get(client)
         return ((queue.size if queue is not None else 0) + size) * max(1, len(self._queues)) >= self.size
 
@@ -126,7 +135,7 @@ class RequestQueue:
         return taken
 
     def remove_client(self, client: bytes) -> list[Submission]:
-        """Remove all requests of a client, and return them."""
+        """Remove and return all requests queued by `client`."""
         queue = self._queues.pop(client, None) or _ClientQueue()
         self.size -= queue.size
         self.commands -= sum(request.count for request in queue.requests)

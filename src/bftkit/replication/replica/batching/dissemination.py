@@ -1,4 +1,4 @@
-"""Dissemination of batches: put requests into batches, broadcast their bodies, and fetch missing ones.
+"""Group client requests into batches, broadcast the batch bodies, and fetch missing bodies.
 
 The engine orders short references to batches; this module delivers the bodies to every replica (as in Narwhal,
 EuroSys'22). `bftkit.replication.replica.batching.tracks` decides which bodies are stored and when the engine receives
@@ -36,7 +36,10 @@ FETCH_TIMER = "replica/fetch"
 """Timer that retries missing bodies with the next source, and rechecks batches that are waiting for a window slot."""
 
 REQUEST_TICKS = 64
-"""Number of `FETCH_TIMER` ticks after which an engine's batch request expires. The engine repeats it if necessary."""
+"""Number of `FETCH_TIMER` ticks after which the engine's request for a batch expires.
+
+The engine repeats the request if it still needs the batch.
+"""
 
 NO_VOTE = Reason.unavailable("this replica is a learner: send commands to a voting member")
 """The reason that a learner gives when it refuses a request."""
@@ -44,7 +47,7 @@ NO_VOTE = Reason.unavailable("this replica is a learner: send commands to a voti
 
 @dataclass(eq=False, slots=True)
 class _Request:
-    """A batch that the engine waits for."""
+    """A batch that the engine is waiting for."""
 
     sources: tuple[ReplicaIndex, ...]
     proposer: ReplicaIndex | None
@@ -73,7 +76,7 @@ class Dissemination:
         self.has_news: bool = False
         """Whether a body arrived, a batch was decided or a window slot was freed since `inform_engine` last ran."""
         self.held_since: int | None = None
-        """Time at which the next batch started waiting for clock readings; None if it is not waiting."""
+        """Time at which the next batch started waiting for clock readings, or None if it is not waiting."""
         self._begin_watch()
 
     def _begin_watch(self) -> None:
@@ -83,7 +86,7 @@ class Dissemination:
         self._is_watching = has_leader and settings.distrusts and settings.has_vote
 
     def handlers(self) -> dict[type[Any], Callable[[ReplicaIndex, Any], None]]:
-        """Return the handler of each message about bodies, by message type."""
+        """Return the handlers for batch dissemination messages, by message type."""
         return {
             BatchBody: self.on_body,
             FetchBodies: self._on_fetch_bodies,
@@ -98,7 +101,10 @@ class Dissemination:
         self.has_news = True
 
     def enter_epoch(self) -> None:
-        """Discard all undecided batches. Requeue local requests, or refuse them if this replica is now a learner."""
+        """Discard all undecided batches at the start of a new epoch.
+
+        The requests from this replica's own batches are requeued, or refused if the replica is now a learner.
+        """
         self._delete(self._bodies.enter_epoch(self._context.settings))
         self._tracks.enter_epoch()
         self._mempool.take_back(lambda ref: True)
@@ -113,9 +119,10 @@ class Dissemination:
     # -- Make batches from requests -----------------------------------------------------------------
 
     def on_submitted(self, event: Submitted, divergence: str) -> None:
-        """Add client requests to the mempool; refuse them under overload, and while the members' states differ.
+        """Add client requests to the mempool.
 
-        `divergence` describes that difference; it is empty otherwise.
+        The requests are refused if the replica is overloaded or is a learner. They are also refused if `divergence` is
+        not empty, which means that the members' states have diverged.
         """
         for submission in event.submissions:
             if not self._context.settings.has_vote:
@@ -156,7 +163,7 @@ class Dissemination:
         return self._tracks.free_number() if is_due else 0
 
     def close_batches(self) -> None:
-        """Make batches from waiting requests, store them, and broadcast them."""
+        """Create, store and broadcast batches of the queued client requests."""
         while self._mempool.waiting_requests and (number := self.next_number()):
             now = self._context.now
             if now >= self._readings.refresh_at and not self._mempool.is_read_next:
@@ -172,12 +179,20 @@ class Dissemination:
         return any(ref.origin == self._context.settings.own for ref in self._tracks.undecided)
 
     def order_empty(self) -> BatchRef | None:
-        """Broadcast and return an empty batch that advances the time; return None if no batch can be created now."""
+        """Broadcast an empty batch to advance the agreed time.
+
+        Returns:
+            The batch reference, or None if no batch can be created now.
+        """
         number = 0 if self._host.guard.epoch_closed else self._tracks.free_number()
         return self._make(number, [], 0) if number else None
 
     def order(self, command: AnyControl) -> bytes:
-        """Broadcast a control command in its own batch; return the digest, or `b""` if the window is full."""
+        """Broadcast a control command in its own batch.
+
+        Returns:
+            The batch digest, or empty bytes if this member's batch window is full.
+        """
         number = self._tracks.free_number(is_control=True)
         if not number:
             return b""
@@ -219,7 +234,10 @@ class Dissemination:
     # -- Receive bodies -----------------------------------------------------------------------------
 
     def needs(self, ref: BatchRef) -> bool:
-        """Return whether a body would be stored: it is the first one of its number, or a commit or a vote needs it."""
+        """Return whether this replica would store the body for `ref`.
+
+        A body is stored if it is the first version of its batch number, or if a commit or a vote depends on it.
+        """
         if self._tracks.takes(ref.epoch, ref.origin, ref.number):
             return not self._bodies.is_known(ref.digest)
         # The real reference must be due: a leader could trigger a fetch of any digest by claiming a batch number within
@@ -230,7 +248,10 @@ class Dissemination:
         return self._bodies.is_wanted(ref.digest) and (is_for_vote or self._bodies.is_committed(ref.digest))
 
     def on_body(self, sender: ReplicaIndex, body: BatchBody) -> None:
-        """Store a body that is needed. Its origin's signature is verified, so its sender does not matter."""
+        """Store a received batch body if it is needed.
+
+        The sender does not matter, because the origin's signature has already been verified.
+        """
         if self.needs(ref := body.ref):
             proposer = self.requested[ref].proposer if ref in self.requested else None
             if proposer is not None and not self._tracks.takes(ref.epoch, ref.origin, ref.number):
@@ -309,7 +330,10 @@ class Dissemination:
             self._arm()
 
     def _answer_requests(self) -> list[BatchRef]:
-        """Remove and return the requested batches that the engine may now vote for; fetch missing ones that are due."""
+        """Remove and return the requested batches that the engine may now vote for.
+
+        This also starts fetching any missing bodies that have become eligible.
+        """
         answered: list[BatchRef] = []
         missing: dict[tuple[ReplicaIndex, ...], list[BatchRef]] = {}
         for ref, request in tuple(self.requested.items()):
@@ -339,7 +363,7 @@ class Dissemination:
     # -- Fetch, offer and serve bodies --------------------------------------------------------------
 
     def _fetch(self, refs: Sequence[BatchRef], sources: tuple[ReplicaIndex, ...]) -> None:
-        """Request missing bodies from these sources, or from any peer if there are none."""
+        """Request missing batch bodies from `sources`, or from any peer if `sources` is empty."""
         self._context.emit(*self._bodies.want(refs, sources))
         if self._bodies.is_fetching:
             self._arm()
@@ -368,7 +392,10 @@ class Dissemination:
             self._context.emit(Send(output.to, OfferBodies(refs)))
 
     def _on_offer_bodies(self, sender: ReplicaIndex, message: OfferBodies) -> None:
-        """Request the offered batches that would be stored. The sender repeats its offer while they are undecided."""
+        """Request the offered batches that this replica would store.
+
+        No retry is needed, because the sender repeats its offer while the batches are undecided.
+        """
         digests = tuple(ref.digest for ref in message.refs if self._tracks.takes(ref.epoch, ref.origin, ref.number))
         if digests:
             self._context.emit(Send(sender, FetchBodies(digests)))
@@ -386,7 +413,10 @@ class Dissemination:
     # -- Follow the log -----------------------------------------------------------------------------
 
     def on_decided(self, entry: CommitEntry, refs: tuple[BatchRef, ...]) -> None:
-        """Record that these batches take effect at a position; fetch missing bodies from the signers of its proof."""
+        """Record that the batches in `refs` were committed by `entry`.
+
+        Missing bodies are fetched from the members that signed the commit proof.
+        """
         if missing := self._bodies.record_commits(refs, entry.position):
             signers = entry.proof.certificate.signers if entry.proof.certificate else ()
             self._fetch([ref for ref in missing if not ref.reads], signers)
@@ -403,7 +433,7 @@ class Dissemination:
         self.has_news |= bool(self.requested or self._tracks.closed)
 
     def on_snapshot_installed(self) -> tuple[BatchRef, ...]:
-        """Discard and return the batches whose numbers an installed snapshot has used."""
+        """Discard and return the batches whose sequence numbers are already used in an installed snapshot."""
         used = self._tracks.on_snapshot_installed()
         self._discard(used)
         self._watch.forget(used)
@@ -417,7 +447,7 @@ class Dissemination:
         self._mempool.take_back(refs.__contains__)
 
     def trim(self, position: int) -> None:
-        """Discard the bodies of batches that were committed up to a position."""
+        """Discard the bodies of the batches committed up to `position`."""
         self._delete(self._bodies.discard_through(position))
 
     def _delete(self, digests: tuple[bytes, ...]) -> None:

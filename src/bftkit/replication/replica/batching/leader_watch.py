@@ -20,7 +20,10 @@ PROMPT_MS = 100
 """Decision latency, in milliseconds, that is always acceptable and triggers no probe."""
 
 ROUND_TRIPS = 6
-"""Round trips allowed in addition to `PROMPT_MS`: for the body, a fetch, a proposal in flight, and the votes."""
+"""Number of network round trips that a decision may take in addition to `PROMPT_MS`.
+
+This allows for sending the body, fetching it, finishing an earlier proposal, and voting.
+"""
 
 MAX_LATENESS_MS = 1_600
 """Accumulated lateness, in milliseconds, above which the leader is suspected."""
@@ -29,7 +32,7 @@ DECAY_DIVISOR = 16
 """Accumulated lateness decays by the elapsed time divided by this number."""
 
 HISTORY_MS = 60_000
-"""How long late tracks and replaced leaders are kept on record, in milliseconds."""
+"""How long delayed batch origins and replaced leaders are kept on record, in milliseconds."""
 
 
 class LeaderWatch:
@@ -41,7 +44,7 @@ class LeaderWatch:
         self._opened: dict[tuple[ReplicaIndex, int], tuple[int, bool]] = {}
         """For each open batch: when it opened, and whether it is known to have been sent to the leader."""
         self._offered_until: dict[ReplicaIndex, int] = {}
-        """For each late track, the time until which its batches are offered to the leader immediately."""
+        """For each origin with delayed batches, the time until which its batches are offered to the leader."""
         self._round_trips_ms: dict[ReplicaIndex, int] = {}
         self._probed_at = self._judged_at = self._view_since = context.now - HISTORY_MS
         self._view = 0
@@ -92,7 +95,10 @@ class LeaderWatch:
         self._view, self._view_since, self._late_ms = self._host.engine.view, now, 0
 
     def _allowed_ms(self) -> float:
-        """Return how long a decision may take, and measure the round trips again if they are old."""
+        """Return the maximum acceptable decision latency, in milliseconds.
+
+        If the round-trip measurements are stale, this also probes the peers again.
+        """
         context, quorum = self._context, self._context.settings.membership.quorum
         if context.now >= self._probed_at + 2 * PROMPT_MS:
             self._probed_at = context.now

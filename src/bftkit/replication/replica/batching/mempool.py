@@ -27,10 +27,16 @@ Each batch costs every member a message and a log record.
 """
 
 MAX_BATCH_GROWTH = 8
-"""Maximum batch size under load, as a multiple of `Executed.quick_commands`. A long batch delays every client."""
+"""Maximum batch size under load, as a multiple of `Executed.quick_commands`.
+
+The size is limited because a large batch delays every client.
+"""
 
 MAX_REPEATS = 8
-"""Maximum number of retransmission tokens stored per request. Each token is refused if the request is evicted."""
+"""Maximum number of retransmission tokens stored per request.
+
+Each token is refused if the request is evicted.
+"""
 
 _is_read = attrgetter("is_read")
 
@@ -49,7 +55,10 @@ class Mempool:
         self._quick_commands = self._most_commands = sys.maxsize
         self._revoked: list[bytes] = []
         self.evicted: list[int] = []
-        """Tokens of evicted requests. The caller must refuse them and clear the list."""
+        """Tokens of evicted requests.
+
+        The caller must refuse them and clear the list.
+        """
 
     def has_room_for(self, client: bytes, key: bytes, size: int) -> bool:
         """Return whether a request of `size` bytes would be admitted or is already in progress."""
@@ -58,7 +67,11 @@ class Mempool:
         return not self._collecting.is_heaviest(client, size)
 
     def admit(self, submission: Submission) -> Reason | None:
-        """Add a request and return None, or return the reason for refusing it. Retransmissions are always accepted."""
+        """Add a client request to the mempool.
+
+        Returns:
+            The reason for refusing the request, or None if it was accepted. Retransmissions are always accepted.
+        """
         # Retransmissions come before the limits: the request is in the mempool already, so another copy needs no room.
         repeats = self._known_keys.get(submission.key)
         if repeats is not None:
@@ -82,12 +95,12 @@ class Mempool:
         return Reason.too_long("a batch containing only this request", size, limits, "max_batch_bytes")
 
     def _fits(self, requests: int, commands: int, size: int) -> bool:
-        """Return whether one batch can hold requests of `size` bytes."""
+        """Return whether the given numbers of requests, commands and bytes fit in one batch."""
         max_bytes, size = self._settings.limits.max_batch_bytes, size + _ARRAY_HEADER_BYTES
         return size <= max_bytes and cost_us(requests, commands, size) <= full_us(max_bytes)
 
     def adapt_to_execution(self, quick_commands: int | None) -> None:
-        """Adapt the batch size limits to the measured execution speed; see `Executed.quick_commands`."""
+        """Adapt the batch size limits to the measured execution speed (see `Executed.quick_commands`)."""
         quick = sys.maxsize if quick_commands is None else quick_commands
         self._quick_commands = max(MIN_FULL_COMMANDS, quick)
         self._most_commands = max(MIN_FULL_COMMANDS, MAX_BATCH_GROWTH * quick)
@@ -141,7 +154,10 @@ class Mempool:
         self._commands_in_flight += count
 
     def on_executing(self, refs: Sequence[BatchRef]) -> None:
-        """Stop tracking the requests in batches that are being executed. Later retransmissions are batched again."""
+        """Stop tracking the requests in batches that are being executed.
+
+        Later retransmissions are batched again.
+        """
         for ref in refs:
             if ref.digest in self._in_flight:
                 for submission in self._pop_in_flight(ref):
@@ -177,16 +193,19 @@ class Mempool:
         self._revoked = settings.genesis.config.revoked_after(before)
 
     def drop_revoked(self) -> list[int]:
-        """Remove the waiting requests of the clients that were revoked since the previous epoch; return their tokens.
+        """Remove the queued requests from newly revoked clients, and return the request tokens.
 
-        Their sessions have ended, and a request that was accepted before could open another one.
+        Revocation ended these clients' sessions, but a request that was accepted earlier could open a new session.
         """
         dropped = [submission for name in self._revoked for submission in self._collecting.remove_client(name)]
         return [token for submission in dropped for token in self._forget_request(submission)]
 
     @property
     def is_read_next(self) -> bool:
-        """Return whether the next batch would hold reads; a request must be waiting."""
+        """Return whether the next batch would contain reads.
+
+        At least one request must be queued.
+        """
         return self._collecting.first().is_read
 
     @property

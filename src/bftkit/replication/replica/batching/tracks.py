@@ -1,4 +1,6 @@
-"""Flow control that shares capacity fairly between members. A *track* is one origin's batches in one epoch.
+"""Flow control that shares capacity fairly between members.
+
+A *track* is one origin's batches in one epoch.
 
 No batch costs more than a full one (`bftkit.core.batch.FULL_US`), each number takes effect once (`UsedNumbers`), and
 every track has a window of W = `Limits.open_batches` slots. A batch occupies a slot when it opens, and frees it when it
@@ -49,13 +51,16 @@ class Tracks:
         """Discard all batches, which are valid only within their epoch."""
         self._window = self._context.settings.limits.open_batches
         self._versions: dict[_Slot, list[BatchRef]] = {}
-        """The stored versions of each unused batch number. Only the first version is proposed and timed."""
+        """The stored versions of each unused batch number.
+
+        Only the first version is proposed and timed.
+        """
         self.closed: dict[_Slot, BatchRef] = {}
         """First versions of batches that have not been offered to the engine yet."""
         self._named: dict[_Slot, dict[ReplicaIndex, BatchRef]] = {}
         """For each batch number, the missing version that each proposer has referenced."""
         self._places: deque[tuple[int, ReplicaIndex, int]] = deque()
-        """Position, origin and time of the decision for each batch that is not executed."""
+        """The position, origin and decision time of each decided batch that is awaiting execution."""
         self._unexecuted = defaultdict[ReplicaIndex, int](int)
 
     # -- take -----------------------------------------------------------------------------------------------------
@@ -79,7 +84,7 @@ class Tracks:
     # -- open -----------------------------------------------------------------------------------------------------
 
     def has_slot(self, ref: BatchRef) -> bool:
-        """Return whether the batch's track has a free window slot for it."""
+        """Return whether the origin's batch window has a free slot for `ref`."""
         if not self._context.settings.distrusts:
             return True
         free = self._commits.used.low[ref.origin] + self._window - ref.number
@@ -90,26 +95,33 @@ class Tracks:
         return free >= sum(origin == ref.origin for _, origin, _ in recent)
 
     def open(self) -> list[BatchRef]:
-        """Open and return the batches that now fit in their track's window, sorted by number."""
+        """Open and return the batches that now fit in their origin's window, sorted by batch number."""
         opened = sorted(filter(self.has_slot, self.closed.values()), key=attrgetter("number"))
         for ref in opened:
             del self.closed[ref.origin, ref.number]
         return opened
 
     def is_pending(self, ref: BatchRef) -> bool:
-        """Return whether a batch is the open first version of its number: the one that must be ordered."""
+        """Return whether the engine is expected to order a batch.
+
+        This is the case if the batch is open and is the first stored version of its batch number.
+        """
         slot = ref.origin, ref.number
         return slot in self._versions and self._versions[slot][0] == ref and slot not in self.closed
 
     # -- name -----------------------------------------------------------------------------------------------------
 
     def may_name(self, proposer: ReplicaIndex, ref: BatchRef) -> bool:
-        """Record a proposer's reference to a missing batch; return False if it already referenced another version."""
+        """Record a proposer's reference to a missing batch.
+
+        Returns:
+            False if the proposer has already referenced another version of the same batch number.
+        """
         return self._named.setdefault((ref.origin, ref.number), {}).setdefault(proposer, ref) == ref
 
     @property
     def alternative_versions(self) -> list[tuple[ReplicaIndex, BatchRef]]:
-        """Return the stored batches that use the budget of a proposer, each with that proposer."""
+        """Return the stored batches that count against a proposer's fetch budget, each with its proposer."""
         named = (
             each for slot, refs in self._versions.items() if refs[1:] for each in self._named.get(slot, {}).items()
         )
@@ -118,7 +130,10 @@ class Tracks:
     # -- make -----------------------------------------------------------------------------------------------------
 
     def free_number(self, *, is_control: bool = False) -> int:
-        """Return this member's next batch number, or 0 if its window is full. Control commands have reserved slots."""
+        """Return this member's next batch number, or 0 if its window is full.
+
+        Control commands have reserved slots.
+        """
         own, used = self._context.settings.own, self._commits.used
         last = used.low[own] + self._window + (self._window if is_control else -self._unexecuted[own])
         for number in range(used.low[own] + 1, last + 1):
@@ -129,7 +144,11 @@ class Tracks:
     # -- follow the log -------------------------------------------------------------------------------------------
 
     def on_decided(self, position: int, refs: Iterable[BatchRef]) -> list[BatchRef]:
-        """Record decided batches, which keep their slots until executed; return their now void alternative versions."""
+        """Record decided batches, which keep their window slots until they are executed.
+
+        Returns:
+            The other stored versions of the same batch numbers, which are now void.
+        """
         void: list[BatchRef] = []
         for ref in refs:
             self._places.append((position, ref.origin, self._context.now))
@@ -145,7 +164,7 @@ class Tracks:
             self._unexecuted[self._places.popleft()[1]] -= 1
 
     def on_snapshot_installed(self) -> list[BatchRef]:
-        """Remove and return the batches whose numbers were used below a snapshot."""
+        """Remove and return the batches whose sequence numbers are already used in an installed snapshot."""
         self.on_executed()
         used = [slot for slot in (*self._versions, *self._named) if self._commits.used.is_used(*slot)]
         return [ref for slot in used for ref in self._forget(slot)]
@@ -157,7 +176,7 @@ class Tracks:
 
     @property
     def pending(self) -> int:
-        """Return the number of open batches that wait for a decision."""
+        """Return the number of open batches that are waiting for a decision."""
         return len(self._versions) - len(self.closed)
 
     @property

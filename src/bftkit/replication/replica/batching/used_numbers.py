@@ -1,4 +1,6 @@
-"""Track which batch numbers have been decided. The set is derived from the log and included in every checkpoint.
+"""Track which batch numbers have been decided.
+
+The set is derived from the log and included in every checkpoint.
 
 The first decided reference with a number uses it, and every later one is void. Safety rests on this rule alone; those
 in `bftkit.replication.replica.batching.tracks` only delay batches.
@@ -19,7 +21,10 @@ _decoder = msgspec.msgpack.Decoder(tuple[_Numbers, _Numbers])
 
 
 class UsedNumbers:
-    """The used numbers of all origins in one epoch, like the replay window of IPsec (RFC 4303 §3.4.3)."""
+    """The set of decided batch numbers for each origin in one epoch.
+
+    The structure resembles the IPsec replay window (RFC 4303 §3.4.3).
+    """
 
     __slots__ = ("_above", "low")
 
@@ -27,7 +32,7 @@ class UsedNumbers:
         """Restore the set from the output of `encode`, as stored in a certified checkpoint."""
         low, above = _decoder.decode(encoded) if encoded else ([], [])
         self.low: defaultdict[ReplicaIndex, int] = defaultdict(int, low)
-        """The low watermark of each origin: every batch number up to it is used."""
+        """Each origin's low watermark, up to which every batch number is used."""
         self._above = set(above)
         """The used (origin, number) pairs above the low watermarks."""
 
@@ -39,7 +44,11 @@ class UsedNumbers:
         return number <= self.low[origin] or (origin, number) in self._above
 
     def use(self, ref: BatchRef) -> bool:
-        """Mark a decided batch's number as used; return False if it was already used, which voids the batch."""
+        """Mark a decided batch's sequence number as used.
+
+        Returns:
+            False if the number was already used, in which case the batch is void.
+        """
         origin, above, low = ref.origin, self._above, self.low[ref.origin]
         if ref.number <= low or (origin, ref.number) in above:
             return False

@@ -31,7 +31,10 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.timers import arm_progress
 
 MAX_UNEXECUTED = 256
-"""Maximum number of unexecuted commits. At this limit the replica stops requesting and accepting commits from peers."""
+"""Maximum number of unexecuted commits.
+
+At this limit the replica stops requesting and accepting commits from peers.
+"""
 
 UNCONFIRMED_RECORDS = 1_024
 """Number of records that may be logged without a lease before peer messages for the engine are dropped.
@@ -65,9 +68,9 @@ class CommitGate:
         """The commits most recently fetched from a peer."""
         self._read_index: ReadIndexReady | None = None
         self.certified: CertifiedLog | None = None
-        """The epoch's remaining commits, if they must be verified against the handoff; otherwise None."""
+        """The epoch's remaining commits, or None unless they must be verified against the epoch handoff."""
         self.newest: EpochConfig = self._context.settings.genesis.config
-        """The newest known epoch."""
+        """The configuration of the newest known epoch."""
         self.record_limit: int = self._context.next_index + UNCONFIRMED_RECORDS
         """Log index at which delivering another message to the engine requires `extend_record_limit`."""
         self.is_holding: bool = False
@@ -75,7 +78,7 @@ class CommitGate:
 
     @property
     def problem(self) -> str:
-        """Return why commits or reads are held; an empty string if none are."""
+        """Return why commits or reads are being held back, or an empty string if nothing is held."""
         if self.certified is not None:
             return "the node is fetching the certified end of its epoch"
         return NO_LEASE if self.is_holding else ""
@@ -87,14 +90,18 @@ class CommitGate:
             self.certified, self.is_holding = CertifiedLog(self._commits, later[0].start), True
 
     def extend_record_limit(self, sender: ReplicaIndex) -> bool:
-        """Raise `record_limit` if the epoch is still trusted; return whether the sender's message may be delivered."""
+        """Increase `record_limit` if the epoch is still trusted.
+
+        Returns:
+            Whether the sender's message may be delivered to the engine.
+        """
         is_trusted = self.certified is None and self._confirmations.has_lease()
         if is_trusted:
             self.record_limit = self._context.next_index + UNCONFIRMED_RECORDS
         return is_trusted or sender == self._context.settings.own
 
     def on_commit(self, output: Commit) -> None:
-        """Handle a decision of the engine. Decisions after the end of the epoch have no effect."""
+        """Handle a commit from the engine, unless the epoch has already ended."""
         if output.position > self._commits.position and self._epoch_end.position is None:
             entry = CommitEntry(output.position, output.refs, output.proof)
             if self.is_holding or not self._confirmations.has_lease():
@@ -105,7 +112,10 @@ class CommitGate:
                 arm_progress(self._context)
 
     def on_read_index(self, output: ReadIndexReady) -> None:
-        """Emit or hold a read index from the engine. Only the newest is held, because readers retry."""
+        """Emit or hold a read index from the engine.
+
+        Only the newest is held, because readers retry.
+        """
         if self.is_holding or not self._confirmations.has_lease():
             self._read_index, self.is_holding = output, True
         else:
@@ -142,7 +152,7 @@ class CommitGate:
             self._fetched, self._read_index, self.is_holding = (), None, False
 
     def _decide_fetched(self, entries: Iterable[CommitEntry]) -> None:
-        """Decide the next positions, and inform the engine so that it does not propose their batches again."""
+        """Commit entries fetched from a peer, and notify the engine so that it does not propose them again."""
         commits, decided = self._commits, list[CommitEntry]()
         for entry in entries:
             is_full = commits.position - max(commits.executed, commits.base) >= MAX_UNEXECUTED
@@ -157,7 +167,7 @@ class CommitGate:
 
     @property
     def is_contradicted(self) -> bool:
-        """Return whether the log contradicts the handoff: its commits differ, or the epoch ends elsewhere."""
+        """Return whether the local log contradicts the epoch handoff in its commits or its end position."""
         if self.certified is None:
             return False
         end = self.certified.end.position

@@ -1,4 +1,7 @@
-"""Confirm the epoch to other parties, and keep this replica's own lease; see `bftkit.protocol.reconfig.lease`."""
+"""Issue epoch confirmations and maintain this replica's epoch lease.
+
+See `bftkit.protocol.reconfig.lease` for the protocol.
+"""
 
 from dataclasses import dataclass
 from typing import Any
@@ -18,21 +21,24 @@ from bftkit.replication.replica.sync.serving import SyncServer
 from bftkit.replication.replica.time.readings import ReadClock, SignBytes
 
 LEASE_TIMER = "replica/lease"
-"""Timer that wakes a replica without a lease, so that it repeats its request."""
+"""Timer that repeats the lease request while the replica has no epoch lease."""
 
 _NEVER = 2**62
 
 
 @dataclass(eq=False)
 class Confirmations:
-    """Requests, signs and relays confirmations. Nothing is logged, and an idle replica sends no request."""
+    """Requests, signs and relays epoch confirmations.
+
+    Confirmations are never logged, and an idle replica requests none.
+    """
 
     _context: ReplicaContext
     _incarnations: IncarnationTracker
     _serving: SyncServer
 
     renew_at: int = _NEVER
-    """Time from which new work should call `renew`."""
+    """The time after which any new work triggers a renewal of the epoch lease."""
     is_needed: bool = False
     """Whether this replica needs a lease, because it accepts commits from less than a quorum.
 
@@ -46,7 +52,7 @@ class Confirmations:
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Discard the lease and the relayed requests of the last epoch."""
+        """Discard the lease and the relayed lease requests from the previous epoch."""
         settings = self._context.settings
         config, others = settings.genesis.config, settings.membership.quorum.quorum - settings.has_vote
         self.is_needed = config.fault_model is FaultModel.CRASH and config.can_change and others > 1
@@ -58,7 +64,10 @@ class Confirmations:
         self._for_observers, self._for_clients = ConfirmationRelay[Any](), ConfirmationRelay[Any]()
 
     def has_lease(self) -> bool:
-        """Return whether the replica may currently trust a single member; renew the lease if it is due."""
+        """Return whether the replica holds a valid epoch lease or does not need a lease.
+
+        This also requests a renewal if the lease is missing or about to expire.
+        """
         if not self.is_needed:
             return True
         is_valid = self._lease.is_valid(self._context.now)
@@ -69,14 +78,17 @@ class Confirmations:
         return is_valid
 
     def renew(self) -> None:
-        """Request a lease, unless a request was just sent. If the last request got no quorum, ask peers to relay it."""
+        """Request an epoch lease, unless a request was sent recently.
+
+        If the previous request did not reach a quorum, peers are asked to relay the new request.
+        """
         context = self._context
         if context.now >= self._retry_at:
             context.emit(Broadcast(ConfirmEpoch(self._lease.nonce(context.now), self._is_unanswered), early=True))
             self._retry_at, self._is_unanswered = context.now + context.settings.tuning.fetch_retry_ms, True
 
     def on_confirmation(self, sender: ReplicaIndex, message: EpochConfirmation) -> None:
-        """Count a verified confirmation, or return it to the parties whose nonce it confirms."""
+        """Count a verified epoch confirmation towards this replica's lease, or relay it to its requesters."""
         context, lease = self._context, self._lease
         if not lease.is_own(message.nonce):
             self._relay(message)
@@ -91,7 +103,7 @@ class Confirmations:
     def may_confirm(self) -> bool:
         """Return whether this member may confirm its epoch.
 
-        It must first rule out a rollback that lost a transition.
+        The member must first rule out a disk rollback, which could have erased an epoch transition.
         """
         return self._context.settings.has_vote and not self._incarnations.awaits_marks
 
@@ -108,7 +120,7 @@ class Confirmations:
         return replace(message, signature=self._sign(settings, message.covered(settings.domain)))
 
     def on_request(self, sender: ReplicaIndex, message: ConfirmEpoch) -> None:
-        """Answer a peer of the same epoch, and forward its nonce on request."""
+        """Send an epoch confirmation to a peer, and forward the peer's nonce to the other members if requested."""
         context, settings = self._context, self._context.settings
         if sender == settings.own or not self.may_confirm:
             return
@@ -119,7 +131,7 @@ class Confirmations:
             context.emit(*(Send(peer, ConfirmEpoch(message.nonce), early=True) for peer in others))
 
     def on_wanted(self, event: ConfirmationsWanted) -> None:
-        """Collect the confirmations of all members for a client or an observer."""
+        """Collect epoch confirmations from all members on behalf of a client or an observer."""
         relay = self._for_observers if event.is_observer else self._for_clients
         if relay.admit(event.nonce, event.sender, event.requester, event.now):
             self._context.emit(Broadcast(ConfirmEpoch(event.nonce), early=True))

@@ -1,4 +1,4 @@
-"""Follow the reconfiguration commands in the log, up to the one that ends the epoch (phases PREPARE and SEAL)."""
+"""Apply the reconfiguration commands in the log until the epoch ends (phases PREPARE and SEAL)."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -37,9 +37,9 @@ class EpochEnd:
     def enter_epoch(self) -> None:
         """Reset the state for a new epoch."""
         self.position: int | None = None
-        """Last position of this epoch; None until the log contains its end."""
+        """Last position of this epoch, or None until the log contains its end."""
         self.request: ChangeRequest | None = None
-        """The request that ended this epoch; None while the epoch is open."""
+        """The request that ended this epoch, or None while the epoch is open."""
 
     @property
     def takes_commits(self) -> bool:
@@ -47,7 +47,7 @@ class EpochEnd:
         return self.position is None
 
     def resume(self) -> None:
-        """Continue a reconfiguration that the recovered log or an installed snapshot contains."""
+        """Resume a pending reconfiguration found in the recovered log or an installed snapshot."""
         if self.position is None and self._changes.open is not None:
             self._readiness.begin_change()
 
@@ -85,11 +85,14 @@ class EpochEnd:
         return None if self._context.settings.skips_batch(height) else self._bodies.commands.get(ref.digest)
 
     def skip_to(self, checkpoint: Checkpoint) -> None:
-        """End the epoch at the start of a later one, whose state is still to be installed."""
+        """Skip the log ahead to the start of a later epoch whose state has not been installed yet."""
         self._bodies.forget_commits(self._commits.skip_to_checkpoint(checkpoint))
 
     def _end(self, position: int, height: int, change: OpenChange | None) -> None:
-        """End the epoch at `height`. Batches that the engine committed after that height have no effect."""
+        """End the epoch at `height`.
+
+        Batches that the engine committed after that height have no effect.
+        """
         if change is None:
             raise ValueError(f"cannot end the epoch at height {height} without a pending reconfiguration")
         settings = self._context.settings

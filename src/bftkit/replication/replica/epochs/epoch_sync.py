@@ -21,12 +21,15 @@ from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.sync.state_transfer import StateTransfer
 
 STUCK_AFTER_GRACES = 20
-"""Number of `sync_grace_ms` periods without progress after a snapshot offer before silent peers are considered down."""
+"""Time without progress after a snapshot offer until silent peers are considered down.
+
+The time is measured in `sync_grace_ms` periods.
+"""
 
 
 @dataclass(eq=False)
 class EpochSync:
-    """Follows certified transitions to later epochs, and informs peers that have missed some."""
+    """Follows certified transitions to later epochs, and sends lagging peers the transitions that they missed."""
 
     _context: ReplicaContext
     _peers: Peers
@@ -42,14 +45,14 @@ class EpochSync:
         """Discard the offers received in the previous epoch."""
         replicas = len(self._context.settings.membership.replicas)
         self._oldest_snapshots = [0] * replicas
-        """The epoch of each peer's oldest snapshot if the peer has trimmed the commits that are needed; otherwise 0."""
+        """The epoch of each peer's oldest snapshot, or 0 unless the peer has trimmed the required commits."""
         self._offered_at = (-1, 0)
         """The executed position at the latest snapshot offer, and the time of the first offer at that position."""
         self._notified_at: list[int | None] = [None] * replicas
         """Time at which each peer was last notified of an epoch mismatch."""
 
     def handlers(self) -> dict[type, Callable[[ReplicaIndex, Any], None]]:
-        """Return the handler of each message of this module, by message type."""
+        """Return the handlers for epoch synchronization messages, by message type."""
         return {EpochTransitions: self._on_transitions, SnapshotAvailable: self._on_snapshot_available}
 
     def on_other_epoch(self, sender: ReplicaIndex, epoch: int) -> None:
@@ -65,7 +68,7 @@ class EpochSync:
             context.emit(Send(sender, self._peers.own_status(wants_reply=True)))
 
     def _on_transitions(self, sender: ReplicaIndex, message: EpochTransitions) -> None:
-        """Follow certified transitions; fetch the commits or the snapshot that are missing up to them."""
+        """Follow a peer's certified epoch transitions, fetching any commits or snapshot needed to reach them."""
         later = later_transitions(self._context.settings, message.links)
         if self._next_epoch.rejects_fork(sender, later):
             return
@@ -79,7 +82,10 @@ class EpochSync:
             self._on_snapshot_of_later_epoch(sender, later[-1].start.position, later)
 
     def _on_snapshot_available(self, sender: ReplicaIndex, message: SnapshotAvailable) -> None:
-        """Accept the offer of a snapshot. If it is of a later epoch, enter that epoch first; peers repeat the offer."""
+        """Handle a peer's snapshot offer.
+
+        If the snapshot belongs to a later epoch, the replica must enter that epoch first. Peers then repeat the offer.
+        """
         settings = self._context.settings
         later = later_transitions(settings, message.links)
         if self._next_epoch.rejects_fork(sender, later):
@@ -90,9 +96,9 @@ class EpochSync:
             self._state_transfer.on_snapshot_available(sender, message)
 
     def _is_member(self, peer: ReplicaIndex) -> bool:
-        """Return whether a peer votes in the current or the newest epoch.
+        """Return whether a peer votes in the current epoch or in the newest known epoch.
 
-        Promoted learners may be the only live peers.
+        The newest epoch counts because promoted learners may be the only live peers.
         """
         settings, known = self._context.settings, self._next_epoch.known
         return settings.membership.has_vote(peer) or (bool(known) and peer in retained_peers(settings, known[-1]))

@@ -37,7 +37,7 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 
 @dataclass(eq=False)
 class EpochFallback:
-    """Watches an epoch that has no commits yet, and signs its end when the group agrees that it is stuck."""
+    """Monitors an epoch that has no commits yet, and votes to abandon it once a quorum reports a stall."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -54,7 +54,7 @@ class EpochFallback:
         self.has_signed = False
 
     def genesis(self) -> Genesis | None:
-        """Return the genesis of the fallback epoch; None without a fallback, and once this epoch has commits."""
+        """Return the genesis of the fallback epoch, or None if there is no fallback or this epoch has commits."""
         settings, transitions = self._context.settings, self._context.transitions
         # Only a reconfiguration can name a fallback, so the first epoch of a group has none.
         if settings.genesis.config.fallback is None or self._commits.position > settings.start or not transitions:
@@ -62,7 +62,7 @@ class EpochFallback:
         return fallen_back_genesis(settings.genesis)
 
     def transition(self, genesis: Genesis, votes: VoteTally) -> EpochTransition | None:
-        """Return the transition to the fallback epoch once enough members have signed it, else None."""
+        """Return the transition to the fallback epoch, or None until enough members have signed it."""
         needed = thresholds(self._context.settings.genesis.config, genesis.config).predecessors
         certificate = votes.certificate(genesis.digest(), needed)
         if certificate is None:
@@ -71,7 +71,7 @@ class EpochFallback:
         return EpochTransition(request, genesis.start, genesis.parent, certificate, fell_back=True)
 
     def on_timer(self) -> None:
-        """Report a stalled epoch to the peers, and pause voting or vote to abandon the epoch when that is due."""
+        """Report a stalled epoch to the peers, and advance the fallback procedure if its next step is due."""
         config, genesis = self._context.settings.genesis.config, self.genesis()
         if config.fallback is None or genesis is None:
             self._stall.reset()  # the epoch has commits
@@ -112,7 +112,10 @@ class EpochFallback:
             self._sign(genesis)
 
     def _sign(self, genesis: Genesis) -> None:
-        """Vote to abandon the epoch as empty. The replica signs nothing else in this epoch afterwards."""
+        """Vote to abandon the epoch as empty.
+
+        The replica signs nothing else in this epoch afterwards.
+        """
         self.has_signed = True
         self._stall.reset()
         epoch, engine = self._context.settings.epoch, genesis.config.engine
@@ -125,7 +128,7 @@ class EpochFallback:
         arm_epoch_timer(self._context)
 
     def resume(self) -> None:
-        """Start to watch an epoch for progress, or continue a fallback that this replica signed before a restart."""
+        """Start monitoring the epoch for progress, or resume a fallback that was signed before a restart."""
         genesis = self.genesis()
         if genesis is None:
             return

@@ -36,22 +36,25 @@ class Governing:
 
     def __post_init__(self) -> None:
         self.agenda: Agenda | None = None
-        """The agenda of the executed state; None if the application neither governs nor accepts evidence."""
+        """Pending governance work in the executed state.
+
+        The value is None if the application neither governs the group nor accepts evidence.
+        """
         self._forget()
 
     def _forget(self) -> None:
         self._votes: dict[ReplicaIndex, ChangeVote] = {}
-        """Newest vote of each member."""
+        """Each member's latest reconfiguration vote."""
         self._proposal = b""
-        """Digest of this member's batch for the reconfiguration.
+        """Digest of the batch in which this member proposed the reconfiguration.
 
-        Other origins might withhold theirs from the leader.
+        Other members' batches do not count, because those members might withhold them from the leader.
         """
         self._evidence: dict[ReplicaIndex, tuple[Evidence, bytes]] = {}
         """The first evidence against each member, with the digest of the local batch that reports it."""
 
     def enter_epoch(self) -> None:
-        """Discard old votes and evidence, and schedule pending work. Called at startup and on entering an epoch."""
+        """Discard old votes and evidence, and schedule any pending work, at startup or in a new epoch."""
         self._forget()
         self._schedule_work()
 
@@ -102,7 +105,7 @@ class Governing:
         return self._change() is not None or self._lacks_block() or bool(self._unreported())
 
     def _lacks_block(self) -> bool:
-        """Return whether a request from an abandoned epoch is waiting for the first block of this epoch."""
+        """Return whether a reconfiguration request from an abandoned epoch is waiting for this epoch's first block."""
         settings, agenda = self._context.settings, self.agenda
         is_outdated = agenda is not None and agenda.change is not None and agenda.epoch < settings.epoch
         return is_outdated and self._commits.height == settings.genesis.start.height and self._may_order()

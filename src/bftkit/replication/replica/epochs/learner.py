@@ -6,27 +6,30 @@ from bftkit.core.outputs import EngineOutput
 
 
 class LearnerEngine:
-    """An engine that never votes or proposes. A learner receives commits with their proofs from the members."""
+    """An engine that never votes or proposes.
+
+    A learner receives commits with their proofs from the members.
+    """
 
     def __init__(self, start: int) -> None:
-        """Start after a committed position."""
+        """Create the engine with `start` as its last committed position."""
         self._position = start
 
     @property
     def view(self) -> int:
-        """Return 0: a learner takes part in no view."""
+        """Return 0, because learners do not take part in views."""
         return 0
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Return no outputs."""
+        """Return an empty list, because a learner's engine has nothing to start."""
         return []
 
     def step(self, event: EngineInput) -> list[EngineOutput]:
-        """Record the position of the commits that the replica has received, for `status`; return no outputs."""
+        """Track the last committed position for `status`, without producing any outputs."""
         if isinstance(event, CaughtUp):
             self._position = event.position
         return []
 
     def status(self) -> EngineStatus:
-        """Return the last committed position; the leader is unknown."""
+        """Return a status with the last committed position and no leader."""
         return EngineStatus(0, None, self._position, "learner")

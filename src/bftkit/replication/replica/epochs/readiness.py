@@ -58,13 +58,16 @@ class Readiness:
         """Discard the previous epoch's votes and reconfiguration state."""
         membership = self._context.settings.membership
         self.problem: str = ""
-        """Why this replica cannot run the requested epoch; empty if it can."""
+        """Why this replica cannot run the requested epoch, or an empty string if no problem is known."""
         self._buildable_change = b""
-        """Digest of the change whose engines were built successfully, so that they are not built for every vote."""
+        """Digest of the last reconfiguration whose engines were built successfully.
+
+        This avoids rebuilding the engines for every repeated ready vote.
+        """
         self._ready_votes: list[ReadyVote | None] = [None] * len(membership.replicas)
-        """Newest ready vote of each replica."""
+        """Each replica's latest ready vote."""
         self._end_command = b""
-        """Digest of the batch with which this replica has ordered the end of the epoch."""
+        """Digest of the batch in which this replica proposed the end of the epoch."""
 
     def on_control_command(self, event: OrderControlCommand) -> None:
         """Submit an operator's command for ordering, unless it is already pending or this replica is a learner."""
@@ -75,7 +78,7 @@ class Readiness:
             self._dissemination.order(event.command)
 
     def begin_change(self) -> None:
-        """Prepare for the change that the log has just opened, or report that it was cancelled or has expired."""
+        """Prepare for a newly committed reconfiguration request, or report its cancellation or expiry."""
         change = self._changes.open
         self.problem = ""
         if change is None:
@@ -95,13 +98,16 @@ class Readiness:
         arm_epoch_timer(self._context)
 
     def on_timer(self) -> None:
-        """Send the votes for the open change again, and order the end of the epoch if no other member has."""
+        """Resend the ready vote, and propose the end of the epoch if no other member has done so."""
         if self._changes.open is not None:
             self._vote_ready(self._changes.open)
             self._order_end_if_ready(immediately=True)
 
     def on_engine_loaded(self, event: EngineLoaded) -> None:
-        """Vote that this replica is ready, or report why not, if the open change needs this engine."""
+        """Cast a ready vote once an engine for the pending reconfiguration has been loaded.
+
+        If the engine failed to load, report the problem instead.
+        """
         change = self._changes.open
         if change is not None and event.name in engines_of(change.change.config):
             if event.spec is None:
@@ -110,7 +116,10 @@ class Readiness:
                 self._vote_ready(change)
 
     def _vote_ready(self, change: OpenChange) -> None:
-        """Check that the next epoch's engines can be built, then vote ready. Learners due for promotion vote too."""
+        """Check that the next epoch's engines can be built, then vote ready.
+
+        Learners due for promotion vote too.
+        """
         config, engines = change.change.config, self.engines
         # A replica that will have no vote in the next epoch need not be able to run its engine.
         is_next_member = config.membership().voter(self._context.settings.name) is not None
@@ -137,7 +146,7 @@ class Readiness:
         self._host.broadcast_signed(ReadyVote(change.prepared_at, digest))
 
     def _report_unready(self, problem: str) -> None:
-        """Report once why this replica could not run the next epoch, for `cluster status` and the log."""
+        """Report why this replica cannot run the next epoch, unless the same problem was already reported."""
         if self.problem != problem:
             self.problem = problem
             self._context.emit(UnreadyReport(problem))
@@ -154,7 +163,7 @@ class Readiness:
 
     @property
     def is_preparing(self) -> bool:
-        """Return whether a change is open and the end of the epoch is not ordered yet."""
+        """Return whether a reconfiguration is pending and the end of the epoch has not been committed yet."""
         return self._changes.open is not None and not self._changes.open.ends_at
 
     def pending_step(self) -> tuple[str, tuple[ReplicaIndex, ...]]:
@@ -170,9 +179,9 @@ class Readiness:
         return f"members to be ready for epoch {config.epoch}", tuple(index for index in missing if index is not None)
 
     def ready_signatures(self) -> dict[ReplicaIndex, bytes]:
-        """Return the ready votes for the open change, by the voter's index in the next epoch.
+        """Return the ready signatures for the pending reconfiguration, by the voter's index in the next epoch.
 
-        A vote counts only with the key that the replica will have there, which also verifies the certificate.
+        A vote counts only if the voter keeps its key, because the certificate is verified with the next epoch's keys.
         """
         change = self._changes.open
         if change is None:
@@ -189,11 +198,11 @@ class Readiness:
         return signatures
 
     def enough_ready(self, change: OpenChange) -> bool:
-        """Return whether enough replicas are ready for a change, so that it waits at most for its start time."""
+        """Return whether enough replicas have cast a ready vote for `change`."""
         return unready_problem(self._context.settings.genesis.config, change.change, self.ready_signatures()) is None
 
     def _order_end_if_ready(self, *, immediately: bool) -> None:
-        """Order the end of the epoch once enough replicas are ready and the start time has come.
+        """Propose the end of the epoch once enough replicas are ready and the start time has been reached.
 
         Only the first ready member does so when the votes arrive; the others follow on their timer (`immediately`).
         Otherwise every member would add the same command to the log.
@@ -217,16 +226,19 @@ class Readiness:
 
 
 def engines_of(config: EpochConfig) -> tuple[str, ...]:
-    """Return the names of the engines that an epoch may need: its own and the fallback."""
+    """Return the names of an epoch's engine and of its fallback engine, if any."""
     names = (config.engine,) if config.fallback is None else (config.engine, config.fallback.engine)
     return tuple(dict.fromkeys(names))
 
 
 def check_engines_build(settings: ReplicaSettings, config: EpochConfig, engines: Mapping[str, EngineSpec]) -> None:
-    """Build the next epoch's engines as a dry run; raise ValueError if the configuration is invalid.
+    """Build the next epoch's engines as a dry run.
 
-    The result is discarded: the epoch builds its engine from its real start, in 0.05 ms with 4 members and 0.2 ms with
-    100. Importing an engine takes longer, and is done only once.
+    The result is discarded because the real engine needs the epoch's actual start. Building it again takes only 0.05 ms
+    with 4 members and 0.2 ms with 100. Importing an engine takes longer, but happens only once.
+
+    Raises:
+        ValueError: If an engine cannot run with this configuration.
     """
     for candidate in (config,) if config.fallback is None else (config, fallback_config(config)):
         genesis = Genesis(candidate, settings.genesis.start, settings.genesis.digest())

@@ -21,14 +21,16 @@ def later_transitions(settings: ReplicaSettings, links: Sequence[EpochTransition
 
 
 def index_after(settings: ReplicaSettings, link: EpochTransition) -> ReplicaIndex | None:
-    """Return this replica's index in the epoch after a transition; None if it is not part of that epoch."""
+    """Return this replica's index in the epoch after a transition, or None if it is not part of that epoch."""
     return link.config.membership().index(settings.name)
 
 
 def reachable_transitions(
     settings: ReplicaSettings, offered: Sequence[int], later: tuple[EpochTransition, ...], *, is_stuck: bool
 ) -> tuple[EpochTransition, ...]:
-    """Return the transitions that are safe to follow; `offered` has the epoch of each peer's oldest snapshot, or 0.
+    """Return the epoch transitions that a lagging replica can safely skip through.
+
+    `offered` holds the epoch of each peer's oldest snapshot, or 0 if the peer has made no offer.
 
     `later` holds all known transitions. The result ends with the last epoch for which an honest member has a snapshot
     from that epoch or later, as proven by f + 1 offers. However, the replica must not wait for peers that the newest
@@ -74,7 +76,7 @@ def path_after_replacement(settings: ReplicaSettings, links: Sequence[EpochTrans
 
 
 def retained_peers(settings: ReplicaSettings, link: EpochTransition) -> list[ReplicaIndex]:
-    """Return the peers of this epoch that are members after a transition, with the same key."""
+    """Return the current peers that remain members, with the same key, after the transition `link`."""
     retained = retained_members(settings.genesis.config, link.config)
     return [peer for peer in settings.others if settings.membership.name(peer) in retained]
 

@@ -17,7 +17,9 @@ PAUSE_VALID_FOR = 3
 
 
 class StallDetector:
-    """Tracks each member's stall reports in one epoch. Times are in milliseconds.
+    """Tracks each member's stall reports in one epoch.
+
+    Times are in milliseconds.
 
     A quorum must pause at the same time. So the common wait starts only when enough members are not paused: members
     that resume after an unsuccessful pause wait for those that paused later, and all pause together next time.
@@ -32,9 +34,9 @@ class StallDetector:
     def enter_epoch(self, members: int) -> None:
         """Discard all reports at the start of a new epoch."""
         self._stalled_at: list[int | None] = [None] * members
-        """Time of each member's last report."""
+        """The time of each member's last stall report."""
         self._paused_at: list[int | None] = [None] * members
-        """Time of each member's last pause announcement; None if its last report was not a pause."""
+        """Time of each member's last pause announcement, or None if its last report was not a pause."""
         self._paused_since: list[int] = [0] * members
         """Start of each member's current pause."""
         self._stalled_since: int | None = None
@@ -43,11 +45,11 @@ class StallDetector:
 
     @property
     def voting_paused(self) -> bool:
-        """Return whether this replica must not pass inputs to its engine: the engine could vote."""
+        """Return whether engine inputs must be withheld to prevent the engine from voting."""
         return self._own_pause_since is not None
 
     def pause_is_announced(self, now: int) -> bool:
-        """Return whether other members may still sign because of this replica's pause."""
+        """Return whether this replica's voting pause still entitles other members to abandon the epoch."""
         since = self._own_pause_since
         return since is not None and now - since < PAUSE_ANNOUNCED_FOR * self._period_ms
 
@@ -56,7 +58,7 @@ class StallDetector:
         return None if self.voting_paused and not self.pause_is_announced(now) else self.voting_paused
 
     def on_no_progress(self, member: ReplicaIndex, now: int, *, voting_paused: bool) -> None:
-        """Record a member's report."""
+        """Record a member's stall report."""
         self._stalled_at[member] = now
         # Members repeat this report during a pause. Only a report after a gap begins a new one.
         if voting_paused and not self._is_recent(self._paused_at[member], now, PAUSE_VALID_FOR):
@@ -64,9 +66,15 @@ class StallDetector:
         self._paused_at[member] = now if voting_paused else None
 
     def update(self, now: int, enough: int, timeout_ms: int) -> bool:
-        """Start or end this replica's pause when it is due; return whether it may sign the end of the epoch.
+        """Start or end this replica's voting pause as required.
 
-        `enough` is the number of members that must agree, `timeout_ms` how long they wait together before they pause.
+        Args:
+            now: The monotonic time in milliseconds.
+            enough: Number of members that must agree.
+            timeout_ms: How long those members must report a stall before they pause.
+
+        Returns:
+            Whether this replica may now vote to abandon the epoch.
         """
         if self._own_pause_since is not None:
             # The pause failed: too few members paused at the same time.
@@ -88,7 +96,7 @@ class StallDetector:
         self._stalled_since = self._own_pause_since = None
 
     def _count_ready_to_pause(self, now: int) -> int:
-        """Count the stalled members that are either not paused, or permanently paused because they have signed."""
+        """Count the stalled members that are either not paused or have already voted to abandon the epoch."""
         return sum(
             self._is_recent(at, now, STALL_VALID_FOR)
             # A pause that is announced for longer than usual never ends.

@@ -1,4 +1,4 @@
-"""End one epoch and start the next: a reconfiguration from the perspective of one replica.
+"""End the current epoch and start the next epoch on one replica.
 
 The phases, in order, each with the methods that carry it out:
 
@@ -97,13 +97,19 @@ class NextEpoch:
         """Forget the votes and transitions that led to this epoch."""
         self._context.disarm(EPOCH_TIMER)
         self.genesis: Genesis | None = None
-        """Start of the next epoch; None until this epoch is executed to its end."""
+        """The next epoch's genesis, or None until the current epoch has been fully executed."""
         self.votes: VoteTally = VoteTally(len(self._context.settings.membership))
         """Members' votes for the next epoch's genesis."""
         self._learner_votes: dict[ReplicaIndex, TransitionVote] = {}
-        """Learners' votes for the next epoch's genesis. A vote counts if the learner becomes a member."""
+        """Learners' votes for the next epoch's genesis.
+
+        A vote counts if the learner becomes a member.
+        """
         self._required_engine = ""
-        """Engine of a certified next epoch: the replica must halt if it cannot be loaded."""
+        """Name of the engine that a certified next epoch requires.
+
+        The replica halts if this engine cannot be loaded.
+        """
         self.proven: tuple[EpochTransition, ...] = ()
         """Certified transitions after this epoch, received from peers."""
         self._announced_by = 0
@@ -122,7 +128,7 @@ class NextEpoch:
         return () if self._removed_since is None else self.proven
 
     def on_timer(self) -> None:
-        """Send the votes of the current phase again: messages may have been lost."""
+        """Resend the votes for the current reconfiguration phase, in case they were lost."""
         self._context.disarm(EPOCH_TIMER)
         if self._removed_since is not None:
             self._leave_group(self.proven, again=True)
@@ -136,7 +142,7 @@ class NextEpoch:
             arm_epoch_timer(self._context)
 
     def resume(self) -> None:
-        """Continue a reconfiguration that the recovered log or an installed snapshot contains."""
+        """Resume a pending reconfiguration found in the recovered log or an installed snapshot."""
         self._epoch_end.resume()
         self._fallback.resume()
 
@@ -149,7 +155,7 @@ class NextEpoch:
         return self._readiness.pending_step()
 
     def on_engine_loaded(self, event: EngineLoaded) -> None:
-        """Continue the phase that waited for an engine: enter the next epoch, or vote that this replica is ready."""
+        """Resume the reconfiguration phase that was waiting for an engine to load."""
         if event.spec is not None:
             self._readiness.engines[event.name] = event.spec
         elif event.name == self._required_engine:
@@ -162,16 +168,16 @@ class NextEpoch:
     # -- CERTIFY: members sign what the next epoch starts from ----------------------------------------------------
 
     def on_end_executed(self, start: Checkpoint) -> None:
-        """Build and sign the genesis of the next epoch, from the roots after the last height of this one."""
+        """Build and sign the next epoch's genesis from the current epoch's final checkpoint."""
         request = self._epoch_end.request
         if request is None:
-            raise ValueError("cannot build the next genesis: the epoch has not ended")
+            raise ValueError(f"cannot build the next genesis: epoch {self._context.settings.epoch} has not ended")
         self.genesis = Genesis(request.change.config, start, self._context.settings.genesis.digest())
         self._vote(self.genesis)
         self.try_enter()
 
     def _vote(self, genesis: Genesis) -> None:
-        """Sign the genesis of the next epoch, unless this replica has signed the fallback: one vote per epoch."""
+        """Sign the next epoch's genesis, unless this replica has already voted for the fallback epoch."""
         vote = TransitionVote(genesis.digest())
         if not self._host.guard.contradicts(vote.statement()):
             self._host.broadcast_signed(vote)
@@ -224,7 +230,7 @@ class NextEpoch:
     # -- ACTIVATE: enter the next epoch ---------------------------------------------------------------------------
 
     def try_enter(self) -> None:
-        """Enter the next epoch if this one is executed to its end and a quorum has certified the transition."""
+        """Enter the next epoch once the current epoch is fully executed and the transition is certified."""
         context, own = self._context, self.genesis
         if context.halted:
             return
@@ -295,13 +301,20 @@ class NextEpoch:
     # -- Follow transitions that peers have certified without this replica ----------------------------------------
 
     def rejects_fork(self, sender: ReplicaIndex, later: Sequence[EpochTransition]) -> bool:
-        """Return whether `later` forks from the known chain, and report the sender if so. Old keys can sign a fork."""
+        """Return whether `later` forks from the known epoch chain, and report the sender if so.
+
+        A fork can have valid signatures, because the keys of an old epoch may have been compromised.
+        """
         if (epoch := first_fork(later, self.known)) is not None:
             self._context.emit(RejectedReport(f"the transition to epoch {epoch} forks from the known chain", sender))
         return epoch is not None
 
     def learn(self, sender: ReplicaIndex, later: tuple[EpochTransition, ...]) -> bool:
-        """Record certified transitions after this epoch; return whether they are new and this replica can follow."""
+        """Record certified transitions to later epochs.
+
+        Returns:
+            Whether the transitions are new and lead to an epoch that includes this replica.
+        """
         if later and self._context.settings.membership.has_vote(sender):
             self._announced_by |= 1 << sender
         is_news = len(later) > len(self.proven)
@@ -327,7 +340,7 @@ class NextEpoch:
             self.skip_to(links)
 
     def skip_to(self, links: Sequence[EpochTransition]) -> None:
-        """Enter a later epoch without the state that it starts from.
+        """Enter a later epoch without having its initial state.
 
         The replica votes there immediately, but executes nothing until it has installed a snapshot. If the engine is
         not loaded yet, nothing happens: peers will repeat the offer that led here.

@@ -25,7 +25,7 @@ AWAITS_WITNESSES = "confirmations that this is its first log"
 
 @dataclass(eq=False)
 class RollbackDetector:
-    """Compares the marks that members return with the log of this replica."""
+    """Detects a disk rollback by comparing this replica's log with the progress marks that members echo."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -60,7 +60,10 @@ class RollbackDetector:
         self._peers.on_status(sender, message)
 
     def _store_mark(self, sender: ReplicaIndex, name: str, mark: ProgressMark) -> None:
-        """Store a peer's progress mark. Reply immediately if the mark is new or contradicts the stored mark."""
+        """Store a peer's progress mark.
+
+        Reply immediately if the mark is new or contradicts the stored mark.
+        """
         is_first = name not in self._incarnations.peer_marks
         if not self._incarnations.store_mark(name, mark):
             # The sender's disk was emptied or rolled back: return the stored mark, so that the sender stops.
@@ -71,7 +74,11 @@ class RollbackDetector:
             self._peers.send_status(sender)
 
     def resume(self) -> None:
-        """Stop again if a previous run detected a rollback; otherwise persist the identity of a new log."""
+        """Resume rollback detection at startup.
+
+        If a previous incarnation detected a rollback, the replica stops again. If the log is new, its identity is
+        persisted.
+        """
         if self._incarnations.lost_mark is not None:
             self._stop("a previous run found", self._incarnations.lost_mark)
         elif self._incarnations.awaits_witnesses:
@@ -79,7 +86,7 @@ class RollbackDetector:
             self._context.append_incarnations(barrier=True)
 
     def waiting_for_marks(self, status: EngineStatus) -> EngineStatus:
-        """Return an engine's status, with the members that have not returned this replica's mark yet."""
+        """Return a copy of `status` that lists the members that have yet to echo this replica's progress mark."""
         settings, lacks_mark_from = self._context.settings, self._incarnations.lacks_mark_from
         missing = tuple(peer for peer in settings.other_members if lacks_mark_from(settings.membership.name(peer)))
         what = "members to confirm that its disk was not rolled back"
@@ -88,7 +95,7 @@ class RollbackDetector:
         return msgspec.structs.replace(status, waiting_for=what, waiting_on=missing)
 
     def _start_voting(self) -> None:
-        """Start the engine, and send the votes that were held back until enough members had returned their marks."""
+        """Start the engine and send the votes that were held back during the rollback check."""
         if self._host.is_pending:
             self._host.start()
         if not self._host.guard.epoch_closed:

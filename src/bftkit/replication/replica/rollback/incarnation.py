@@ -24,11 +24,17 @@ class Incarnation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """One run of a replica's process, from start to stop."""
 
     number: int
-    """Sequence number, starting at 1. Only runs in which the replica signed something are counted."""
+    """The incarnation's sequence number, starting at 1.
+
+    Only incarnations in which the replica signed something are counted.
+    """
     run: bytes
-    """Random bytes that identify the run."""
+    """Random bytes that identify the incarnation."""
     since: int
-    """Log index of the first record that this run could write. The process found all earlier ones on its disk."""
+    """Log index of the first record that this incarnation could write.
+
+    All earlier records were already on disk when the process started.
+    """
 
 
 class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -41,15 +47,15 @@ class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """Log index of the newest record that had to be durable before a message was sent."""
     signature: RunSignature = b""
     log: Annotated[bytes, Meta(max_length=RUN_BYTES)] = b""
-    """The log's identifier, which is the identifier of the run that created the log."""
+    """The log's identifier, which is the identifier of the incarnation that created the log."""
 
     def covered(self, config: EpochConfig) -> bytes:
-        """Return the bytes that the signature covers. They are the same in every epoch of a group."""
+        """Return the bytes that the signature covers, which do not depend on the epoch."""
         fields = (config.cluster, config.group, self.log, self.number, self.run, self.since, self.index)
         return _PREFIX + canonical(fields)
 
     def precedes(self, later: "ProgressMark") -> bool:
-        """Return whether a replica with an intact disk can have signed `later` after this mark."""
+        """Return whether a replica with an intact disk could have signed `later` after this progress mark."""
         if later.log != self.log:
             return False
         # Two processes that continue from copies of one disk use the same number, but each draws its own random
@@ -65,7 +71,10 @@ NO_MARK = ProgressMark(0, b"", 0, 0)
 
 
 def mark_problem(mark: ProgressMark) -> str | None:
-    """Return why a mark is malformed, or None. The caller verifies its signature."""
+    """Return why a progress mark is malformed, or None if it is well formed.
+
+    The caller must verify the signature separately.
+    """
     if mark == NO_MARK:
         return None
     if mark.number < 1 or not 1 <= mark.since <= mark.index:
@@ -76,7 +85,7 @@ def mark_problem(mark: ProgressMark) -> str | None:
 
 
 def with_signed_mark(message: Any, config: EpochConfig, sign: Callable[[bytes], bytes]) -> Any:
-    """Return a `PeerStatus` with the sender's own mark signed, if it contains one."""
+    """Sign the sender's progress mark in a `PeerStatus`, if any, and return the resulting message."""
     mark = message.mark
     if mark is None or mark.signature:
         return message

@@ -27,11 +27,14 @@ from bftkit.replication.replica.rollback.incarnation import NO_MARK, Incarnation
 from bftkit.replication.replica.settings import ReplicaSettings
 
 INCARNATIONS_KEPT = 32
-"""Number of past incarnations that a replica stores. Marks from older incarnations are accepted unchecked."""
+"""Number of past incarnations that a replica stores.
+
+Progress marks from older incarnations are accepted unchecked.
+"""
 
 
 class IncarnationTracker:
-    """The incarnations (runs) of one replica, and the newest marks of its peers."""
+    """Tracks a replica's incarnations (process runs) and its peers' newest progress marks."""
 
     __slots__ = (
         "_confirmed_by",
@@ -56,26 +59,32 @@ class IncarnationTracker:
         self.earlier: tuple[Incarnation, ...] = record.incarnations
         """Previous incarnations, oldest first."""
         self.current: Incarnation | None = None
-        """The current incarnation; None if rollback detection is off."""
+        """The current incarnation, or None if rollback detection is off."""
         self.peer_marks: dict[str, ProgressMark] = dict(record.peer_marks)
-        """The newest mark of each other replica, by name."""
+        """Each peer's newest progress mark, by peer name."""
         self.lost_mark: ProgressMark | None = record.lost_mark
-        """A mark of this replica that its log does not cover: proof that the disk was rolled back."""
+        """The progress mark that proves that this replica's disk was rolled back, if any."""
         self.log: bytes = record.log
-        """Random identifier of this replica's log; empty until the first run creates the log."""
+        """Random identifier for this replica's log, which is empty until the first incarnation begins."""
         self.is_witnessed: bool = record.is_witnessed
-        """Whether enough members have stored a mark of this log. Until then the replica has never voted."""
+        """Whether enough members have stored a progress mark for this log.
+
+        If false, the replica has never voted.
+        """
         self.last_barrier: int = 0
-        """Log index of the newest barrier record written in this run."""
+        """Log index of the newest barrier record written by this incarnation."""
         self._confirmed_by: dict[str, None] = {}
-        """Names of the members that have echoed this replica's mark since it started."""
+        """Names of the members that have echoed this replica's progress mark since startup."""
         self.awaits_marks: bool = False
-        """Whether this replica may not vote yet, because too few members have returned its mark."""
+        """Whether voting is blocked because too few members have echoed this replica's progress mark."""
         self._is_recorded = False
         self._has_news = False
 
     def begin(self, run: bytes, next_index: int, settings: ReplicaSettings) -> None:
-        """Begin an incarnation with the random identifier `run`. An empty identifier disables rollback detection."""
+        """Begin an incarnation with the random identifier `run`.
+
+        An empty identifier disables rollback detection.
+        """
         if run:
             self.current = Incarnation(self.earlier[-1].number + 1 if self.earlier else 1, run, next_index)
             self.log = self.log or run
@@ -85,34 +94,37 @@ class IncarnationTracker:
 
     @property
     def awaits_witnesses(self) -> bool:
-        """Return whether this replica may not cast its first vote yet."""
+        """Return whether this replica is still waiting for witnesses to its new log before its first vote."""
         return self.awaits_marks and not self.is_witnessed
 
     def missing(self, settings: ReplicaSettings) -> int:
-        """Return how many more members must return this replica's mark before it votes in this run."""
+        """Return how many more members must echo this replica's progress mark before voting can start."""
         quorum = settings.membership.quorum
         # Once the log has its witnesses, this replica counts as one member of a quorum.
         needed = quorum.quorum - 1 if self.is_witnessed else quorum.witnesses(is_member=settings.has_vote)
         return needed - sum(settings.membership.name(peer) in self._confirmed_by for peer in settings.other_members)
 
     def with_marks(self, status: PeerStatus, peer: str = "") -> PeerStatus:
-        """Return a status with this replica's mark and, if it is for a single peer, the stored mark of that peer."""
+        """Return a copy of `status` that includes this replica's progress mark.
+
+        If `peer` is given, the copy also echoes the progress mark stored for that peer.
+        """
         receiver_mark = self.peer_marks.get(peer, NO_MARK) if peer else None
         return msgspec.structs.replace(status, mark=self.mark(), receiver_mark=receiver_mark)
 
     def lacks_mark_from(self, name: str) -> bool:
-        """Return whether this replica still waits for a member to return its mark."""
+        """Return whether this replica is still waiting for the member `name` to echo the progress mark."""
         return self.awaits_marks and name not in self._confirmed_by
 
     def mark(self) -> ProgressMark | None:
-        """Return the mark of this run, without a signature; None if the replica has signed nothing in it."""
+        """Return this incarnation's unsigned progress mark, or None if the incarnation has signed nothing."""
         run = self.current
         if run is None or not self.last_barrier:
             return None
         return ProgressMark(run.number, run.run, run.since, self.last_barrier, log=self.log)
 
     def covers(self, mark: ProgressMark) -> bool:
-        """Return whether the log contains everything that it contained when this replica signed a mark."""
+        """Return whether the log still reaches as far as it did when this replica signed `mark`."""
         if self.current is None or mark == NO_MARK:
             return True
         if mark.log != self.log:
@@ -130,7 +142,11 @@ class IncarnationTracker:
         return True  # older than `INCARNATIONS_KEPT` runs
 
     def store_mark(self, name: str, mark: ProgressMark) -> bool:
-        """Store the newest mark of another replica; return False if it does not follow the stored one."""
+        """Store the newest progress mark from the peer `name`.
+
+        Returns:
+            False if the mark was rejected because it contradicts the previously stored mark.
+        """
         known = self.peer_marks.get(name)
         if known is not None and not known.precedes(mark):
             return False
@@ -141,34 +157,44 @@ class IncarnationTracker:
         return True
 
     def enter(self, before: Membership, after: Membership) -> None:
-        """Delete the marks of replicas that left or changed their key: these marks can no longer be verified."""
+        """Delete the progress marks from replicas that have left the group or changed their key.
+
+        The signatures on these marks can no longer be verified.
+        """
         kept = {replica.name for replica in after.replicas if _key_of(before, replica.name) == replica.public_key}
         self.peer_marks = {name: mark for name, mark in self.peer_marks.items() if name in kept}
 
     def confirm(self, name: str, mark: ProgressMark) -> None:
-        """Record that a member has returned a mark that the log covers, or `NO_MARK`."""
+        """Record that the member `name` has echoed either `NO_MARK` or a progress mark that the log covers."""
         # A member without a mark is not a witness: it would accept a second log as well.
         if self.is_witnessed or mark != NO_MARK:
             self._confirmed_by[name] = None
 
     def end_wait(self, settings: ReplicaSettings) -> bool:
-        """End the wait if enough members have echoed this replica's mark; return whether this call ended it."""
+        """Unblock voting if enough members have echoed this replica's progress mark.
+
+        Returns:
+            Whether this call unblocked voting.
+        """
         if not self.awaits_marks or self.missing(settings) > 0:
             return False
         self.awaits_marks, self.is_witnessed = False, True
         return True
 
     def stop_voting(self, mark: ProgressMark) -> None:
-        """Store the mark that proves that the disk was rolled back; the caller logs it."""
+        """Store the progress mark that proves a disk rollback.
+
+        The caller must write the updated state to the log.
+        """
         self.lost_mark = mark
 
     @property
     def has_news(self) -> bool:
-        """Return whether this incarnation, or the first mark of a peer's incarnation, still has to be logged."""
+        """Return whether this incarnation, or a progress mark from a peer's new incarnation, has yet to be logged."""
         return self.current is not None and (self._has_news or not self._is_recorded)
 
     def record(self, index: int) -> IncarnationsRecord:
-        """Return the runs of this replica and the marks of its peers, to be logged at an index."""
+        """Return a record of this replica's incarnations and its peers' progress marks, to be logged at `index`."""
         self._is_recorded, self._has_news, self.index = True, False, index
         runs = self.earlier if self.current is None else (*self.earlier, self.current)
         marks = tuple(self.peer_marks.items())

@@ -1,4 +1,4 @@
-"""Catch up with peers: fetch missing commits.
+"""Catch up with peers by fetching missing commits.
 
 A replica that lags requests commits from one peer at a time. If peers have trimmed those commits, they offer a snapshot
 (`state_transfer.py`).
@@ -35,7 +35,10 @@ class CatchUp:
 
     def __post_init__(self) -> None:
         self._requested_from = -1
-        """The local position at the last request. If it has not advanced since, that request failed."""
+        """The local log position when commits were last requested.
+
+        If the log has not advanced since then, the request failed.
+        """
         self._next_peer: ReplicaIndex = 0
         """The index at which the round-robin search for the next peer starts."""
 
@@ -63,7 +66,11 @@ class CatchUp:
             arm_sync(self._context)
 
     def _request_commits(self) -> bool:
-        """Request the next commits from one peer; return whether any peer may have more than this replica."""
+        """Request the next commits from one peer.
+
+        Returns:
+            Whether any peer may be ahead of this replica.
+        """
         own = self._commits.complete_through
         ahead = [peer for peer in self._context.settings.others if self._may_help(peer, own)]
         if not ahead:
@@ -84,7 +91,7 @@ class CatchUp:
         return True
 
     def _may_help(self, peer: ReplicaIndex, position: int) -> bool:
-        """Return whether a peer may have what is missing: it claims a higher position, or a snapshot is needed."""
+        """Return whether a peer may have the commits or the snapshot that this replica is missing."""
         if self._commits.lacks_state:
             return self._peers.connected[peer]
         claim = self._peers.status[peer]

@@ -13,7 +13,10 @@ from bftkit.core.log import CommitEntry, extend_commit_hash
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
 MAX_ENTRIES = 4_096
-"""Maximum number of verified commits kept in memory. Later commits are reduced to a hash and fetched again."""
+"""Maximum number of verified commits kept in memory.
+
+Later commits are reduced to a hash and fetched again.
+"""
 
 
 class _Position(NamedTuple):
@@ -38,12 +41,16 @@ class CertifiedLog:
 
     @property
     def missing(self) -> int:
-        """Return the position with which the next page must end; 0 if no page is needed now."""
+        """Return the position at which the next page of commits must end, or 0 if no page is needed now."""
         lowest = self._lowest()
         return lowest.number if lowest is not None and lowest.entry is None else 0
 
     def add(self, parent: bytes, entries: Iterable[CommitEntry]) -> bool:
-        """Store a page if it leads from the commit hash `parent` to the missing position; return whether it does."""
+        """Store a page of commits if its hash chain leads from `parent` to the next certified hash.
+
+        Returns:
+            Whether the page was stored.
+        """
         missing = self.missing
         page = [entry for entry in entries if entry.position <= missing]
         if not page or page[-1].position != missing:

@@ -48,7 +48,7 @@ class Checkpointing:
         self._logged_ahead = 0
         """Position of the last certificate that was logged ahead of execution since startup."""
         self._needed_from = 0
-        """Log index of the first record that the older snapshot needs; 0 while unknown."""
+        """Log index of the first record that the older snapshot needs, or 0 if unknown."""
         self.wanted: int = 0
         """Position of the checkpoint at which a peer needs a snapshot."""
         self._requested: dict[str, tuple[int, int]] = {}
@@ -92,7 +92,7 @@ class Checkpointing:
     # -- stable checkpoints ---------------------------------------------------------------------------------------
 
     def on_certificate(self, certificate: CheckpointCertificate) -> None:
-        """Handle a certified checkpoint: make it the stable one, or catch up if it is ahead of this replica."""
+        """Mark a certified checkpoint as stable, or start catching up if this replica has not reached it."""
         position = certificate.position
         if position <= self._checkpoints.stable.position or self._context.halted:
             return
@@ -116,7 +116,9 @@ class Checkpointing:
         self._save_state(certificate)
 
     def _note_ahead(self, certificate: CheckpointCertificate) -> None:
-        """Store a certificate that is ahead of execution. Log the oldest such certificate if a snapshot is overdue.
+        """Store a checkpoint certificate for a position that has not been executed yet.
+
+        If a snapshot is overdue, the oldest such certificate is also logged.
 
         Peers send only their newest certificate, which a lagging replica that restarts often might never reach.
         """
@@ -133,7 +135,10 @@ class Checkpointing:
                 self.on_certificate(certificate)
 
     def _mark_stable(self, certificate: CheckpointCertificate) -> None:
-        """Log a stable checkpoint. A learner has no votes to remember, so it needs no step record before it."""
+        """Mark a checkpoint as stable and append its certificate to the log.
+
+        On a learner, the record supersedes all earlier step records, because a learner has no votes to preserve.
+        """
         self._checkpoints.mark_stable(certificate)
         if self._gate.certified is None:
             self._commits.certify(certificate.checkpoint)
@@ -160,10 +165,11 @@ class Checkpointing:
             self._commits.snapshot_every_checkpoint()  # only older states were in memory: take another one soon
 
     def on_fetch_state(self, sender: ReplicaIndex, message: FetchState) -> None:
-        """Offer a snapshot to a peer that has no state, and take a new snapshot if the peer cannot use the latest.
+        """Offer a snapshot to a peer that has no state.
 
-        An idle group would never take one by itself. A typed state still has its version at the stable checkpoint; any
-        other state must reach the next checkpoint. The peer repeats its request, and gets the offer then.
+        If the peer cannot use the latest snapshot, a new snapshot is scheduled, because an idle group would never take
+        one otherwise. A typed state can be saved at the stable checkpoint, whereas any other state must first reach the
+        next checkpoint. The peer receives the new offer when it repeats its request.
         """
         commits, held, stable = self._commits, self._serving.snapshot, self._checkpoints.stable
         is_typed, is_too_old = self._context.settings.is_typed, held is None or held[0].position < message.position
@@ -185,7 +191,7 @@ class Checkpointing:
         return context.now >= allowed_at
 
     def approach_wanted(self) -> None:
-        """Order an empty batch if the log is idle before the checkpoint at which a peer needs a snapshot."""
+        """Propose an empty batch to advance an idle log towards the checkpoint at which a peer needs a snapshot."""
         if self._context.settings.has_vote and not self._dissemination.has_own_undecided:
             self._dissemination.order_empty()
 
@@ -218,7 +224,7 @@ class Checkpointing:
         self._needed_from = needed_from
 
     def continue_from(self, event: SnapshotInstalled) -> None:
-        """Continue from an installed snapshot: its position is the stable checkpoint, and the log begins there."""
+        """Continue from an installed snapshot, which becomes the stable checkpoint."""
         commits, certificate, position = self._commits, event.certificate, event.certificate.position
         if position > commits.position:
             commits.reset(certificate.checkpoint)
@@ -239,7 +245,7 @@ class Checkpointing:
         self.trim(position)
 
     def trim(self, position: int) -> None:
-        """Discard everything that a durable snapshot at a position makes unnecessary.
+        """Discard the commits and batch bodies that a durable snapshot at `position` makes obsolete.
 
         One window of positions stays, so that a member that lags a little needs no snapshot.
         The log also keeps what the older snapshot needs, in case the newest one is damaged.

@@ -20,7 +20,10 @@ from bftkit.replication.replica.reports import (
 from bftkit.replication.replica.settings import ReplicaSettings
 
 _MAX_CHECKPOINTS_AHEAD = 8
-"""Number of checkpoints above the stable one for which votes are counted. This bounds the memory that peers can use."""
+"""Number of checkpoints above the stable one for which votes are counted.
+
+This bounds the memory that peers can use.
+"""
 
 
 class Checkpoints:
@@ -39,7 +42,7 @@ class Checkpoints:
         self.ahead: tuple[CheckpointCertificate, ...] = ()
         """The oldest and the newest certificate, in that order, for positions that have not been executed yet."""
         self.divergence: str = ""
-        """Describes a state divergence that prevents a checkpoint quorum; empty if there is none.
+        """Describes a state divergence that prevents a checkpoint quorum, or an empty string if there is none.
 
         The replica refuses commands until a later checkpoint becomes stable.
         """
@@ -48,11 +51,11 @@ class Checkpoints:
         self._own: dict[int, CheckpointVote] = {}
 
     def store_own_vote(self, vote: CheckpointVote) -> None:
-        """Store this replica's vote: it is sent again until its checkpoint is stable."""
+        """Store this replica's checkpoint vote, so that it can be resent until the checkpoint is stable."""
         self._own[vote.checkpoint.position] = vote
 
     def own_checkpoint(self, position: int) -> Checkpoint | None:
-        """Return this replica's own roots at a position, or None if they are discarded or unknown."""
+        """Return this replica's own checkpoint at `position`, or None if it is not stored."""
         vote = self._own.get(position)
         return vote.checkpoint if vote else None
 
@@ -73,7 +76,12 @@ class Checkpoints:
     def on_vote(
         self, sender: ReplicaIndex, vote: CheckpointVote
     ) -> tuple[CheckpointCertificate | None, ReportEquivocation | None]:
-        """Count a vote; return the certificate that it completes, or the evidence of an equivocation."""
+        """Count a checkpoint vote.
+
+        Returns:
+            The certificate if the vote completes a quorum, and the evidence if the sender equivocated. Either element
+                may be None.
+        """
         position = vote.checkpoint.position
         # Without the upper bound, a Byzantine member could open a tally for any number of positions.
         if not self.stable.position < position <= self.stable.position + _MAX_CHECKPOINTS_AHEAD * self._interval:
@@ -105,7 +113,7 @@ class Checkpoints:
         return tally is None or tally.can_reach(self._quorum)
 
     def diverge(self, height: int) -> None:
-        """Record that no state can get a quorum at a height."""
+        """Record that the members' states have diverged at `height`, so that no state can reach a quorum."""
         self.divergence = (
             f"the members have different states at height {height}: a command is not deterministic, or members run "
             "different programs; run `bftkit check-app MODULE:CLASS`"
@@ -125,9 +133,10 @@ class Checkpoints:
         self.ahead = tuple(known for known in self.ahead if known.position > certificate.position)
 
     def note_ahead(self, certificate: CheckpointCertificate) -> None:
-        """Store a certificate until this replica has executed its position, if it is the oldest or the newest.
+        """Store a checkpoint certificate until this replica has executed its position.
 
-        A replica that always lags never reaches the newest one. Without the oldest, it would never save a snapshot.
+        Only the oldest and the newest certificates are kept. The oldest is needed because a replica that always lags
+        never reaches the newest, and would therefore never save a snapshot.
         """
         known = {each.position: each for each in (certificate, *self.ahead)}
         self.ahead = tuple(known[position] for position in sorted({min(known), max(known)}))
@@ -170,20 +179,20 @@ class PendingSnapshots:
         self._positions.append(position)
 
     def executed(self, position: int) -> None:
-        """Drop the positions whose states were evicted; the application retains only the newest `STATES_KEPT`.
+        """Drop the positions whose states the application has evicted.
 
-        While an older state is waiting to be saved, the application retains one state fewer. A newer snapshot then
-        replaces the missing one.
+        The application retains only the newest `STATES_KEPT` states, or one fewer while an older state is waiting to be
+        saved. A newer snapshot then replaces the missing snapshot.
         """
         while len(self._positions) > STATES_KEPT and self._positions[STATES_KEPT] <= position:
             self._positions.popleft()
 
     def has_before(self, position: int) -> bool:
-        """Return whether a state before this position still waits for its certificate."""
+        """Return whether a retained state before `position` is still waiting for its checkpoint certificate."""
         return bool(self._positions) and self._positions[0] < position
 
     def take_through(self, position: int) -> int | None:
-        """Remove the positions up to a stable checkpoint; return the newest of them."""
+        """Remove the pending snapshot positions up to `position`, and return the highest removed position, if any."""
         newest = None
         while self._positions and self._positions[0] <= position:
             newest = self._positions.popleft()

@@ -38,7 +38,10 @@ class SnapshotSchedule(NamedTuple):
 
     positions: int
     batch_bytes: int
-    """Batch bytes after which a snapshot is due, even before `positions` is reached. See also `waits_for_log`."""
+    """Batch bytes after which a snapshot is due, even before `positions` is reached.
+
+    See also `waits_for_log`.
+    """
     latest_bytes: float = float("inf")
     """Maximum log growth between snapshots, in bytes, regardless of the state size."""
     share: float = 1.0
@@ -59,7 +62,10 @@ class _Unexecuted(NamedTuple):
     height: int
     log_root: bytes
     ends_epoch: bool = False
-    """Whether this commit is the last in its epoch. No checkpoint is certified at that position."""
+    """Whether this commit is the last in its epoch.
+
+    No checkpoint is certified at that position.
+    """
     reads: tuple[BatchRef, ...] = ()
     """The commit's read batches, which are omitted from `entry`."""
 
@@ -75,7 +81,10 @@ class CommitLog:
     def __init__(self, base: Checkpoint, checkpoint_interval: int) -> None:
         self.interval = checkpoint_interval
         self.base: int = base.position
-        """The last trimmed position. A snapshot covers all entries up to this position."""
+        """The last trimmed position.
+
+        A snapshot covers all entries up to this position.
+        """
         self.position: int = base.position
         self.height: int = base.height
         self.log_root: bytes = base.log_root
@@ -86,7 +95,7 @@ class CommitLog:
         self.executing: int = base.position
         """Last position that the application has received."""
         self.executed: int = base.position
-        """Last position that the application has confirmed."""
+        """The last position that the application has finished executing."""
         self._entries: deque[CommitEntry] = deque()
         self._record_index: dict[int, int] = {}
         self._waiting: deque[_Unexecuted] = deque()
@@ -95,7 +104,7 @@ class CommitLog:
         self.used: UsedNumbers = UsedNumbers(base.tracks)
         """The batch numbers that have been decided in this epoch."""
         self._roots: dict[int, tuple[int, bytes, bytes]] = {base.position: (base.height, base.log_root, base.tracks)}
-        """Height, log root and used numbers at checkpoint positions, by position."""
+        """The height, log root and used batch numbers at each checkpoint position."""
         self.bytes_since_snapshot: int = 0
         """Size of the bodies committed since the last snapshot was scheduled."""
         self._last_snapshot = base.position
@@ -104,7 +113,10 @@ class CommitLog:
         self._wanted_height = 0
         """Minimum height of a snapshot requested for a backup."""
         self.state_bytes: int = 0
-        """Size of the last durable snapshot: the next one waits until a comparable amount was committed."""
+        """Size of the last durable snapshot, in bytes.
+
+        The next snapshot may be postponed until a comparable amount of data has been committed.
+        """
         self.is_snapshot_fetched: bool = False
         """Whether a peer or an operator has fetched a chunk since the last snapshot was scheduled."""
         self._oldest_state = 0
@@ -117,11 +129,14 @@ class CommitLog:
         self.state_bytes = size
 
     def note_fetched(self) -> None:
-        """Record that a chunk of a snapshot was fetched. The receiver will need the log after that snapshot."""
+        """Record that a chunk of a snapshot was fetched.
+
+        The receiver will need the log after that snapshot.
+        """
         self.is_snapshot_fetched = True
 
     def lose_state(self, stable: int) -> None:
-        """Record that the application has no state; it needs a snapshot at or above the stable checkpoint."""
+        """Record that the application has lost its state and needs a snapshot at position `stable` or later."""
         self.executed = self.executing = 0
         self._oldest_state = stable
 
@@ -135,14 +150,14 @@ class CommitLog:
         self.executed = position
 
     def keep_state_at_end(self, needed: bool) -> None:
-        """Set whether the application must keep the state at the end of the epoch; see `keeps_final_state`."""
+        """Set whether the application must keep the state at the end of the epoch (see `keeps_final_state`)."""
         self.keep_final_state = needed
 
     def add(self, entry: CommitEntry, record_index: int) -> tuple[BatchRef, ...]:
         """Append the next commit, which is logged at `record_index`, and return its non-void batches."""
         position = entry.position
         if position != self.position + 1:
-            raise ValueError(f"position {position} does not follow {self.position}")
+            raise ValueError(f"commit position {position} does not follow the log's last position, {self.position}")
         self._entries.append(entry)
         self._record_index[position] = record_index
         self.hashes[position] = extend_commit_hash(self.hashes[position - 1], entry)
@@ -162,13 +177,19 @@ class CommitLog:
         return refs
 
     def enter_epoch(self) -> None:
-        """Reset the batch numbers for a new epoch. The log must end at the epoch's certified start."""
+        """Reset the batch numbers for a new epoch.
+
+        The log must end at the epoch's certified start.
+        """
         if not self.lacks_state:
             self.certified_height = self.height
         self.used = UsedNumbers()
 
     def batches(self, *, with_reads: bool = False) -> Iterator[tuple[int, BatchRef]]:
-        """Yield the position and reference of each effective batch in order; read batches only if `with_reads`."""
+        """Yield the position and reference of each non-void batch, in log order.
+
+        Read batches are included only if `with_reads` is true.
+        """
         for entry in self._entries:
             for ref in self._partial.get(entry.position, entry.refs):
                 if with_reads or not ref.reads:
@@ -186,7 +207,10 @@ class CommitLog:
 
     @property
     def complete_through(self) -> int:
-        """Return the position to catch up from: the last commit, or the last executed position if state is missing."""
+        """Return the position from which to catch up.
+
+        This is the last committed position, or the last executed position if the state is missing.
+        """
         return self.executed if self.lacks_state else self.position
 
     @property
@@ -268,7 +292,7 @@ class CommitLog:
         )
 
     def want_snapshot(self, height: int) -> None:
-        """Request a snapshot at the next checkpoint at or above `height`, unless one is already scheduled."""
+        """Request a snapshot at the next checkpoint at or above `height`, unless such a snapshot is scheduled."""
         self._wanted_height = height
 
     @property
@@ -298,7 +322,7 @@ class CommitLog:
         return due and (not schedule.waits_for_log or decided + positions * POSITION_BYTES >= share * self.state_bytes)
 
     def snapshot_every_checkpoint(self) -> None:
-        """Take a snapshot at every checkpoint until one becomes durable.
+        """Take a snapshot at every checkpoint until a snapshot becomes durable.
 
         The application had to discard a state before its checkpoint was stable. A replica that learns of stable
         checkpoints from peers only sees the newest one, so it cannot know which state to keep.
@@ -306,15 +330,15 @@ class CommitLog:
         self._snapshot_at_every_checkpoint = True
 
     def resume_snapshot_schedule(self) -> None:
-        """Return to the normal snapshot schedule: a state has become stable."""
+        """Resume the normal snapshot schedule after a retained state has become stable."""
         self._snapshot_at_every_checkpoint = False
 
     def roots_at(self, position: int) -> tuple[int, bytes, bytes] | None:
-        """Return height, log root and used numbers at a checkpoint position, or None if they have been trimmed."""
+        """Return the height, log root and used batch numbers at a checkpoint position, or None if not stored."""
         return self._roots.get(position)
 
     def checkpoint_after(self, event: Executed) -> Checkpoint | None:
-        """Return this replica's checkpoint at an executed position; None without roots, or if it is discarded."""
+        """Return this replica's checkpoint at an executed position, or None if the roots are unavailable."""
         roots = self._roots.get(event.position)
         if roots is None or event.state_root is None or event.sessions_root is None:
             return None
@@ -323,7 +347,7 @@ class CommitLog:
         return Checkpoint(event.position, height, log_root, *state, tracks, commit_hash, event.snapshot_root)
 
     def certify(self, checkpoint: Checkpoint) -> None:
-        """Count the blocks up to a certified checkpoint as certified, if this log leads to it."""
+        """Mark the blocks up to `checkpoint` as certified, provided that this log matches the checkpoint."""
         if self.passes_through(checkpoint):
             self.certified_height = checkpoint.height
 
@@ -332,12 +356,12 @@ class CommitLog:
         self.certified_height = min(self.certified_height, height)
 
     def passes_through(self, checkpoint: Checkpoint) -> bool:
-        """Return whether this log has a checkpoint's height, log root and commit hash at its position."""
+        """Return whether this log matches the height, log root and commit hash in `checkpoint`."""
         roots, commit_hash = self._roots.get(checkpoint.position, ()), self.hashes.get(checkpoint.position)
         return (*roots[:2], commit_hash) == (checkpoint.height, checkpoint.log_root, checkpoint.commit_hash)
 
     def path(self, height: int, checkpoint: Checkpoint) -> InclusionPath | None:
-        """Return an inclusion proof from the batch at `height` to `checkpoint`; None if entries are missing."""
+        """Return an inclusion proof from the batch at `height` to `checkpoint`, or None if entries are missing."""
         begin = max((known for known, (at, *_) in self._roots.items() if at < height), default=None)
         # The proof needs every batch between the nearest stored root and the checkpoint.
         if begin is None or begin < self.base or height > checkpoint.height or checkpoint.position > self.position:
@@ -364,7 +388,7 @@ class CommitLog:
         ) == checkpoint.commit_hash
 
     def trim(self, position: int) -> None:
-        """Discard the entries up to a position; a durable snapshot must contain their effect."""
+        """Discard the entries up to `position`, which a durable snapshot must already cover."""
         while self._entries and self._entries[0].position <= position:
             entry = self._entries.popleft()
             self._record_index.pop(entry.position, None)
@@ -419,7 +443,7 @@ class CommitLog:
 
     @property
     def oldest_record(self) -> int | None:
-        """Return the lowest index in the durable log of an entry that is still needed."""
+        """Return the write-ahead log index of the oldest retained commit, or None if there is none."""
         return next(iter(self._record_index.values()), None)
 
     @property
@@ -429,7 +453,7 @@ class CommitLog:
 
     @property
     def waiting(self) -> int:
-        """Return the number of committed positions that the application has not confirmed."""
+        """Return the number of committed positions that the application has not finished executing."""
         return self.position - self.executed
 
     @property

@@ -21,10 +21,16 @@ DEFAULT_LOG_BYTES = 512 << 20
 """Default log size limit for applications with a small state."""
 
 ROOMY_LOG_BYTES = 2 << 30
-"""Default log size limit if the disk has ample space. A larger log saves CPU time with large commands at full load."""
+"""Default log size limit if the disk has ample space.
+
+A larger log saves CPU time with large commands at full load.
+"""
 
 SEGMENTS = 32
-"""Number of segments in a full log. Only whole segments are deleted, so up to one segment is wasted."""
+"""Number of segments in a full log.
+
+Only whole segments are deleted, so up to one segment is wasted.
+"""
 
 STATES_ON_DISK = 3
 """Number of snapshots to reserve disk space for: two that are kept and one that is being written."""
@@ -36,7 +42,10 @@ After a restart, a replica keeps all batches for two additional windows.
 """
 
 _EARLIEST_SNAPSHOT_BYTES = 16 << 20
-"""Minimum batch volume between snapshots, in bytes. More frequent snapshots are not worth the disk syncs."""
+"""Minimum batch volume between snapshots, in bytes.
+
+More frequent snapshots are not worth the disk syncs.
+"""
 
 
 def wanted_log_bytes(max_log_bytes: int | None, state_bytes: int) -> int:
@@ -54,7 +63,7 @@ class _Plan(NamedTuple):
 
     basis: tuple[object, ...]
     burst: int
-    """Total number of bytes by which positions may exceed their allowance."""
+    """Total number of bytes by which a burst of commits may exceed the per-position allowance."""
     allowance: int
     members: int
     schedule: SnapshotSchedule
@@ -72,7 +81,10 @@ class LogBudget:
         """The latest disk measurement, or None if the runtime has not reported one."""
         self._is_reported = False
         self._spent = 0
-        """Bytes by which the last positions have exceeded their allowance: a token bucket, refilled by positions."""
+        """Number of bytes by which recent commits have exceeded the per-position allowance.
+
+        As in a token bucket, later commits that stay below the allowance repay this debt.
+        """
         self._saved = 0
         """This member's unused allowance in bytes, which accumulates up to the size of one batch."""
         self._kept: _Plan | None = None
@@ -92,7 +104,7 @@ class LogBudget:
         return wanted_log_bytes(self._context.settings.tuning.max_log_bytes, self._commits.state_bytes)
 
     def _affordable(self) -> int | None:
-        """Return the highest limit for which the disk has space; None before the first measurement."""
+        """Return the largest log size limit that fits on the disk, or None before the first measurement."""
         if self.disk is None:
             return None
         space = self.disk.free_bytes + self.disk.log_bytes + self.disk.snapshot_bytes
@@ -107,7 +119,7 @@ class LogBudget:
         return self.disk is not None and self.disk.log_bytes > limit
 
     def on_measured(self, event: DiskMeasured) -> None:
-        """Store a measurement, and report a disk that has become too small for the wanted limit."""
+        """Store a disk measurement, and report if there is no longer enough space for the desired log size."""
         self.disk = event
         wanted, affordable = self._wanted(), self._affordable() or 0
         if affordable < wanted and not self._is_reported:
@@ -155,7 +167,7 @@ class LogBudget:
         return allowance // 2 if self._is_exceeded(limit) else allowance
 
     def on_decided(self, refs: tuple[BatchRef, ...]) -> None:
-        """Count a decided position against the allowance of the group, and against this member's part of it."""
+        """Charge a commit's size to the group's log allowance and to this member's share of that allowance."""
         settings, plan = self._context.settings, self._plan()
         batch, size, own = settings.limits.max_batch_bytes, 0, 0
         for ref in refs:

@@ -1,4 +1,7 @@
-"""Track the progress of peers. Connected replicas exchange status messages until they have converged."""
+"""Track the progress of peers.
+
+Connected replicas exchange status messages until they have converged.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -32,7 +35,10 @@ class Peers:
     def __post_init__(self) -> None:
         members = len(self._context.settings.membership.replicas)
         self.status: list[PeerStatus | None] = [None] * members
-        """Each peer's last status. It is unverified, and used only to choose which peer to fetch from."""
+        """Each peer's last reported status.
+
+        A status is unverified, so it is used only to choose which peer to fetch from.
+        """
         self.connected: list[bool] = [False] * members
         self.epochs: list[int] = [0] * members
         """Epoch of each peer's last message."""
@@ -47,12 +53,15 @@ class Peers:
         self.informed: set[str] = set()
         """Names of the peers that have acknowledged that this replica is away."""
         self.away: dict[str, int] = {}
-        """The peers that have announced they are away, each with the position it must reach to count as back."""
+        """The peers that are unavailable as leaders, each with the position at which it counts as caught up."""
         self._told: tuple[int, tuple[ReplicaIndex, ...], tuple[ReplicaIndex, ...]] | None = None
-        """The epoch and the members of the last `MembersAway`."""
+        """The epoch and the member lists that were last sent to the engine in `MembersAway`."""
 
     def renumber(self, places: Sequence[ReplicaIndex | None], members: int) -> None:
-        """Reindex the per-peer state for a new epoch. `places` maps each old index to the new index or None."""
+        """Reindex the per-peer state for a new epoch.
+
+        `places` maps each old index to the new index or None.
+        """
         status, connected, epochs = self.status, self.connected, self.epochs
         self.status, self.connected, self.epochs = [None] * members, [False] * members, [0] * members
         for old, new in enumerate(places):
@@ -116,7 +125,10 @@ class Peers:
         self.notify_engine()
 
     def set_away(self, event: SetAway) -> None:
-        """Broadcast whether this replica is unavailable as a leader. If it is, peers are asked to acknowledge."""
+        """Broadcast whether this replica is unavailable as a leader.
+
+        If the replica is unavailable, it asks its peers to acknowledge the announcement.
+        """
         if event.is_away != self.is_away:
             self.is_away, self.informed = event.is_away, set()
             self.notify_engine()
@@ -172,7 +184,10 @@ class Peers:
             arm_progress(self._context)
 
     def on_status(self, sender: ReplicaIndex, message: PeerStatus) -> None:
-        """Compare a peer's status with this replica's: reply if the peer lags, prepare to fetch if it is ahead."""
+        """Compare a peer's status with this replica's status.
+
+        If the peer is lagging, send it a reply. If the peer is ahead, schedule a fetch.
+        """
         # Without the marks and the flag, which would make equal positions look different.
         claim = PeerStatus(message.position, message.height, message.stable)
         is_news = claim != self.status[sender]
@@ -193,7 +208,10 @@ class Peers:
             arm_progress(self._context)
 
     def fetch_up_to(self, position: int, sources: Iterable[ReplicaIndex]) -> None:
-        """Fetch commits up to a position that is proven to exist; `sources` are the peers that should have them."""
+        """Fetch the commits up to `position`, which is proven to be decided.
+
+        `sources` lists the peers that should have these commits.
+        """
         for source in sources:
             # Their last status may be old, and `CatchUp` asks only peers that are ahead.
             if source != self._context.settings.own:
@@ -207,5 +225,5 @@ class Peers:
             self.status[peer] = PeerStatus(position, 0, 0)
 
     def ignore_status(self, peer: ReplicaIndex) -> None:
-        """Ignore what a peer claims until it sends a new status."""
+        """Discard a peer's reported status until the peer sends a new status."""
         self.status[peer] = None

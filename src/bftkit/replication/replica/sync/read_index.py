@@ -1,4 +1,6 @@
-"""Linearizable reads without a log entry: readers wait for a read index from the engine, then for its execution.
+"""Serve linearizable reads without a log entry.
+
+A reader first waits for a read index from the engine, and then until that index has been executed.
 
 Readers that arrive during a request to the engine share the next one, so there is one request per round trip and not
 one per reader (Raft §6.4). A request without an answer is repeated with a new token: it may have been lost with a
@@ -15,10 +17,13 @@ from bftkit.core.inputs import ReadIndexRequest
 from bftkit.core.outputs import ReadIndexReady
 
 MAX_READERS = 2_048
-"""Maximum number of waiting readers. A single client may use at most half of this capacity."""
+"""Maximum number of waiting readers.
+
+A single client may use at most half of this capacity.
+"""
 
 READ_RETRY_MS = 200
-"""Time after which an unanswered request to the engine is repeated."""
+"""Delay before an unanswered read index request is repeated."""
 
 READ_TIMEOUT_MS = 4_000
 """Time after which a waiting reader is rejected."""
@@ -42,7 +47,7 @@ class _Query(msgspec.Struct, Generic[R], eq=False):
 
     readers: list[_Waiting[R]]
     tokens: list[int] = []
-    """Token of each attempt: an answer to any of them is valid."""
+    """The token for each attempt, any of which a valid response may carry."""
     asked_at: int = 0
 
 
@@ -60,19 +65,21 @@ class ReadQueue(Generic[R]):
         self._gathering: list[_Waiting[R]] = []
         """Readers that are waiting for the next read index request."""
         self._asked: _Query[R] | None = None
-        """The request that the engine has not answered yet."""
+        """The read index request that the engine has not answered yet."""
         self._ready: list[tuple[int, int, list[_Waiting[R]]]] = []
-        """Heap of read indices, each with the readers that wait until it is executed."""
+        """A heap of read indices, each with the readers that are waiting for its execution."""
         self._answers = 0
         """Counter that breaks ties between heap entries."""
         self._waiting_by_client: Counter[bytes] = Counter()
-        """Number of waiting readers of each client."""
+        """Number of waiting readers per client."""
 
     def __len__(self) -> int:
         return self._waiting_by_client.total()
 
     def has_room_for(self, client: bytes) -> bool:
-        """Return whether a client may add a reader. Its reader count must be below the remaining capacity.
+        """Return whether a client may add a reader.
+
+        The client must have fewer waiting readers than the queue has free slots.
 
         This always leaves room for other clients (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on
         Networking 1998).
@@ -82,7 +89,10 @@ class ReadQueue(Generic[R]):
     def add(
         self, reader: R, now: int, client: bytes = b"", timeout_ms: int = READ_TIMEOUT_MS
     ) -> ReadIndexRequest | None:
-        """Queue a reader, and return a read index request if one is due. `client` is empty for local reads."""
+        """Queue a reader, and return a read index request if one is due.
+
+        `client` is empty for local reads.
+        """
         self._waiting_by_client[client] += 1
         self._gathering.append(_Waiting(reader, now + timeout_ms, client))
         return self._start_query(now)
@@ -97,7 +107,7 @@ class ReadQueue(Generic[R]):
         heappush(self._ready, (position, self._answers, readers))
 
     def with_index(self) -> list[R]:
-        """Return the readers that wait only for execution."""
+        """Return the readers that have a read index and are only waiting for its execution."""
         return [waiting.reader for _, _, readers in self._ready for waiting in readers]
 
     def _start_query(self, now: int) -> ReadIndexRequest | None:
@@ -116,7 +126,10 @@ class ReadQueue(Generic[R]):
         return ReadIndexRequest(now, token)
 
     def ready(self, answer: ReadIndexReady, now: int) -> ReadIndexRequest | None:
-        """Handle a read index from the engine. Responses to unknown or completed requests are ignored."""
+        """Handle a read index from the engine.
+
+        Responses to unknown or completed requests are ignored.
+        """
         query = self._asked
         # The answer to any attempt will do: all readers of the query had arrived before its first attempt was sent.
         if query is None or answer.token not in query.tokens:
@@ -140,7 +153,11 @@ class ReadQueue(Generic[R]):
         return [one.reader for one in waiting]
 
     def tick(self, now: int) -> tuple[list[R], ReadIndexRequest | None]:
-        """Remove and return the readers that have waited for too long; repeat an unanswered request."""
+        """Expire overdue readers and retry an unanswered read index request.
+
+        Returns:
+            The expired readers, and the read index request to send, if any.
+        """
         late: list[_Waiting[R]] = []
         _drop_expired(self._gathering, now, late)
         self._ready = [entry for entry in self._ready if _drop_expired(entry[2], now, late)]
@@ -153,7 +170,7 @@ class ReadQueue(Generic[R]):
         return self._release(late), self._send(query, now) if now - query.asked_at >= READ_RETRY_MS else None
 
     def clear(self) -> list[R]:
-        """Remove and return all readers: the read indices of an epoch are stale in the next one."""
+        """Remove and return all readers, because read indices become stale when the epoch changes."""
         asked = [] if self._asked is None else self._asked.readers
         readers = [*(waiting for _, _, group in self._ready for waiting in group), *asked, *self._gathering]
         self._gathering, self._asked, self._ready = [], None, []
@@ -161,7 +178,7 @@ class ReadQueue(Generic[R]):
 
 
 def _drop_expired(waiting: list[_Waiting[R]], now: int, late: list[_Waiting[R]]) -> bool:
-    """Move expired readers from `waiting` to `late`; return whether any readers remain."""
+    """Move expired readers from `waiting` to `late`, and return whether any readers remain."""
     late += [one for one in waiting if one.until <= now]
     waiting[:] = [one for one in waiting if one.until > now]
     return bool(waiting)

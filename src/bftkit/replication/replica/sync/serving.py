@@ -1,4 +1,4 @@
-"""Serve lagging peers: commits with their proofs, or the newest snapshot where those commits are trimmed."""
+"""Serve commits to lagging peers, or the newest snapshot if those commits have been trimmed."""
 
 from collections import deque
 from collections.abc import Iterator
@@ -29,7 +29,10 @@ from bftkit.replication.replica.sync.snapshot_download import MAX_REQUESTS_PER_P
 from bftkit.replication.replica.sync.timers import CHUNKS_TIMER, arm
 
 MAX_COMMITS_BYTES = 1 << 20
-"""Maximum encoded size of the commits in a reply; the requester asks again for the rest."""
+"""Maximum encoded size of the commits in one reply.
+
+The requester fetches any remaining commits with another request.
+"""
 
 _SENT_AT_END = 16
 """Number of final commits that are sent to peers unsolicited when an epoch ends."""
@@ -58,7 +61,10 @@ class ChunkRequests:
         return len(self._waiting)
 
     def add(self, sender: ReplicaIndex, message: FetchSnapshot) -> None:
-        """Queue a request, unless it is queued already; drop the peer's oldest one if it has too many."""
+        """Queue a chunk request, unless it is a duplicate.
+
+        If the sender has too many queued requests, its oldest request is dropped.
+        """
         if (sender, message) in self._waiting:
             return
         earlier = [waiting for waiting in self._waiting if waiting[0] == sender]
@@ -68,7 +74,7 @@ class ChunkRequests:
         self._waiting.append((sender, message))
 
     def take(self, now: int, bytes_per_s: int) -> Iterator[tuple[ReplicaIndex, FetchSnapshot]]:
-        """Yield the requests that may be served now."""
+        """Yield the chunk requests that the rate limit currently allows."""
         # A leaky bucket: each chunk adds its length, and the permitted rate drains it.
         self._recent_bytes = max(0, self._recent_bytes - (now - self._updated_at) * bytes_per_s // 1_000)
         self._updated_at = now
@@ -92,11 +98,11 @@ class SyncServer:
 
     def __post_init__(self) -> None:
         self.snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
-        """The newest durable snapshot, for replicas that lag."""
+        """The newest durable snapshot, which is offered to lagging replicas."""
         self.older_snapshot: tuple[CheckpointCertificate, MerkleRoot] | None = None
         """The previous snapshot, for replicas that are still fetching it."""
         self.recent: tuple[bytes, ...] = ()
-        """Digests of this replica's recent snapshots; see `RecentSnapshots`."""
+        """Digests of this replica's recent snapshots (see `RecentSnapshots`)."""
         self._requests = ChunkRequests()
         """Chunks that peers have requested."""
 
@@ -107,7 +113,7 @@ class SyncServer:
     # -- Commits --------------------------------------------------------------------------------------------------
 
     def on_fetch_commits(self, sender: ReplicaIndex, message: FetchCommits) -> None:
-        """Reply with commits of the requester's epoch, whose proofs it can verify, or offer a snapshot."""
+        """Reply with commits from the requester's epoch, or offer a snapshot if commits cannot help."""
         epoch, links = self._peers.epochs[sender], self._context.transitions
         if epoch > self._context.settings.epoch:
             return  # this epoch may be over: commits after its end, which this replica cannot see yet, do not count
@@ -178,7 +184,7 @@ class SyncServer:
             self._context.emit(Send(peer, EpochTransitions(fitting, state_is_behind=True)))
 
     def on_fetch_snapshot(self, sender: ReplicaIndex, message: FetchSnapshot) -> None:
-        """Queue a request for a chunk; if its snapshot was replaced, offer the new one."""
+        """Queue a chunk request, or offer the newest snapshot if the requested snapshot has been replaced."""
         held = self.snapshot_at(message.position)
         if held is None or held[1] != message.head:
             self.offer_state(sender, message.head)
@@ -197,7 +203,10 @@ class SyncServer:
 
 
 def page_through(commits: CommitLog, after: int, through: int, limit: int) -> tuple[CommitEntry, ...]:
-    """Return the longest suffix of the commits in `(after, through]` that fits in a reply; empty if unavailable."""
+    """Return the longest suffix of the commits in `(after, through]` that fits in a reply.
+
+    The result is empty if the log does not contain the whole range.
+    """
     if not commits.base <= after < through <= commits.position:
         return ()
     count = min(limit, through - after)
@@ -205,7 +214,10 @@ def page_through(commits: CommitLog, after: int, through: int, limit: int) -> tu
 
 
 def fit_one_message(entries: tuple[CommitEntry, ...]) -> tuple[CommitEntry, ...]:
-    """Return a prefix of `entries` that fits in one reply. The first entry is always included."""
+    """Return a prefix of `entries` that fits in one reply.
+
+    The first entry is always included.
+    """
     # The first entry is always sent, however large, or the requester would never get past it.
     while len(entries) > 1 and len(canonical(entries)) > MAX_COMMITS_BYTES:
         entries = entries[: len(entries) // 2]

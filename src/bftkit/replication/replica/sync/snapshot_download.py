@@ -23,7 +23,7 @@ MAX_REQUESTS_PER_PEER = 2
 """Maximum number of outstanding chunk requests per member."""
 
 CHUNKS_AHEAD = 16
-"""Size of the download window: how many chunks after the last stored chunk may be requested or buffered."""
+"""Number of chunks after the last stored chunk that may be requested or buffered."""
 
 MAX_RETRY_TICKS = 64
 """Maximum number of ticks to wait for a chunk before requesting it from another member."""
@@ -77,13 +77,19 @@ class Download:
         """For each outstanding chunk, the tick of its first request."""
         self._ticks = 0
         self.retry_ticks: int = 1
-        """Chunk timeout in ticks, after which another member is asked. It adapts to the last chunk's latency."""
+        """Chunk timeout in ticks, after which another member is asked.
+
+        The timeout adapts to the latency of the last chunk.
+        """
         self.sources: set[ReplicaIndex] = {source}
-        """Members known to have the snapshot: they offered it, or have sent a chunk."""
+        """Members that are known to have the snapshot because they offered it or sent a chunk."""
         self.late: Counter[ReplicaIndex] = Counter() if late is None else late
-        """Sequence number of each member's latest chunk timeout, or 0 if it had none. Shared between downloads."""
+        """Sequence number of each member's latest chunk timeout, or 0 if the member never timed out.
+
+        Successive downloads share this counter.
+        """
         self.excluded: set[ReplicaIndex] = set()
-        """Members that get no requests: they lack the snapshot, are disconnected, or were too slow."""
+        """Members that receive no chunk requests because they lack the snapshot, disconnected or were too slow."""
         self._too_slow: set[ReplicaIndex] = set()
         """The excluded members that were too slow."""
         self.received_at_last_tick: int = -1
@@ -128,12 +134,19 @@ class Download:
             self.excluded.discard(member)
 
     def readmit_all(self) -> None:
-        """Clear all exclusions. Called when every member has been excluded, which means the timeout was too short."""
+        """Make all excluded members eligible for chunk requests again.
+
+        This is called when every member has been excluded, which means that the timeout was too short.
+        """
         self.excluded.clear()
         self._too_slow.clear()
 
     def add_chunk(self, sender: ReplicaIndex, chunk: SnapshotChunk) -> bool:
-        """Accept a chunk, requested or not; return False if it does not belong to the snapshot."""
+        """Verify and buffer a chunk, whether or not it was requested.
+
+        Returns:
+            False if the chunk does not belong to the snapshot.
+        """
         if not verify_chunk(self.certificate.checkpoint, self.head, chunk.number, chunk.data, chunk.path):
             return False
         self.sources.add(sender)
@@ -154,7 +167,11 @@ class Download:
             yield chunk
 
     def remove_source(self, member: ReplicaIndex) -> bool:
-        """Remove a source and release its outstanding requests; return whether any known source remains."""
+        """Remove a download source and release its outstanding chunk requests.
+
+        Returns:
+            Whether any other known source remains.
+        """
         self._exclude(member)
         self.sources.discard(member)
         if member == self.source:

@@ -42,10 +42,13 @@ from bftkit.replication.replica.sync.snapshot_download import Download
 from bftkit.replication.replica.sync.timers import SYNC_TIMER, arm, arm_sync
 
 NEW_SNAPSHOT_TICKS = 16
-"""Ticks without a proven offer after which the members are asked to take another snapshot."""
+"""Number of ticks without a verifiable snapshot offer after which members are asked for a new snapshot."""
 
 MAX_IDLE_TICKS = 4
-"""Consecutive ticks without a new chunk before another source is tried. A tick lasts `2 * sync_grace_ms`."""
+"""Consecutive ticks without a new chunk before another source is tried.
+
+A tick lasts `2 * sync_grace_ms`.
+"""
 
 WRONG_CHUNK = "chunk does not belong to the requested snapshot"
 """The reason that is reported when a chunk fails verification."""
@@ -61,7 +64,10 @@ class PartialDownload(NamedTuple):
 
 
 MAX_DOUBLINGS = 9
-"""Maximum backoff exponent after chunks could not be stored. The delay grows to about a minute."""
+"""Maximum backoff exponent after chunks could not be stored.
+
+The delay grows to about a minute.
+"""
 
 
 @dataclass(eq=False)
@@ -79,33 +85,42 @@ class StateTransfer:
         self.partial: PartialDownload | None = None
         """An abandoned download that can be continued, perhaps from before a restart."""
         self.earlier_installs: tuple[MerkleRoot, ...] = ()
-        """Snapshots whose installation began in an earlier epoch; they are not fetched again."""
+        """Snapshots that must not be fetched again because their installation began in an earlier epoch."""
         self._begin_epoch()
 
     def _begin_epoch(self) -> None:
         members = len(self._context.settings.membership.replicas)
         self.offers: list[SnapshotAvailable | None] = [None] * members
-        """Newest offer of each member; None if it would not help, or the member is disconnected."""
+        """Each member's newest snapshot offer, or None if the offer is not useful or the member has disconnected."""
         self.download: Download | None = None
         """The snapshot that is being fetched."""
         self.installing: Download | None = None
         """The complete snapshot that the application is installing."""
         self.last_failure: list[int] = [0] * members
-        """Sequence number of each member's last failed download; 0 if it has none or has succeeded since."""
+        """Sequence number of each member's last failed download, which a successful download resets to 0."""
         self.late: Counter[ReplicaIndex] = Counter()
-        """Sequence number of each member's latest chunk timeout, or 0 if it had none. Updated by downloads."""
+        """Sequence number of each member's latest chunk timeout, or 0 if the member never timed out.
+
+        Each `Download` updates this counter.
+        """
         self.failures: int = 0
         """Number of failed downloads."""
         self.untrusted_until: list[int] = [0] * members
-        """Position up to which a member's offers are ignored: its snapshot did not match the certificate."""
+        """For each member, the position up to which its offers are ignored because it sent an invalid snapshot."""
         self._unproven_ticks = 0
         self.lost_chunks: int = 0
         """Number of consecutive download attempts whose chunks could not be stored."""
         self.retry_at: int = 0
-        """Earliest time for the next download. The backoff avoids retrying in a loop while the disk is full."""
+        """Earliest time for the next download.
+
+        The backoff avoids retrying in a loop while the disk is full.
+        """
 
     def enter_epoch(self) -> None:
-        """Forget offers and failures. The same snapshot may be needed in this epoch, so its chunks stay."""
+        """Reset the snapshot offers and the failure history for a new epoch.
+
+        Downloaded chunks are kept, because the same snapshot may still be needed.
+        """
         self.partial = self.progress
         if self.installing is not None:
             self.earlier_installs += (self.installing.head,)
@@ -120,7 +135,11 @@ class StateTransfer:
         return PartialDownload(download.certificate.checkpoint.height, download.head.root, download.stored)
 
     def finish_install(self, head: MerkleRoot) -> Download | None:
-        """Record that an installation has ended; return its download, or None if an earlier epoch started it."""
+        """Record that a snapshot installation has ended.
+
+        Returns:
+            The corresponding download, or None if the installation began in an earlier epoch.
+        """
         self.earlier_installs = tuple(other for other in self.earlier_installs if other != head)
         download = self.installing
         if download is None or download.head != head:
@@ -131,7 +150,10 @@ class StateTransfer:
     # -- Choose a source ----------------------------------------------------------------------------
 
     def on_snapshot_available(self, sender: ReplicaIndex, message: SnapshotAvailable) -> None:
-        """Record an offer; start a download if none is running and the member has not failed."""
+        """Record a peer's snapshot offer.
+
+        If no download is running and the peer has not failed before, a verifiable offer starts a download immediately.
+        """
         position, checkpoint = message.certificate.position, message.certificate.checkpoint
         if (
             sender == self._context.settings.own
@@ -168,7 +190,10 @@ class StateTransfer:
         arm_sync(self._context)
 
     def _on_snapshot_gone(self, download: Download, member: ReplicaIndex) -> None:
-        """Handle a member that no longer has the snapshot. If no usable source remains, fetch a newer snapshot."""
+        """Handle a member that no longer has the snapshot.
+
+        If no usable source remains, fetch a newer snapshot.
+        """
         has_source = download.remove_source(member)
         newer = [other for other in self._candidates() if self._may_replace(download, other)]
         if has_source:
@@ -190,7 +215,7 @@ class StateTransfer:
         return is_further and position >= commits.oldest_useful_state
 
     def _is_blocked(self) -> bool:
-        """Return whether the next position cannot be executed: a batch body or the state before it is missing."""
+        """Return whether execution is blocked by a missing batch body or a missing state."""
         return self._commits.lacks_state or any(not self._bodies.holds(ref) for ref in self._commits.next_refs or ())
 
     def _is_confirmed(self, member: ReplicaIndex) -> bool:
@@ -222,7 +247,10 @@ class StateTransfer:
         return is_quorum or self._confirmations.has_lease()
 
     def _is_certified(self, offer: SnapshotAvailable) -> bool:
-        """Return whether an offer's certificate proves its bytes. Former members could have signed anything."""
+        """Return whether an offer's certificate is sufficient proof of the snapshot's contents.
+
+        The signers must include a member that is still correct, because former members could have signed anything.
+        """
         settings, votes = self._context.settings, offer.certificate.certificate
         then = settings.genesis if offer.epoch == settings.epoch else settings.earlier.get(offer.epoch)
         if not certifies_bytes(offer.certificate.checkpoint, offer.head):
@@ -250,10 +278,13 @@ class StateTransfer:
     # -- Download a snapshot ------------------------------------------------------------------------
 
     def _start_download(self, source: ReplicaIndex, idle: int | None = None) -> None:
-        """Download what a member offers; `idle` carries over the idle ticks of the download that it replaces."""
+        """Start downloading the snapshot that `source` has offered.
+
+        If the download replaces another download, `idle` carries over the idle tick count.
+        """
         offer, begun = self.offers[source], self.partial
         if offer is None:
-            raise ValueError(f"member {source} has not offered a snapshot")
+            raise ValueError(f"cannot start a download: member {source} has not offered a snapshot")
         certificate, head = offer.certificate, offer.head
         file = certificate.checkpoint.height, head.root
         # Fetch at least one chunk, even if all are on the disk: the installation starts when the last chunk arrives.
@@ -276,7 +307,11 @@ class StateTransfer:
         return sorted(download.sources.union(member for member in members if connected[member]))
 
     def check_download(self) -> bool:
-        """End a download that is useless or stuck, and start the next; return whether a snapshot is still needed."""
+        """Abandon an obsolete or stalled download, and start a new download if possible.
+
+        Returns:
+            Whether a snapshot is still needed.
+        """
         for member, offer in enumerate(self.offers):
             if offer is not None and not self.is_useful(offer.certificate.position):
                 self.offers[member] = None
@@ -326,14 +361,15 @@ class StateTransfer:
         )
 
     def _is_superseded(self, download: Download, others: list[ReplicaIndex]) -> bool:
-        """Return whether all sources of a download may be Byzantine, while one of the others has a confirmed offer."""
+        """Return whether a download's sources may all be Byzantine while a member in `others` has a confirmed offer."""
         return not self._includes_honest(download.sources) and any(self._is_confirmed(member) for member in others)
 
     def _may_replace(self, download: Download, member: ReplicaIndex) -> bool:
-        """Return whether a member's offer may replace a download; an older snapshot may only if the download is stuck.
+        """Return whether the offer from `member` may replace the current download.
 
-        Perhaps only a Byzantine member has the newer one. But a slow connection looks the same, so the timeout grows
-        with each failure. Otherwise two downloads would replace each other forever.
+        An older snapshot may replace the download only if the download has stalled, because only a Byzantine member may
+        have the newer snapshot. A slow connection looks the same, however, so the timeout grows with each failure.
+        Otherwise two downloads could replace each other forever.
         """
         offer = self.offers[member]
         if offer is None or _snapshot_id(offer) == _snapshot_id(download):
@@ -366,7 +402,10 @@ class StateTransfer:
             arm(self._context, SYNC_TIMER, self._context.settings.tuning.sync_grace_ms)
 
     def on_snapshot_chunk(self, sender: ReplicaIndex, message: SnapshotChunk) -> None:
-        """Store a valid chunk and request more, or exclude its sender; install the snapshot when it is complete."""
+        """Store a received chunk, then request more chunks or install the completed snapshot.
+
+        If the chunk is invalid, its sender is excluded from the download.
+        """
         download = self.download
         if download is None or message.head != download.head or message.position != download.certificate.position:
             return
@@ -412,7 +451,10 @@ class StateTransfer:
     # -- Install a snapshot -------------------------------------------------------------------------
 
     def on_snapshot_installed(self, event: SnapshotInstalled) -> ReplicaIndex | None:
-        """Finish an installation and return the snapshot's source, if known. On failure, look for another snapshot."""
+        """Finish an installation and return the snapshot's source, if known.
+
+        On failure, look for another snapshot.
+        """
         download = self.finish_install(event.head)
         if event.problem:
             self._on_install_failed(event, download)
@@ -424,7 +466,10 @@ class StateTransfer:
         return download.source
 
     def _on_install_failed(self, event: SnapshotInstalled, download: Download | None) -> None:
-        """Look for another snapshot, and ignore the failed snapshot's sources for offers up to its position."""
+        """Look for another snapshot after a failed installation.
+
+        Offers from the failed snapshot's sources are ignored up to that snapshot's position.
+        """
         position = event.certificate.position
         if download is not None and position > self._commits.executed:
             for member, offer in enumerate(self.offers):
@@ -439,7 +484,7 @@ class StateTransfer:
 
 
 def _snapshot_id(source: SnapshotAvailable | Download) -> tuple[Checkpoint, MerkleRoot]:
-    """Return what identifies a snapshot: its checkpoint and Merkle root.
+    """Return the checkpoint and Merkle root that together identify a snapshot.
 
     The checkpoint is needed: a Byzantine member could offer an honest snapshot under another certificate.
     """

@@ -18,7 +18,7 @@ def arm(context: ReplicaContext, timer: str, delay_ms: int) -> None:
 
 
 def arm_progress(context: ReplicaContext) -> None:
-    """Set `PROGRESS_TIMER`."""
+    """Set `PROGRESS_TIMER`, unless it is already pending."""
     if not context.is_armed(PROGRESS_TIMER):
         arm(context, PROGRESS_TIMER, context.settings.tuning.progress_ms)
 

@@ -28,14 +28,17 @@ class VotedPositions:
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Forget all requests: the member repeats them in the new epoch."""
+        """Discard all pending read index requests, which the member repeats in the new epoch."""
         self.open: range = range(0)
-        """The tokens of unanswered read index requests. Tokens increase within a run."""
+        """The tokens of the unanswered read index requests.
+
+        A range suffices because tokens only increase until the process restarts.
+        """
         self._positions: dict[ReplicaIndex, VotedPosition] = {}
         """The latest voted position received from each member."""
 
     def own(self) -> int | None:
-        """Return the position that this member must have executed before it answers a read; None if it cannot know."""
+        """Return the position that this member must execute before it serves a read, or None if unknown."""
         settings, host = self._context.settings, self._host
         # After a rollback of its disk it may have forgotten votes. After the end of the epoch, others vote in the next.
         if settings.spec.voted_position is None or not settings.has_vote or host.is_pending or host.guard.epoch_closed:
@@ -43,7 +46,7 @@ class VotedPositions:
         return settings.spec.voted_position(host.engine)
 
     def on_request(self, request: ReadIndexRequest) -> None:
-        """Ask the engine for a read index, or all members for their positions."""
+        """Request a read index from the engine or, in a BFT epoch, request every member's voted position."""
         if self._context.settings.spec.voted_position is None:
             self._host.queue(request)
             return
@@ -58,12 +61,15 @@ class VotedPositions:
             self._context.emit(Send(sender, VotedPosition(message.token, position)))
 
     def on_position(self, sender: ReplicaIndex, message: VotedPosition) -> None:
-        """Store a member's position, unless it answers an earlier read or one of an earlier run."""
+        """Store a member's voted position if it answers a pending read index request."""
         if message.token in self.open:
             self._positions[sender] = message
 
     def end_step(self) -> None:
-        """Answer the newest request for which the log has reached the positions of a quorum."""
+        """Emit a read index once the log has reached the voted positions that a quorum of members reported.
+
+        If several read index requests qualify, only the newest is answered.
+        """
         decided, quorum = self._commits.position, self._context.settings.membership.quorum.quorum
         tokens = sorted(each.token for each in self._positions.values() if each.position <= decided)
         # The answer to a later request is good for an earlier one too.

@@ -48,11 +48,14 @@ class Alarm:
         self._ordered: BatchRef | None = None
         """This member's empty batch, while it is undecided."""
         self._position = 0
-        """A decided position that may fire the timer. No batch is created until this position is executed."""
+        """A decided position that may fire the timer.
+
+        No batch is created until this position is executed.
+        """
 
     @property
     def awaited_ms(self) -> int | None:
-        """Return the time for which this member would order a batch, in Unix milliseconds; None if there is none."""
+        """Return the Unix time in milliseconds at which an empty batch is due, or None if nothing is scheduled."""
         settings = self._context.settings
         if not (settings.limits.clock_ms and settings.has_vote):
             return None
@@ -61,7 +64,7 @@ class Alarm:
         return self._wanted_ms if self._due_ms is None else min(self._due_ms, self._wanted_ms)
 
     def has_passed(self, time_ms: int) -> bool:
-        """Return whether the executed state has reached a time, and has run all timers up to it."""
+        """Return whether the agreed time has reached `time_ms` and all timers due by then have fired."""
         return self._readings.agreed_ms >= time_ms and (self._due_ms is None or self._due_ms > time_ms)
 
     def recovered(self, time_ms: int, due_ms: int | None) -> None:
@@ -70,7 +73,7 @@ class Alarm:
         self._due_ms = due_ms
 
     def enter_epoch(self) -> None:
-        """Reset the alarm at startup or in a new epoch. Undecided batches do not outlive their epoch."""
+        """Reset the alarm at startup or in a new epoch, because undecided batches do not outlive their epoch."""
         self._overdue, self._ordered, self._position = None, None, 0
         if self.awaited_ms is not None:
             self._schedule_check(0)

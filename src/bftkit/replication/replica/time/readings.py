@@ -23,7 +23,10 @@ READINGS_TIMER = "replica/readings"
 """Timer that repeats the request for clock readings while a batch is waiting for them."""
 
 FRESH_PERIODS = 2
-"""Number of `Limits.clock_ms` periods for which readings stay fresh. New readings are requested after one period."""
+"""Number of `Limits.clock_ms` periods for which readings stay fresh.
+
+New readings are requested after one period.
+"""
 
 MAX_PAUSE_PERIODS = 4
 """Maximum number of periods between requests while this member waits for other clocks to catch up with its own."""
@@ -59,23 +62,32 @@ class ClockReadings:
         self.agreed_ms = time_ms
 
     def enter_epoch(self) -> None:
-        """Forget all readings: they are signed for one epoch."""
+        """Discard all clock readings, because their signatures are valid in only one epoch."""
         settings = self._context.settings
         self.period: int = settings.limits.clock_ms or Limits().clock_ms
-        """Request interval in milliseconds. Scheduled reconfigurations need readings even if agreed time is off."""
+        """Interval between clock reading requests, in milliseconds.
+
+        The default applies if agreed time is off, because scheduled reconfigurations still need readings.
+        """
         self._last: dict[ReplicaIndex, SignedReading] = {}
         self._arrived_at = [-_NEVER] * len(settings.membership)
         self._is_direct = [False] * len(settings.membership)
-        """Whether each reading came directly from its signer. Only direct readings are relayed, to prevent loops."""
+        """Whether each reading came directly from its signer.
+
+        Only direct readings are relayed, to prevent loops.
+        """
         self._heard_at = -_NEVER
-        """The latest time since which readings from a quorum have arrived."""
+        """Arrival time of the oldest clock reading in the most recent quorum of readings."""
         self._asked_at, self._asked_ms = -_NEVER, 0
         self.refresh_at: int = -_NEVER if settings.limits.clock_ms else _NEVER
         """Time from which `refresh` must be called before a batch is created."""
         self.highest: tuple[SignedReading, ...] = ()
-        """The f + 1 highest readings, sorted by signer as in a batch header; empty until there are enough."""
+        """The f + 1 highest clock readings, sorted by signer as in a batch header.
+
+        The tuple is empty until enough readings have arrived.
+        """
         self.time_ms: int = 0
-        """The minimum of the readings in `highest`: the timestamp that a new batch would have."""
+        """The timestamp that a new batch would have, which is the lowest reading in `highest`."""
 
     # -- what batches wait for ----------------------------------------------------------------------
 
@@ -93,9 +105,10 @@ class ClockReadings:
         return False
 
     def reach(self, time_ms: int) -> bool:
-        """Return whether the readings have reached `time_ms`; request new readings if only the local clock has.
+        """Return whether the members' clock readings have reached `time_ms`.
 
-        The caller tries again after `pause`, and when a reading arrives.
+        If only the local clock has reached that time, new readings are requested. The caller should try again when a
+        reading arrives, or after the delay that `pause` returns.
         """
         is_early = self._asked_ms >= time_ms and self._context.now < self._asked_at + self.pause(time_ms)
         if self.time_ms < time_ms and not is_early and self.read_clock() >= time_ms:
@@ -111,12 +124,15 @@ class ClockReadings:
 
     @property
     def silent(self) -> tuple[ReplicaIndex, ...]:
-        """Return the members that have not answered the last request; none once a quorum has."""
+        """Return the members that have not answered the last clock reading request.
+
+        The result is empty once a quorum has answered.
+        """
         asked_at = self._asked_at if self._heard_at < self._asked_at else -_NEVER
         return tuple(member for member, arrived_at in enumerate(self._arrived_at) if arrived_at < asked_at)
 
     def behind(self, time_ms: int) -> tuple[ReplicaIndex, ...]:
-        """Return the members whose last reading has not reached a time."""
+        """Return the members whose latest clock reading is missing or earlier than `time_ms`."""
         members = range(len(self._arrived_at))
         return tuple(each for each in members if each not in self._last or self._last[each].time_ms < time_ms)
 
@@ -131,12 +147,12 @@ class ClockReadings:
         self._context.emit(Broadcast(message, early=True))
 
     def on_link_up(self, peer: ReplicaIndex) -> None:
-        """Repeat a request that a member may have missed."""
+        """Resend a pending clock reading request to a member that has just connected."""
         if peer in self.silent:
             self._context.emit(Send(peer, self._own_reading(asks=True), early=True))
 
     def on_reading(self, sender: ReplicaIndex, message: ClockReading) -> None:
-        """Store the verified reading of another member, and answer it on request."""
+        """Store another member's verified clock reading, and reply with a local reading if requested."""
         settings = self._context.settings
         if sender == settings.own or not settings.has_vote:
             return
