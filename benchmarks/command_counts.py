@@ -31,6 +31,7 @@ from bftkit import Client, Node
 from bftkit.admin.testnet import NewCluster, member_names, write_testnet
 from bftkit.app.execution.user_code import run_near_fixed_depth
 from bftkit.host.clock import SystemClock
+from bftkit.host.platform import sync_file
 from bftkit.node.components import NodeComponents
 from bftkit.protocol.wire.auth import verify
 from bftkit.replication.member.health import Health
@@ -212,7 +213,7 @@ class _Run:
             steps=sum(calls for (_, name), calls in members.calls.items() if name == "Replica.step") / commands,
             messages=self._messages / commands,
             writes=members.native["_SSLSocket.write"] / commands,
-            syncs=(members.native["fsync"] + members.native["fdatasync"]) / commands,
+            syncs=members.calls[sync_file.__code__.co_filename, "sync_file"] / commands,
             signed=members.native["Ed25519PrivateKey.sign"] / commands,
             verified=members.calls[verify.__code__.co_filename, "verify"] / commands,
             by_function={function: calls / commands for function, calls in members.calls.most_common()},

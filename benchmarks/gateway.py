@@ -14,7 +14,6 @@ import itertools
 import json
 import os
 import re
-import resource
 import subprocess
 import sys
 import tempfile
@@ -28,9 +27,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
+import psutil
 
 from bftkit import Client, ClientError, Replicated, command, emit
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.host.platform import raise_open_file_limit
 from bftkit.web import Right, Tokens
 
 P = TypeVar("P", bound=Protocol)
@@ -94,12 +95,11 @@ async def await_cluster(directory: Path) -> None:
 
 
 def processor_s(pids: list[int]) -> float:
-    fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
-    return sum(int(each[11]) + int(each[12]) for each in fields) / os.sysconf("SC_CLK_TCK")
+    return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
 
 
 def resident_mib(pid: int) -> float:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * resource.getpagesize() / 2**20
+    return psutil.Process(pid).memory_info().rss / 2**20
 
 
 def percentile_ms(seconds: list[float], share: float) -> float:
@@ -279,7 +279,7 @@ def report(arguments: list[str]) -> None:
     parser.add_argument("--rate", type=float, default=2, help="events a second, for readers")
     parser.add_argument("--connections", type=int, default=1_000, help="for overload")
     options = parser.parse_args(arguments)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    raise_open_file_limit(sys.maxsize)
     with processes(options.engine, options.replicas) as running:
         run({"readers": readers, "overload": overload}[options.what](running, options))
 

@@ -1,4 +1,4 @@
-"""Compare the cost of an idle group in a shared worker with that of a standalone node (Linux only).
+"""Compare the cost of an idle group in a shared worker with that of a standalone node.
 
 Usage: `python -m benchmarks.idle_groups`. Three clusters run concurrently, so they see the same conditions: one is
 unsharded, and two are sharded with one worker per node. A group's CPU time is its share of the larger sharded cluster,
@@ -12,14 +12,16 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
+import psutil
+
 from bftkit.admin.processes.cluster import NodeProcess, stop_nodes
 from bftkit.admin.testnet import NewCluster, write_testnet
 
 FEW, MANY, MEMBERS, RUNS = 2, 8, 4, 5
 
 
-def start(stack: ExitStack, engine: str, groups: int) -> list[Path]:
-    """Start a cluster, wait until it is ready, and return the /proc directories of its processes."""
+def start(stack: ExitStack, engine: str, groups: int) -> list[psutil.Process]:
+    """Start a cluster, wait until it is ready, and return its processes."""
     directory = Path(stack.enter_context(TemporaryDirectory()))
     write_testnet(directory, NewCluster(replicas=MEMBERS, engine=engine, groups=groups, base_port=0))
     nodes = [NodeProcess(file.parent) for file in directory.glob("*/bftkit.toml")]
@@ -32,20 +34,20 @@ def start(stack: ExitStack, engine: str, groups: int) -> list[Path]:
         if not all(node.is_running for node in nodes):
             raise SystemExit(f"a node of the cluster with {groups} groups exited during startup")
         time.sleep(0.2)
-    own = [Path(f"/proc/{node.pid}") for node in nodes]
-    return own + [
-        Path("/proc", pid) for each in own for pid in (each / "task" / each.name / "children").read_text().split()
-    ]
+    own = [psutil.Process(node.pid) for node in nodes]
+    return own + [child for each in own for child in each.children()]
 
 
-def cpu_s(processes: list[Path]) -> float:
-    """Return total CPU seconds from the per-process clocks. Tick-based accounting would miss short wakeups."""
-    return sum(time.clock_gettime(~int(each.name) << 3 | 2) for each in processes)  # as clock_getcpuclockid(3)
+def cpu_s(processes: list[psutil.Process]) -> float:
+    """Return total CPU seconds. On Linux, psutil counts ticks and would miss short wakeups."""
+    if psutil.LINUX:
+        return sum(time.clock_gettime(~each.pid << 3 | 2) for each in processes)  # as clock_getcpuclockid(3)
+    return sum(sum(each.cpu_times()[:2]) for each in processes)
 
 
-def resident_mb(processes: list[Path]) -> float:
+def resident_mb(processes: list[psutil.Process]) -> float:
     """Return the resident memory."""
-    return sum(int((each / "status").read_text().split("VmRSS:")[1].split()[0]) for each in processes) * 1024 / 1e6
+    return sum(each.memory_info().rss for each in processes) / 1e6
 
 
 def main() -> None:

@@ -2,7 +2,7 @@
 
 Usage: ``uv run python -m benchmarks.large_state [--rows N] [--replicas N] [--engines raft,pbft]``. The script loads one
 cluster with 1,000 rows of 200 bytes and another with 1,000,000, and hot-swaps both through the engines. It then
-restarts a member and adds a new member under load. The defaults take ten minutes and 5 GB of disk. Linux only.
+restarts a member and adds a new member under load. The defaults take ten minutes and 5 GB of disk.
 
 Unless noted, times are the CPU time of one member and the median of five runs.
 """
@@ -23,6 +23,7 @@ from statistics import median
 from typing import Any
 
 import anyio
+import psutil
 
 from bftkit import Client, Replicated, Table, command, encode_call, query
 from bftkit.admin import Operator, SwapRequest
@@ -156,11 +157,10 @@ class Net:
                 await anyio.sleep(0.2)
 
     def note_memory(self) -> None:
-        """Update the peak memory use of any member, excluding mapped files."""
+        """Update the peak memory use of any member, excluding mapped files on Linux."""
         for pid in self.cluster.pids:
-            lines = Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines()
-            kib = next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:"))
-            self.most_memory_mb = max(self.most_memory_mb, kib * 1024 / 1e6)
+            memory = psutil.Process(pid).memory_info()
+            self.most_memory_mb = max(self.most_memory_mb, (memory.rss - getattr(memory, "shared", 0)) / 1e6)
 
     def take_pauses_ms(self) -> dict[str, list[float]]:
         """Return and clear the recorded durations of each `TIMED` method."""
@@ -276,7 +276,7 @@ async def measure(directory: Path, rows: int, replicas: int, engines: list[str])
         statuses = await large.settle()
         assert await large.client.call(Bank.size) == large.rows
         print(f"{len(statuses)} members run {statuses[0].engine} and agree on {large.rows:,} rows")
-        print(f"peak memory of a member, without mapped files: {large.most_memory_mb:.0f} MB")
+        print(f"peak memory of a member, without mapped files on Linux: {large.most_memory_mb:.0f} MB")
 
 
 def run() -> None:

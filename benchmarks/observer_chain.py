@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import anyio
+import psutil
 
 from bftkit import Client
 from bftkit.admin.observers import new_observer
@@ -50,8 +51,7 @@ def measure(directory: Path, engine: str, rate: int, seconds: int) -> dict[str, 
 
 
 def _cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return sum(psutil.Process(pid).cpu_times()[:2])
 
 
 async def _load(directory: Path, address: str, pids: dict[str, int], rate: int, seconds: int) -> dict[str, Any]:

@@ -9,6 +9,8 @@ import sys
 import tempfile
 import time
 
+from bftkit.host.platform import sync_file
+
 SEGMENT_BYTES = 32 * 1024 * 1024
 RECORD_BYTES = (600, 4_096, 16_384, 65_536)
 """Record lengths, from a vote to a batch of commands."""
@@ -22,7 +24,7 @@ def open_file(directory: str, *, filled: bool) -> int:
     descriptor, _ = tempfile.mkstemp(dir=directory)
     if filled:
         os.pwrite(descriptor, bytes(SEGMENT_BYTES), 0)
-    os.fsync(descriptor)
+    sync_file(descriptor, metadata=True)
     return descriptor
 
 
@@ -35,7 +37,7 @@ def compare(directory: str, length: int) -> dict[str, list[float]]:
         for name in sorted(files, reverse=offset // length % 2 == 0):
             started = time.perf_counter()
             os.pwrite(files[name], record, offset)
-            os.fdatasync(files[name])
+            sync_file(files[name])
             took[name].append((time.perf_counter() - started) * 1e6)
         if time.monotonic() > end:
             break
