@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 import time
 from collections.abc import Iterator
 from importlib.util import find_spec
@@ -23,6 +24,15 @@ collect_ignore = [
 settings.register_profile("ci", derandomize=True, deadline=None, print_blob=True)
 settings.register_profile("explore", deadline=None, max_examples=2_000, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
+
+
+def pytest_configure() -> None:
+    """Adapt the defaults of macOS: 256 open files, and temporary paths that are too long for Unix sockets."""
+    if sys.platform == "darwin":
+        from bftkit.host.platform import raise_open_file_limit
+
+        raise_open_file_limit(10_240)
+        os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
 
 
 def pytest_collection(session: pytest.Session) -> None:

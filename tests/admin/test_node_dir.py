@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import itertools
 import math
-import os
 from pathlib import Path
 
 from bftkit.admin.node_dir import consensus_key, write_identity, write_node
@@ -14,19 +13,19 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.config.loader import load_node_config
 from bftkit.host.network.credentials import read_authority, read_credentials
 from bftkit.plugins import load_engines
+from tests.platforms.support import patch_sync
 
 
 def test_a_directory_is_completed_after_any_failed_write(tmp_path, monkeypatch):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     authority, key = read_authority(tmp_path / "net" / "authority"), consensus_key(tmp_path / "net" / "n0")
-    genesis, sync, room = (tmp_path / "net" / "genesis.toml").read_text(), os.fsync, 0.0
+    genesis, room = (tmp_path / "net" / "genesis.toml").read_text(), 0.0
 
     def sync_while_there_is_room(descriptor: int) -> None:
         nonlocal room
         if room == 0:
             raise OSError(errno.ENOSPC, "No space left on device")
         room -= 1
-        sync(descriptor)
 
     def is_written(directory: Path, syncs: float) -> bool:
         nonlocal room
@@ -38,7 +37,7 @@ def test_a_directory_is_completed_after_any_failed_write(tmp_path, monkeypatch):
             return "No space left" not in str(error)
         return True
 
-    monkeypatch.setattr(os, "fsync", sync_while_there_is_room)
+    patch_sync(monkeypatch, sync_while_there_is_room)
     for syncs in itertools.count():
         directory = tmp_path / str(syncs) / "n0"
         if is_written(directory, syncs):

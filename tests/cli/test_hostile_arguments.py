@@ -22,6 +22,7 @@ from bftkit.cli.main import USAGE, CommandGroup, cli, run
 from bftkit.client.client import Client
 from bftkit.errors import NotReady
 from bftkit.testing.sim.world import World
+from tests.platforms.support import patch_sync
 
 HUGE = str(10**30)
 FILES = ("missing/file", "directory", "empty", "garbage", "list.json", "broken", "x" * 300, "")
@@ -116,7 +117,7 @@ def nothing_starts(files, tmp_path, monkeypatch):
     for name in STARTS:
         monkeypatch.setattr(f"bftkit.{name}", start)
     # Syncs, and drawing the box around an error, would take most of the time.
-    monkeypatch.setattr(os, "fsync", lambda _: None)
+    patch_sync(monkeypatch, lambda _: None)
     monkeypatch.setattr(click.UsageError, "show", lambda error: error.format_message())
     yield
     sys.modules.pop("odd", None)

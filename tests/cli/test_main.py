@@ -144,6 +144,8 @@ def test_help_explains_that_a_cluster_is_a_directory_or_an_address(capsys, verb)
 @pytest.mark.full
 @pytest.mark.parametrize("line", ["--help >/dev/full", "engine list --json >/dev/full", "--version >&-"])
 def test_a_result_that_cannot_be_written_is_an_error(line):
+    if "/dev/full" in line and sys.platform != "linux":
+        pytest.skip("only Linux has /dev/full")
     command = ["/bin/sh", "-c", f'"$0" -m bftkit {line}', sys.executable]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, len(done.stderr.splitlines())) == (USAGE, 1), done.stderr

@@ -88,7 +88,7 @@ def test_campaigns(page: Page):
 @pytest.mark.page("docs/engines/custom-checks.md")
 def test_the_invariant_of_the_page_is_checked(page: Page):
     page.run()
-    page.shell("sed -i 's/position < engine/position >= engine/' lead/src/bftkit_lead/invariants.py")
+    page.shell("sed -i.bak 's/position < engine/position >= engine/' lead/src/bftkit_lead/invariants.py")
     for command in (
         "sim run --engine lead --seeds 0:1  # exits with 4",
         "engine test lead --property calm  # exits with 1",

@@ -1,4 +1,4 @@
-"""Run a fault plan against real processes with mutual TLS and fsync. Linux only.
+"""Run a fault plan against real processes with mutual TLS and fsync.
 
 Progress goes to stderr, and a JSON list of reports to stdout. The exit code is 4 if a report lists `problems`. The
 directory with the nodes' logs and data is then kept.

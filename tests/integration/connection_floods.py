@@ -7,7 +7,6 @@ address of 127.0.0.0/8 is local. The node is n0 of a group of four, with TLS; th
 import argparse
 import itertools
 import multiprocessing
-import os
 import socket
 import ssl
 import statistics
@@ -22,6 +21,7 @@ from pathlib import Path
 
 import anyio
 import msgspec
+import psutil
 from anyio.abc import SocketStream
 
 from bftkit.client.config import find_client_file
@@ -115,8 +115,8 @@ async def keep_measuring(endpoint: Authenticator, port: tuple[str, int], sources
 
 def usage(pid: int) -> tuple[float, int]:
     """Return the processor seconds and the resident bytes of a process."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK"), int(fields[21]) * os.sysconf("SC_PAGE_SIZE")
+    process = psutil.Process(pid)
+    return sum(process.cpu_times()[:2]), process.memory_info().rss
 
 
 def is_open(port: tuple[str, int]) -> bool:

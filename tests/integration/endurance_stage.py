@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import msgspec
+import psutil
 
 from bftkit.bench.demo import CAUGHT_UP_WITHIN
 from bftkit.bench.load.generator import LoadConfig
@@ -16,6 +17,7 @@ from bftkit.errors import NotReady
 from tests.integration.proxied_cluster import ProxiedCluster
 from tests.integration.runner import Plan
 from tests.integration.small_disk import SmallDisk
+from tests.platforms.support import memory_mib
 
 LOOK_S = 0.2
 """Pause between two looks at the memory of the members."""
@@ -141,12 +143,11 @@ class Stage:
 
     def _note_memory(self, name: str, pid: int) -> None:
         try:
-            lines = Path(f"/proc/{pid}/status").read_text("utf-8").splitlines()
-        except OSError:
+            peak = memory_mib(pid, "VmHWM")
+        except psutil.NoSuchProcess:
             return  # it has just ended
-        peaks = [int(line.split()[1]) / 1024 for line in lines if line.startswith("VmHWM:")]
         memory = self.memory.setdefault(name, Memory())
-        memory.peak = max([memory.peak, *peaks])
+        memory.peak = max(memory.peak, peak)
         if not self.is_hurt:
             memory.before = memory.peak
 

@@ -42,6 +42,7 @@ class ProcessNemesis:
         self._cluster = cluster
         self._chance = chance
         self.hits: Counter[str] = Counter()
+        limits = ("file limit", self.file_limit), ("descriptor limit", self.descriptor_limit)
         self.ways: tuple[tuple[str, Callable[[], Awaitable[bool]]], ...] = (
             ("kill", self.kill),
             ("kill all", self.kill_all),
@@ -58,8 +59,7 @@ class ProcessNemesis:
             ("clients throttled", self.throttle_clients),
             ("clients reset", self.reset_clients),
             ("clients truncated", self.truncate_clients),
-            ("file limit", self.file_limit),
-            ("descriptor limit", self.descriptor_limit),
+            *(limits if hasattr(resource, "prlimit") else ()),  # only Linux can limit another process
             ("slow disk", self.slow_disk),
             ("failpoint kill", self.kill_at_failpoint),
             ("failpoint error", self.error_at_failpoint),

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import anyio.abc
+import psutil
 
 from bftkit.client.config import CLIENT_DIR
 from tests.integration.link_proxy import LinkProxy
@@ -172,10 +173,10 @@ class ProxiedCluster(ProcessCluster):
         if pid is None:
             return False
         try:
-            state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-        except OSError:
+            state = psutil.Process(pid).status()
+        except psutil.NoSuchProcess:
             return False  # it has just ended
-        return state == "T"
+        return state == psutil.STATUS_STOPPED
 
     def pause(self, name: str) -> bool:
         """Let a member stand still; say whether it ran."""
@@ -211,7 +212,7 @@ class ProxiedCluster(ProcessCluster):
     def open_files(self, name: str) -> int:
         """Count the descriptors that a member has open."""
         pid = self.pid(name)
-        return len(list(Path(f"/proc/{pid}/fd").iterdir())) if pid is not None else 0
+        return psutil.Process(pid).num_fds() if pid is not None else 0
 
     def between(self, side: list[str], other: list[str]) -> Iterator[LinkProxy]:
         """Go through the links between two groups, whoever dials."""

@@ -6,6 +6,7 @@ where users may have namespaces.
 
 import errno
 import os
+import shutil
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -53,4 +54,6 @@ class SmallDisk:
 
 def can_have_small_disks() -> bool:
     """Say whether this user may mount a file system in a namespace."""
+    if shutil.which("unshare") is None:
+        return False
     return subprocess.run([*IN_NAMESPACE, "true"], capture_output=True, check=False).returncode == 0

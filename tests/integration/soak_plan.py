@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from itertools import cycle
-from pathlib import Path
 from statistics import median_low
 
 import anyio
@@ -26,6 +25,7 @@ from tests.integration.proxied_cluster import ProxiedCluster
 from tests.integration.runner import Plan, Run
 from tests.integration.soak_load import PATIENCE_S, Books, Store, as_call, row_of, value_of
 from tests.integration.workload import Group, Worker, equal_states, read_back
+from tests.platforms.support import memory_mib
 
 OBSERVERS = ("o1", "o2")
 VICTIMS = ("n0", "n1", "n2", "o2")
@@ -86,10 +86,11 @@ class SoakPlan(Plan, frozen=True, kw_only=True):
 
 
 def measure(cluster: ProxiedCluster, name: str) -> dict[str, float]:
-    """Return what a running node occupies. Memory is without mapped files, whose pages the kernel can take back."""
-    status = dict(line.split(":", 1) for line in Path(f"/proc/{cluster.pid(name)}/status").read_text().splitlines())
+    """Return what a running node occupies. On Linux, memory excludes mapped files, which the kernel can evict."""
+    pid = cluster.pid(name)
+    assert pid is not None, f"{name} is not running"
     sizes = dict.fromkeys(("state_mib", *BOUNDS), 0.0)
-    sizes["memory_mib"] = sum(int(status[key].split()[0]) for key in ("RssAnon", "VmSwap")) / 1024
+    sizes["memory_mib"] = memory_mib(pid, "RssAnon", "VmSwap")
     for path in (cluster.directory / name / "data").rglob("*"):
         kind = {LOG_DIRECTORY: "log_mib", store.DIRECTORY: "history_mib"}.get(path.parent.name, "state_mib")
         with suppress(FileNotFoundError):  # the node has just deleted it

@@ -7,9 +7,9 @@ import subprocess
 import sys
 import time
 from contextlib import contextmanager
-from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 
 from bftkit.admin.processes.cluster import read_record
@@ -44,15 +44,7 @@ def started(*arguments, **options):
 
 def children_of(pid):
     """List the processes whose parent this one is."""
-    found = []
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            fields = path.read_text().rpartition(")")[2].split()
-        except OSError:
-            continue
-        if int(fields[1]) == pid:
-            found.append(int(path.parent.name))
-    return found
+    return [child.pid for child in psutil.Process(pid).children()]
 
 
 def running(directory):
@@ -264,7 +256,7 @@ def test_ctrl_c_leaves_no_process_and_no_file(tmp_path):
         children = children_of(demo.pid)
         demo.send_signal(signal.SIGINT)
         assert demo.wait(60) == -signal.SIGINT
-    wait_until(lambda: not any(Path(f"/proc/{child}").exists() for child in children))
+    wait_until(lambda: not any(psutil.pid_exists(child) for child in children))
     assert list(tmp_path.iterdir()) == []
 
 
@@ -273,7 +265,7 @@ def test_a_killed_demo_leaves_no_process(tmp_path):
         wait_until(lambda: len(children_of(demo.pid)) == 5)
         children = children_of(demo.pid)
         demo.kill()
-        wait_until(lambda: not any(Path(f"/proc/{child}").exists() for child in children))
+        wait_until(lambda: not any(psutil.pid_exists(child) for child in children))
 
 
 @pytest.mark.slow

@@ -168,6 +168,7 @@ def test_a_node_logs_what_is_severe_enough(tmp_path, level, told):
     assert any(line["event"] == "state_certified" for line in said) is (level == "debug")
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has systemd and abstract sockets")
 def test_a_node_is_ready_only_with_a_quorum_and_tells_its_log_and_systemd(tmp_path):
     net, address = tmp_path / "net", f"bftkit-test-{os.getpid()}"
     write_testnet(net, NewCluster(replicas=2, engine="raft", base_port=0))
@@ -228,6 +229,7 @@ def test_an_application_without_memory_ends_the_process_with_a_failure(tmp_path)
         assert_failed(node, "ApplicationError", "no luck")
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can change the limits of another process")
 def test_a_disk_that_fails_ends_the_process_with_a_failure(tmp_path):
     with run(lone(tmp_path)) as (node,):
         node.ready()
@@ -268,6 +270,7 @@ def test_a_state_of_its_own_freezes_the_process_and_stands_in_log_status_and_exi
             assert node.stop()[0] == 0
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has systemd and abstract sockets")
 def test_a_node_that_freezes_while_systemd_waits_for_it_ends(tmp_path):
     net, address = tmp_path / "net", f"bftkit-frozen-{os.getpid()}"
     write_testnet(net, NewCluster(replicas=2, engine="raft", base_port=0))

@@ -4,11 +4,11 @@ import io
 import os
 import signal
 import sys
-from contextlib import asynccontextmanager
-from pathlib import Path
+from contextlib import asynccontextmanager, suppress
 
 import anyio
 import msgspec
+import psutil
 import pytest
 
 from bftkit.core.statement import statement_bytes
@@ -89,8 +89,12 @@ async def until(condition) -> None:
 
 def worker_ids() -> list[int]:
     """Return the processes that verify for this one, whichever thread has started them."""
-    children = [int(child) for each in Path("/proc/self/task").glob("*/children") for child in each.read_text().split()]
-    return [child for child in children if b"signature_process" in Path(f"/proc/{child}/cmdline").read_bytes()]
+    found = []
+    for child in psutil.Process().children():
+        with suppress(psutil.NoSuchProcess):
+            if "signature_process" in " ".join(child.cmdline()):
+                found.append(child.pid)
+    return found
 
 
 def test_a_worker_says_that_it_is_ready_and_answers_each_job_until_its_input_ends():

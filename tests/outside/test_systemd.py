@@ -16,7 +16,11 @@ from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.main import FINE, run
 from bftkit.host.config.schema import split_address
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux has systemd"),
+]
 
 BOOT = """
 mount -t cgroup2 none /sys/fs/cgroup

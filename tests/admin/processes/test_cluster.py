@@ -109,6 +109,7 @@ print("parent ends")
 """
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="nodes are forked only on Linux")
 def test_a_forked_child_runs_its_function_and_nothing_of_the_parent():
     done = subprocess.run([sys.executable, "-c", FORKING], capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 0, done.stderr

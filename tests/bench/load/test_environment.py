@@ -1,6 +1,7 @@
 """The description of the machine."""
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -47,6 +48,7 @@ def test_the_tightest_control_group_limits_the_processor(limits, cores, tmp_path
     assert cpu_limit(groups, own) == cores
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux mounts /dev/shm and /proc")
 def test_memory_is_not_a_disk():
     shared = Path("/dev/shm")
     if shared.is_dir():

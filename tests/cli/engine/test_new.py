@@ -116,7 +116,7 @@ def test_the_installed_package_passes_its_own_checks(tmp_path):
         assert " passed" in reader.shell("pytest -q")
         # mypy does not follow the .pth file by which this environment sees bftkit.
         reader.shell(f"MYPYPATH={ROOT / 'src'} mypy --python-executable {sys.executable}")
-        reader.shell("sed -i 's/outputs.Persist(self.proposal), //' src/bftkit_my_engine/engine.py")
+        reader.shell("sed -i.bak 's/outputs.Persist(self.proposal), //' src/bftkit_my_engine/engine.py")
         assert "1 failed" in reader.shell("pytest -q -k across_a_restart  # exits with 1")
     finally:
         reader.close()

@@ -8,6 +8,7 @@ import os
 import pytest
 
 from bftkit.errors import StorageError
+from bftkit.host import platform
 from bftkit.host.storage.atomic_write import replace_file
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.wal.log import Log
@@ -35,8 +36,8 @@ def test_a_file_that_cannot_be_closed_does_not_replace_the_old_one(tmp_path, mon
 
 def test_a_failed_rename_or_directory_sync_raises(tmp_path, monkeypatch):
     files = FileStorage(tmp_path)
-    for name, problem in (("rename", "cannot rename"), ("fsync", "cannot sync")):
-        monkeypatch.setattr(os, name, failing(getattr(os, name)))
+    for owner, name, problem in ((os, "rename", "cannot rename"), (platform, "sync_file", "cannot sync")):
+        monkeypatch.setattr(owner, name, failing(getattr(owner, name)))
         with pytest.raises(StorageError, match=problem):
             replace_file(files, "file", (b"new",))
         monkeypatch.undo()

@@ -9,6 +9,7 @@ import pytest
 
 from bftkit.errors import StorageError, StorageFull, StorageLocked
 from bftkit.host.storage.files import FileStorage
+from tests.platforms.support import patch_sync
 
 
 @pytest.fixture
@@ -64,15 +65,14 @@ def test_a_lock_holds_against_another_process_and_ends_with_it(files):
 def test_a_failed_sync_poisons_the_file(files, monkeypatch):
     file = files.open_append("file")
     file.write((b"x",))
-    real = os.fdatasync
 
     def broken(descriptor):
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr(os, "fdatasync", broken)
+    patch_sync(monkeypatch, broken)
     with pytest.raises(StorageError, match="errno 5"):
         file.sync()
-    monkeypatch.setattr(os, "fdatasync", real)
+    monkeypatch.undo()
     for call in (file.sync, lambda: file.write((b"y",)), lambda: file.truncate(0), lambda: files.open_append("file")):
         with pytest.raises(StorageError, match="earlier sync"):
             call()
@@ -103,7 +103,7 @@ def test_a_full_disk_during_a_sync_poisons_the_file(files, monkeypatch):
     def full(descriptor):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "fdatasync", full)
+    patch_sync(monkeypatch, full)
     with pytest.raises(StorageError) as caught:
         file.sync()
     assert not isinstance(caught.value, StorageFull)

@@ -12,6 +12,7 @@ import pytest
 from bftkit.errors import ConfigurationError
 from bftkit.host.platform import private_file_problem
 from bftkit.host.storage.plain_file import create_file, write_json
+from tests.platforms.support import patch_sync
 
 
 def create_once(path) -> None:
@@ -30,7 +31,7 @@ def test_a_new_file_gets_its_name_when_it_is_complete(tmp_path, monkeypatch):
 
     path = tmp_path / "a.key"
     with monkeypatch.context() as patched, pytest.raises(ConfigurationError, match=r"a\.key cannot be written: No spa"):
-        patched.setattr(os, "fsync", full)
+        patch_sync(patched, full)
         create_file(path, b"a", 0o600)
     assert list(tmp_path.iterdir()) == []
     create_once(path)
@@ -61,7 +62,7 @@ def test_the_old_content_stays_until_the_new_one_is_complete(tmp_path, monkeypat
     path.chmod(0o640)
     write_json(path, {"a": 1})
     assert path.stat().st_mode & 0o777 == 0o640
-    monkeypatch.setattr(os, "fsync", fail)
+    patch_sync(monkeypatch, fail)
     with pytest.raises(ConfigurationError, match=r"a\.json cannot be written: .*No space left"):
         write_json(path, {"a": 2})
     assert path.read_text() == '{\n "a": 1\n}\n'

@@ -6,6 +6,7 @@ from pathlib import Path
 from statistics import median
 
 import anyio
+import psutil
 import pytest
 
 from bftkit import Client
@@ -24,14 +25,12 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.processes,
     pytest.mark.timeout(900),
-    pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="it reads the CPU time from /proc"),
 ]
 
 
 def processor_s(cluster: ProcessCluster) -> list[float]:
     """Return the CPU time of each member so far."""
-    stats = [Path(f"/proc/{process.pid}/stat").read_text() for process in cluster._running.values()]
-    return [sum(map(int, stat.rpartition(")")[2].split()[11:13])) / os.sysconf("SC_CLK_TCK") for stat in stats]
+    return [sum(psutil.Process(process.pid).cpu_times()[:2]) for process in cluster._running.values()]
 
 
 def files_of(cluster: ProcessCluster) -> dict[Path, tuple[int, int]]:

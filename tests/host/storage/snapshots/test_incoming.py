@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 from hashlib import sha256
-from pathlib import Path
 
+import psutil
 import pytest
 
 from bftkit.core.merkle import MerkleTree
@@ -20,7 +20,6 @@ CHUNK = 100
 DATA = random.Random(0).randbytes(7 * CHUNK + 30)
 CHUNKS = [DATA[start : start + CHUNK] for start in range(0, len(DATA), CHUNK)]
 HEAD = MerkleTree(len(DATA), CHUNK, [sha256(chunk).digest() for chunk in CHUNKS]).head
-OPEN_FILES = Path("/proc/self/fd")
 
 
 @pytest.fixture
@@ -191,7 +190,7 @@ def test_a_storage_that_needs_space_to_remove_files_causes_no_failure(disk, monk
 def test_no_file_stays_open_while_there_is_no_space(tmp_path):
     store = SnapshotStore(FileStorage(tmp_path), "snapshots", CHUNK)
     receive(store, *range(8))
-    before = len(list(OPEN_FILES.iterdir()))
+    before = psutil.Process().num_fds()
     for _ in range(3):
         incoming = store.received(9, HEAD)
         assert incoming is not None
@@ -199,7 +198,7 @@ def test_no_file_stays_open_while_there_is_no_space(tmp_path):
         incoming.file = Full(incoming.file)
         with pytest.raises(StorageFull):
             store.adopt(incoming, b"manifest")
-    assert len(list(OPEN_FILES.iterdir())) < before
+    assert psutil.Process().num_fds() < before
     adopt(store)
 
 
@@ -231,12 +230,12 @@ def test_a_crash_at_each_step_leaves_the_whole_snapshot_or_none(mode):
 
 def test_a_transfer_removed_for_a_newer_snapshot_keeps_no_file_open(tmp_path):
     store = SnapshotStore(FileStorage(tmp_path), "snapshots", CHUNK)
-    before = len(list(OPEN_FILES.iterdir()))
+    before = psutil.Process().num_fds()
     receive(store, 0, 1)
-    assert len(list(OPEN_FILES.iterdir())) == before + 1
+    assert psutil.Process().num_fds() == before + 1
     store.save(9, [b"own"], b"")
     store.prune()
-    assert len(list(OPEN_FILES.iterdir())) == before
+    assert psutil.Process().num_fds() == before
     assert receive(store, 0, 1) == [True, True]
 
 
