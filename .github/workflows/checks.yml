@@ -29,6 +29,9 @@ jobs:
       - run: python -m pip install uv
       - name: Test the platform, the signature rules and the core
         run: uv run --locked pytest tests/platforms tests/protocol/wire/test_auth.py tests/core
+      - name: Run the quick checks
+        if: runner.os == 'macOS'
+        run: uv run nox
       - name: Run all checks
         if: runner.os == 'Linux'
         run: uv run nox -s full
