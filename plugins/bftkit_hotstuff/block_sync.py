@@ -18,16 +18,22 @@ from bftkit_hotstuff.state import State, Wanted
 from bftkit_hotstuff.validation import window_length
 
 MAX_WANTED = 16
-"""Maximum number of blocks being fetched concurrently. A new request evicts the oldest."""
+"""Maximum number of blocks that are fetched concurrently.
+
+At this limit, a new fetch evicts the oldest fetch.
+"""
 
 MAX_FETCH_ATTEMPTS = 16
-"""Maximum number of attempts to fetch a block. Another certificate for the block restarts the fetch."""
+"""Maximum number of attempts to fetch a block.
+
+Another certificate for the block restarts the fetch.
+"""
 
 RELAYED_TIMEOUTS = 8
-"""How long an author's proposals are relayed to a member that missed one, in round timeouts."""
+"""How long to relay a leader's proposals to a member that missed a proposal, as a multiple of the round timeout."""
 
 FETCH_FANOUT = 2
-"""Number of members that receive each request, so that one unresponsive member causes no delay."""
+"""Number of members that receive each block request, so that one unresponsive member causes no delay."""
 
 
 def want_block(state: State, certificate: QuorumCertificate, out: list[EngineOutput]) -> None:
@@ -71,7 +77,7 @@ def retry_fetches(state: State, out: list[EngineOutput]) -> None:
 def on_fetch_blocks(state: State, event: Received) -> list[EngineOutput]:
     """Reply with a block and its ancestors, down to the height that the requester has committed.
 
-    If it is this round's block, reply with its proposal, so that the requester can vote too.
+    If the block belongs to the current round, the reply is the signed proposal, so that the requester can vote too.
     """
     message: FetchBlocks = event.message
     if event.sender == state.own:
@@ -91,12 +97,15 @@ def on_fetch_blocks(state: State, event: Received) -> list[EngineOutput]:
 
 
 def relay(state: State, author: ReplicaIndex, message: RelayedProposal | Certificates, out: list[EngineOutput]) -> None:
-    """Relay a leader's proposal or final QC to the members that recently missed one of its proposals."""
+    """Relay a leader's proposal or final QC to the members that recently missed a proposal from that leader."""
     out.extend(Send(peer, message) for peer in state.others if state.relays_to(peer, author))
 
 
 def on_blocks(state: State, event: Received) -> list[EngineOutput]:
-    """Add fetched blocks to the tree. `decide` requests more ancestors if necessary."""
+    """Add fetched blocks to the tree.
+
+    `decide` requests more ancestors if necessary.
+    """
     out: list[EngineOutput] = []
     message: Blocks = event.message
     if message.block not in state.wanted or state.sealed is not None:
@@ -110,7 +119,7 @@ def on_blocks(state: State, event: Received) -> list[EngineOutput]:
 
 
 def add_if_wanted(state: State, block: Block) -> None:
-    """Use a proposal that arrived after its QC to complete the outstanding fetch for its block."""
+    """Complete the outstanding fetch for a block, if any, when the block's proposal arrives late."""
     found = block.header().id
     if found in state.wanted:
         _take(state, found, (block,))
@@ -125,11 +134,11 @@ def _take(state: State, wanted: bytes, blocks: tuple[Block, ...]) -> None:
 
 
 def is_in_reach(state: State, block: Block, out: list[EngineOutput]) -> bool:
-    """Return whether a block is close enough to the committed branch to fetch the gap; otherwise start catch-up.
+    """Return whether a block is close enough to the committed branch to fetch its missing ancestors.
 
-    A block with a known parent is in reach at any height, because uncommitted empty blocks accumulate during a long run
-    of failed rounds. For any other block far above the window, the voters most likely have a stable checkpoint at most
-    one window below it.
+    A block with a known parent is in reach at any height, because uncommitted empty blocks accumulate while rounds keep
+    failing. Any other block far above the window triggers catch-up, because its voters most likely have a stable
+    checkpoint within one window of the block.
     """
     if state.tree.header(block_of(block.justify)) is not None:
         return True
@@ -142,7 +151,7 @@ def is_in_reach(state: State, block: Block, out: list[EngineOutput]) -> bool:
 
 
 def report_behind(state: State, position: int, sources: tuple[int, ...], out: list[EngineOutput]) -> None:
-    """Ask the replica to catch up to a position, at most once for each retransmission delay."""
+    """Ask the host replica to catch up to a log position, at most once per retransmission delay."""
     if state.now - state.behind_reported_at >= state.options.retransmit_delay_ms:
         state.behind_reported_at = state.now
         out.append(StartCatchUp(position, sources))

@@ -13,7 +13,10 @@ from bftkit.core.batch import BatchRef
 from bftkit_hotstuff.messages import Block, Header, Proposal, first_block
 
 MAX_SIDE_BLOCKS = 1_000
-"""Maximum number of uncommitted blocks on side branches. The oldest are evicted first and can be refetched."""
+"""Maximum number of uncommitted blocks on side branches.
+
+The oldest are evicted first and can be refetched.
+"""
 
 
 @dataclass(slots=True)
@@ -24,9 +27,15 @@ class BlockNode:
     header: Header
     block: Block
     proposal: Proposal | None = None
-    """The message that proposed the block. This replica's own proposal is unsigned until it is delivered locally."""
+    """The message that proposed the block.
+
+    This replica's own proposal is unsigned until it is delivered locally.
+    """
     missing: dict[bytes, BatchRef] = field(default_factory=dict)
-    """Batches whose bodies have not arrived. The replica does not vote while any are missing."""
+    """Batches whose bodies have not arrived.
+
+    The replica does not vote while any are missing.
+    """
 
     @property
     def round(self) -> int:
@@ -47,13 +56,13 @@ class BlockTree:
     def __init__(self, low: int, start: int = 0) -> None:
         """Create an empty tree above the stable checkpoint at `low`, for an epoch that starts at height `start`."""
         self.low: int = low
-        """Height of the stable checkpoint; blocks up to it have been discarded."""
+        """Height of the stable checkpoint, up to which all blocks have been discarded."""
         self.anchor: Header | None = first_block(start) if low == start else None
         """The header of the block at `low`, if it is known."""
         self.committed: int = low
         """Height up to which everything is committed."""
         self.tip: Header | None = self.anchor
-        """The header of the block at `committed`; None after a state transfer, which does not contain it."""
+        """The header of the last committed block, or None if that header is unknown after a state transfer."""
         self.nodes: dict[bytes, BlockNode] = {}
         self._open: dict[bytes, BlockNode] = {}
         """The uncommitted subset of `nodes`."""
@@ -61,11 +70,14 @@ class BlockTree:
         """Ids of the known committed blocks, by height."""
 
     def get(self, block: bytes) -> BlockNode | None:
-        """Return a block's node, or None."""
+        """Return the tree node for a block id, or None if the block is not in the tree."""
         return self.nodes.get(block)
 
     def header(self, block: bytes) -> Header | None:
-        """Return a block's header, or None. The tip and anchor headers outlive their blocks."""
+        """Return a block's header, or None if the block is unknown.
+
+        The `tip` and `anchor` headers remain available after their blocks are discarded.
+        """
         node = self.nodes.get(block)
         if node is not None:
             return node.header
@@ -81,7 +93,7 @@ class BlockTree:
         return node
 
     def parent(self, node: BlockNode) -> BlockNode | None:
-        """Return the node of a block's parent, or None."""
+        """Return the tree node for a block's parent, or None if the parent is not in the tree."""
         return self.nodes.get(node.header.parent)
 
     def branch(self, block: bytes) -> Iterator[BlockNode]:
@@ -98,7 +110,8 @@ class BlockTree:
     def is_joined(self, node: BlockNode) -> bool:
         """Return whether a block extends the committed branch directly.
 
-        If the tip is unknown, any block at the next height qualifies. Its commit proof later confirms the link.
+        If the committed tip is unknown, any block at the next height qualifies, because the block's commit proof later
+        confirms its parent.
         """
         if node.height != self.committed + 1:
             return False
@@ -110,7 +123,12 @@ class BlockTree:
         self.decided[node.height] = node.id
 
     def jump(self, height: int, tip: Header | None) -> None:
-        """Advance the committed height after catch-up. `tip` is the header at that height, if known."""
+        """Advance the committed height after catch-up.
+
+        Args:
+            height: The new committed height.
+            tip: The block header at that height, if known.
+        """
         self.committed, self.tip = height, tip
         self._open = dict(self.nodes)  # so that `prune` checks all blocks once
         if tip is not None:
@@ -136,7 +154,7 @@ class BlockTree:
         return header.height == self.committed + 1 and self.tip is not None and header.parent != self.tip.id
 
     def prune(self) -> None:
-        """Discard all blocks that conflict with the committed branch. Called whenever the branch grows."""
+        """Discard all blocks that conflict with the committed branch."""
         gone: dict[bytes, None] = {}
         for node in sorted(self._open.values(), key=lambda one: one.header.height):
             if self.is_orphan(node.header) or node.header.parent in gone:
@@ -170,7 +188,10 @@ class BlockTree:
             del self._open[node.id]
 
     def undecided(self, block: bytes) -> int:
-        """Return the number of blocks from this one down to the committed branch; 0 if some of them are missing."""
+        """Count the uncommitted blocks on the branch that ends at `block`.
+
+        The result is 0 if any block on that branch is missing.
+        """
         branch = list(self.branch(block))
         return len(branch) if branch and self.is_joined(branch[-1]) else 0
 

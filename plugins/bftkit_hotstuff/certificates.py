@@ -21,7 +21,11 @@ class Votes(VoteTally):
     __slots__ = ()
 
     def take(self, signer: ReplicaIndex, vote: Vote) -> Evidence | None:
-        """Count a verified vote; return evidence if its signer voted for another block before."""
+        """Count a verified vote.
+
+        Returns:
+            Evidence of equivocation if the signer already voted for a different block, otherwise None.
+        """
         return self.add(signer, vote.statement(), vote.signature)
 
 
@@ -34,13 +38,13 @@ class CertificateScheme(Protocol):
     """
 
     def share(self, context: EngineContext, statement: Statement) -> bytes:
-        """Return the share for this replica's vote; empty if the signature is enough."""
+        """Return the signature share for this replica's vote, or empty bytes if the scheme uses no shares."""
         ...
 
     def share_problem(
         self, context: EngineContext, signer: ReplicaIndex, statement: Statement, share: bytes
     ) -> str | None:
-        """Return what is wrong with the share in a member's vote, or None."""
+        """Return why the signature share in a member's vote is invalid, or None if the share is valid."""
         ...
 
     def votes(self, members: int) -> Votes:
@@ -48,7 +52,10 @@ class CertificateScheme(Protocol):
         ...
 
     def problem(self, context: EngineContext, certificate: QuorumCertificate) -> str | None:
-        """Return why a certificate is invalid, or None. Must verify every proof that `claims` does not return."""
+        """Return why a certificate is invalid, or None if it is valid.
+
+        This method must verify every signature that `claims` does not hand to the caller.
+        """
         ...
 
     def claims(self, certificate: QuorumCertificate) -> Iterable[MemberSignature]:
@@ -57,7 +64,7 @@ class CertificateScheme(Protocol):
 
 
 class Ed25519Certificates:
-    """Certificates with one signature for each signer, taken from the votes."""
+    """The certificate scheme that stores each voter's Ed25519 signature."""
 
     def share(self, context: EngineContext, statement: Statement) -> bytes:
         """Return an empty share, because this scheme uses the votes' own signatures."""
@@ -83,4 +90,4 @@ class Ed25519Certificates:
 
 
 ED25519 = Ed25519Certificates()
-"""The scheme that the engine uses by default."""
+"""The engine's default certificate scheme."""

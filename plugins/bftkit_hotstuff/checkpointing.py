@@ -1,4 +1,4 @@
-"""Compaction at stable checkpoints, positions learnt from peers, and the end of the epoch.
+"""Handlers for stable checkpoints, catch-up and the end of the epoch.
 
 Checkpoints are created by the host replica, not by the engine.
 """
@@ -14,7 +14,7 @@ from bftkit_hotstuff.state import State
 
 
 def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
-    """Advance the window to a stable checkpoint, discard the blocks up to it, and compact the records."""
+    """Advance the window to a stable checkpoint, discarding the blocks and records that the checkpoint covers."""
     if event.checkpoint.position < state.tree.low:
         return []
     state.stable = event.checkpoint
@@ -28,7 +28,7 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
 
 
 def snapshot(state: State) -> CompactedState:
-    """Return one record that replaces all earlier ones: votes and certificates, and the blocks above the checkpoint."""
+    """Return a snapshot of the engine's persistent state that replaces all earlier records."""
     tree = state.tree
     nodes = sorted(tree.nodes.values(), key=lambda node: (node.height, node.round))
     history = tuple(past for past in state.history if past.height <= tree.low)
@@ -68,7 +68,10 @@ def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
 
 
 def proved_block(position: int, proof: CommitProof | None) -> Header | None:
-    """Return the header of the block that a proof commits; None for a transferred state, which has no proof."""
+    """Return the header of the block that a commit proof covers.
+
+    The result is None after a state transfer, because a transferred state has no commit proof.
+    """
     chain = headers_of(proof.links) if proof is not None else None
     return chain[-1] if chain and chain[-1].height == position else None
 

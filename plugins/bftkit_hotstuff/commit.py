@@ -47,7 +47,7 @@ def follows(child: Header, parent: Header) -> bool:
 
 
 def decided_branch(state: State, node: BlockNode) -> list[BlockNode]:
-    """Return the blocks that a QC for `node` would commit, the newest first; none if it would commit nothing."""
+    """Return the blocks that a QC for `node` would commit, newest first."""
     branch = list(state.tree.branch(node.id))
     length = state.chain_length
     for place in range(len(branch) - length + 1):
@@ -108,7 +108,7 @@ def settled_height(state: State, branch: Sequence[BlockNode]) -> int:
 
 
 def voted_position(state: State) -> int | None:
-    """Return the height of the last non-empty block on the newest QC's branch; None if the QC's block is missing.
+    """Return the height of the last non-empty block on the newest QC's branch, or None if the QC's block is missing.
 
     A block is committed only after a quorum has voted for a descendant. Each of these voters has kept the block's QC
     or a newer one, and every newer QC is on a branch that contains the block (Jolteon, Lemma 2). Empty blocks do not
@@ -126,10 +126,10 @@ def voted_position(state: State) -> int | None:
 
 
 def _proofs(state: State, branch: list[BlockNode]) -> list[CommitProof | None]:
-    """Return the proof for each block of a certified branch, the newest first; None for a block that is undecided.
+    """Return the commit proof for each block of a certified branch, newest first.
 
-    The proof is the QC of the nearest deciding chain above the block, with the headers from that QC's block down to
-    it. The newest block's QC is `high_qc`; the QC of every other block is in its child.
+    A proof consists of the QC for the nearest chain that satisfies the commit rule, and the headers from that QC's
+    block down to the committed block. Undecided blocks get None instead of a proof.
     """
     headers = [node.header for node in branch]
     length = state.chain_length
@@ -162,7 +162,10 @@ def headers_of(links: bytes) -> tuple[Header, ...] | None:
 
 
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
-    """Return why a proof does not show that its entry is committed, or None. The caller verifies the signatures."""
+    """Return why an entry's commit proof is invalid, or None if the proof is well-formed.
+
+    The caller must still verify the signatures.
+    """
     certificate = entry.proof.certificate
     if certificate is None:
         return "the commit proof has no votes"
@@ -187,7 +190,7 @@ def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
 
 
 def history_length(state: State) -> int:
-    """Return how many committed blocks the history holds: one for each member."""
+    """Return the number of committed blocks in a full leader reputation history, which equals the group size."""
     return state.quorum.members
 
 
@@ -197,7 +200,7 @@ def leader_record(header: Header) -> LeaderRecord:
 
 
 def record_history(state: State, node: BlockNode) -> None:
-    """Add a committed block to the history, and penalize members that voted for no block in the history."""
+    """Add a committed block to the leader reputation history, and penalize members that have not voted recently."""
     if state.history and state.history[-1].height != node.height - 1:
         state.history.clear()
     state.history.append(leader_record(node.header))
@@ -218,7 +221,7 @@ def voters_in(history: Sequence[LeaderRecord]) -> int:
 
 
 def rebuild_history(state: State, tip: Header | None) -> None:
-    """Rebuild the history from a committed block and those of its ancestors that are in the tree."""
+    """Rebuild the leader reputation history from a committed block and its stored ancestors."""
     history: list[LeaderRecord] = []
     header = tip
     while header is not None and header.height > state.context.start.position and len(history) < history_length(state):

@@ -26,7 +26,7 @@ class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     leaders: Literal["reputation", "round_robin"] = "reputation"
     """Whether all members lead in turn, or only those that voted for recently committed blocks.
 
-    In both modes, a member that is down rarely costs a full timeout. Election by reputation passes over it.
+    In both modes, a member that is down rarely costs a full timeout. Election by reputation skips such a member.
     """
     batches_per_block: int = 64
     """Maximum number of batches per block."""
@@ -35,7 +35,7 @@ class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     timeout_cap_factor: int = 8
     """Maximum timeout, as a multiple of `view_timeout_ms`. The timeout grows by 50% with each failed round."""
     retransmit_ms: int | None = None
-    """Delay before a message is sent again; a quarter of the timeout by default."""
+    """Delay before a message is retransmitted. Defaults to a quarter of the timeout."""
     relay_delay_ms: int | None = None
     """Delay before a pending batch is forwarded to the leader. Defaults to a quarter of the timeout."""
     window_factor: int = 2

@@ -92,20 +92,21 @@ TIMER_HANDLERS: dict[str, Handler] = {
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
-    """Pass a message to the handler of its type."""
+    """Dispatch a received message to the handler for its type."""
     return MESSAGE_HANDLERS[type(event.message)](state, event)
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
-    """Skip a leader that the replica finds faulty."""
+    """Start skipping a leader that the host replica suspects of being faulty."""
     state.slow_leaders.on_costly(event.member, state.now)
     return []
 
 
 def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
-    """Record which members are away, and send the last vote to all members if its collector is one of them.
+    """Record which members are away, and resend messages that may have been lost.
 
-    Also resend the current round's messages to newly connected members.
+    If the vote collector has gone away, this replica broadcasts its last vote. Newly connected members receive the
+    current round's messages again.
     """
     out: list[EngineOutput] = []
     connected = tuple(peer for peer in state.others if peer not in event.unreachable)
@@ -140,14 +141,17 @@ INPUT_HANDLERS: dict[type, Handler] = {
 
 
 class HotStuffEngine:
-    """One replica's HotStuff state machine; see `ConsensusEngine` for the contract."""
+    """The HotStuff implementation of `ConsensusEngine` for one replica."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         """The engine's protocol state."""
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Start the engine and return its initial outputs. Called once, before the first step."""
+        """Start the engine and return its initial outputs.
+
+        The replica calls this method once, before the first step.
+        """
         self.state.now = self.state.entered_at = now
         out: list[EngineOutput] = []
         settle(self.state, out)
@@ -167,12 +171,12 @@ class HotStuffEngine:
         return self.state.round
 
     def status(self) -> EngineStatus:
-        """Return the round, the leader, and what this replica waits for and from which members."""
+        """Return the round, the leader, and what this replica is waiting for."""
         return status(self.state)
 
 
 def settle(state: State, out: list[EngineOutput]) -> None:
-    """Commit, vote and propose if the last input made that possible; then set the timers."""
+    """Finish a step by committing, voting and proposing where possible, and by updating the timers."""
     if state.sealed is None:
         decide(state, out)
         recheck_proposal(state, out)
@@ -203,7 +207,7 @@ def _should_skip(state: State, leader: ReplicaIndex) -> bool:
 
 
 def is_redundant(engine: HotStuffEngine, sender: ReplicaIndex, message: HotStuffMessage) -> bool:
-    """Return whether a vote is for a round that has a QC already; `on_vote` would ignore it."""
+    """Return whether a message is a vote for a round that already has a QC."""
     return isinstance(message, Vote) and is_certified(engine.state, message.round)
 
 
@@ -259,7 +263,9 @@ SPEC = EngineSpec(
 def engine_with(name: str, options_type: type[HotStuffOptions]) -> EngineSpec:
     """Return the specification of a HotStuff variant with its own name and certificate scheme.
 
-    `options_type` names the scheme, and adds options that all members must share for it, such as keys.
+    Args:
+        name: The variant's engine name.
+        options_type: An options subclass that sets `scheme` and adds the scheme's shared settings, such as keys.
     """
     scheme = options_type.scheme
 
@@ -290,7 +296,7 @@ def _has_voted(state: State) -> bool:
 
 
 def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
-    """Return what must happen next, and which members can make it happen."""
+    """Describe the event that the engine is waiting for, and list the members that can cause that event."""
     if state.sealed is not None or not has_work(state):
         return "", ()
     if state.has_timed_out:
@@ -314,7 +320,7 @@ def missing_timeouts(state: State) -> tuple[ReplicaIndex, ...]:
 
 
 def missing_for(state: State, node: BlockNode) -> tuple[str, tuple[ReplicaIndex, ...]]:
-    """Return what this round's block still needs to be certified, and from which members."""
+    """Describe what the current round's block needs to be certified, and list the members that can provide it."""
     if node.missing:
         return f"bodies of {len(node.missing)} batches of the block of round {node.round}", state.others
     if state.tree.header(node.header.parent) is None:

@@ -26,15 +26,15 @@ ROUNDS_COUNTED = 18
 
 
 class HotStuffInvariants:
-    """Checks all honest members of one simulated run."""
+    """Checks HotStuff's invariants across all honest members of one simulation."""
 
     def __init__(self, members: int) -> None:
         self._voted: list[dict[int, bytes]] = [{} for _ in range(members)]
-        """For each member, the block that it voted for in each round."""
+        """The block that each member voted for, by round."""
         self._timed_out = [0] * members
         """For each member, the highest round in which it signed a TIMEOUT."""
         self._certified: dict[int, bytes] = {}
-        """The certified block of each round: there is only one."""
+        """The id of the unique certified block in each round."""
         self._decided: dict[int, bytes] = {}
         """Ids of committed blocks by height."""
         self._marks = [Marks()] * members
@@ -43,7 +43,7 @@ class HotStuffInvariants:
         """Each member's monotonic counters as last persisted."""
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
-        """Check a statement that an honest member is about to sign; return the problem or None."""
+        """Return the invariant that an honest member would violate by signing a statement, or None."""
         kind, number, _ = statement.slot
         if kind == TIMEOUT_KIND:
             self._timed_out[member] = max(self._timed_out[member], number)
@@ -60,7 +60,7 @@ class HotStuffInvariants:
         return None if known == block else f"the member votes twice in round {number}"
 
     def decided(self, position: int, certificate: QuorumCertificate) -> str | None:
-        """Check the certificate of a commit."""
+        """Check that a commit certificate does not conflict with earlier certificates."""
         return self._note_certified(certificate)
 
     def _note_certified(self, certificate: QuorumCertificate) -> str | None:
@@ -142,7 +142,7 @@ class HotStuffInvariants:
         self._recorded[member] = marks_of(state)._replace(round=high + 1, high_qc=high)
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Note that a member has lost everything that was not persisted."""
+        """Reset a restarted member's expected round numbers to the values that the member had persisted."""
         self._marks[member] = self._recorded[member]
 
 
@@ -166,12 +166,12 @@ def marks_of(state: State) -> Marks:
 
 
 def _has_work(state: State) -> bool:
-    """Return whether batches wait to be proposed, or to be committed in certified blocks."""
+    """Return whether any batch is waiting to be proposed, or is in a certified but uncommitted block."""
     return bool(state.tracked) or any(node.block.refs for node in state.tree.branch(block_of(state.high_qc)))
 
 
 def _tc_problem(state: State) -> str | None:
-    """Check that a member's TC has a quorum of TIMEOUTs and their newest QC. Return the problem or None."""
+    """Return an error message if a member's TC lacks a quorum of TIMEOUTs or the newest QC that they report."""
     tc = state.tc
     if tc is None:
         return None
@@ -185,7 +185,7 @@ def _tc_problem(state: State) -> str | None:
 
 
 def _branch_problem(state: State, certificate: QuorumCertificate | None, what: str) -> str | None:
-    """Return why a certified block conflicts with the newest committed one, or None.
+    """Return why a certified block conflicts with the last committed block, or None if no conflict is known.
 
     An older certified block may be on an abandoned branch, and the ancestors of some blocks are unknown.
     """
@@ -202,7 +202,7 @@ def _branch_problem(state: State, certificate: QuorumCertificate | None, what: s
 
 
 def _size_problem(state: State) -> str | None:
-    """Return which table has outgrown its bound, or None."""
+    """Return an error message if any of the engine's tables has outgrown its bound."""
     if state.tree.uncommitted > state.longest_branch + MAX_BLOCKS + MAX_SIDE_BLOCKS:
         return f"the member keeps {state.tree.uncommitted} blocks that are not committed"
     tree = state.tree

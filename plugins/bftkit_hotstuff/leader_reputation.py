@@ -26,12 +26,15 @@ def leader(state: State) -> ReplicaIndex | None:
 
 
 def next_leader(state: State, node: BlockNode) -> ReplicaIndex | None:
-    """Return the leader of the next round if this block gets a QC; it collects the votes for the block."""
+    """Return the member that collects a block's votes and leads the next round if the block is certified."""
     return _leader_after(state, node.id, node.round, node.round + 1)
 
 
 def may_lead(state: State, block: Block) -> bool:
-    """Return whether a block's author leads its round. Assume so if the local history is incomplete."""
+    """Return whether a block's author may be the leader of the block's round.
+
+    If the local history is too incomplete to elect the leader, any author is accepted.
+    """
     expected = _leader_after(state, block_of(block.justify), round_of(block.justify), block.round)
     return expected is None or expected == block.author
 
@@ -54,7 +57,7 @@ def _leader_after(state: State, block: bytes, certified: int, round_number: int)
 
 
 def _is_deciding(state: State, block: bytes) -> bool | None:
-    """Return whether a QC for this block commits a block; None if its ancestors are missing."""
+    """Return whether a QC for `block` would commit an ancestor, or None if the ancestors are missing."""
     for _ in range(state.chain_length - 1):
         header = state.tree.header(block)
         if header is None:
@@ -66,18 +69,22 @@ def _is_deciding(state: State, block: bytes) -> bool | None:
 
 
 def _decided_by(state: State, block: bytes) -> int:
-    """Return the height up to which the QC of a deciding block commits."""
+    """Return the highest height that a QC for `block` commits, assuming that the commit rule is satisfied."""
     header = state.tree.header(block)
     return 0 if header is None else header.height - state.chain_length + 1
 
 
 def _misses_the_last(state: State) -> bool:
-    """Return whether the history ends below the committed height."""
+    """Return whether the leader reputation history ends below the committed height."""
     return bool(state.history) and state.history[-1].height != state.committed
 
 
 def _choose(state: State, history: list[LeaderRecord], round_number: int) -> ReplicaIndex | None:
-    """Elect a round's leader, preferring the scheduled member. Return None if the history is incomplete."""
+    """Elect a round's leader by reputation, preferring the scheduled member.
+
+    Returns:
+        The leader's index, or None if the history is incomplete.
+    """
     scheduled = state.context.leaders.leader(round_number)
     if len(history) < history_length(state):
         first = state.context.start.position + 1

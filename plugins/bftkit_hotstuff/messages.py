@@ -1,4 +1,4 @@
-"""Messages of HotStuff replicas, and the records that they persist.
+"""The messages that HotStuff replicas exchange, and the records that they persist.
 
 A *block* is an ordered list of batches on top of a parent. Its id is the digest of its header, which contains all that
 must be agreed on: round, height, parent, the parent's voters, author and batches, but no signature. A *quorum
@@ -24,14 +24,17 @@ VOTE_KIND = "vote"
 TIMEOUT_KIND = "timeout"
 
 MAX_BLOCKS = 16
-"""Maximum number of blocks in one `Blocks` message. Longer branches take several requests."""
+"""Maximum number of blocks in one `Blocks` message.
+
+Longer branches take several requests.
+"""
 
 IDS_KEPT = 4_096
-"""Size of the block id cache. Each step looks up the newest ids several times."""
+"""Size of the block id cache, which avoids hashing the newest headers several times per step."""
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class for unsigned structures. They are encoded as arrays, and unknown fields are rejected."""
+    """Base class for unsigned structures, which are encoded as arrays and reject unknown fields."""
 
 
 def refs_digest(refs: Sequence[BatchRef]) -> bytes:
@@ -43,23 +46,26 @@ def refs_digest(refs: Sequence[BatchRef]) -> bytes:
 
 
 class Header(WireStruct, frozen=True):
-    """The fields that a block's id covers. Headers are small enough to include in commit proofs."""
+    """The fields that a block's id covers.
+
+    Headers are small enough to include in commit proofs.
+    """
 
     round: Number
     height: Number
     """The block's position in the log: its parent's height plus one."""
     parent: Digest
-    """Id of the parent."""
+    """Id of the parent block."""
     parent_round: Number
     voters: Bitmap
     """Bitmap of the parent's voters, so that all replicas with this block elect leaders from the same history."""
     author: ReplicaIndex
     content: Digest
-    """Digest of the batches, see `refs_digest`."""
+    """Digest of the block's batches, as computed by `refs_digest`."""
 
     @property
     def id(self) -> bytes:
-        """Return the block's id: the digest of this header."""
+        """Return the block's id, which is the digest of this header."""
         return _id_of(self)
 
 
@@ -76,7 +82,7 @@ class Block(WireStruct, frozen=True):
     author: ReplicaIndex
     refs: Refs
     justify: QuorumCertificate
-    """The QC of the parent."""
+    """The QC for the parent block."""
 
     def header(self) -> Header:
         """Return the header that the block's id is computed from."""
@@ -94,13 +100,16 @@ class Block(WireStruct, frozen=True):
 
 @lru_cache
 def first_block(height: int) -> Header:
-    """Return the block at the start of an epoch, in round 0. No replica has proposed it."""
+    """Return the header of the implicit round 0 block from which an epoch starts."""
     return Header(0, height, ZERO_DIGEST, 0, b"", 0, refs_digest(()))
 
 
 @lru_cache
 def first_certificate(height: int) -> QuorumCertificate:
-    """Return the QC of an epoch's first block. It has no signatures: the epoch's start is agreed on already."""
+    """Return the QC for an epoch's first block.
+
+    This QC needs no signatures, because the members have already agreed on the start of the epoch.
+    """
     return QuorumCertificate(Statement(VOTE_KIND, 0, 0, first_block(height).id), b"", ())
 
 
@@ -122,12 +131,12 @@ def block_of(certificate: QuorumCertificate) -> bytes:
 
 
 def timeout_statement(round_number: int, high_qc_round: int) -> Statement:
-    """Return what a TIMEOUT signs: the round, and the round of the signer's newest QC (Jolteon Fig. 2)."""
+    """Return the statement for a TIMEOUT, which includes the round of the signer's newest QC (Jolteon Fig. 2)."""
     return Statement(TIMEOUT_KIND, round_number, 0, digest_of("hotstuff timeout", high_qc_round))
 
 
 class TimeoutVote(WireStruct, frozen=True):
-    """One member's part of a TC."""
+    """One member's signed TIMEOUT within a timeout certificate."""
 
     signer: ReplicaIndex
     high_qc_round: Number
@@ -145,7 +154,7 @@ class TimeoutCertificate(WireStruct, frozen=True):
 
     @property
     def high_qc_round(self) -> int:
-        """Return the highest round of a QC that a signer knew."""
+        """Return the round of the newest QC that any signer reported."""
         return max(vote.high_qc_round for vote in self.votes)
 
 
@@ -153,7 +162,10 @@ class TimeoutCertificate(WireStruct, frozen=True):
 
 
 class Proposal(SignedMessage, tag="proposal", frozen=True):
-    """The leader's block for a round. It contains references to batches, not their bodies."""
+    """The leader's proposed block for a round.
+
+    The block contains batch references rather than batch bodies.
+    """
 
     block: Block
     tc: TimeoutCertificate | None
@@ -171,31 +183,31 @@ class Proposal(SignedMessage, tag="proposal", frozen=True):
 
 
 class RelayedProposal(WireStruct, tag="relayed-proposal", frozen=True):
-    """A leader's proposal, sent by another member to one that lacks it."""
+    """A leader's proposal, forwarded to a member that may have missed the original."""
 
     proposal: Proposal
 
 
 class Vote(SignedMessage, tag="vote", frozen=True):
-    """A vote for a block, sent to the next leader. Its sender holds the block's batches.
+    """A vote for a block, sent to the next leader.
 
-    A correct member votes for no other block in the round.
+    A correct member votes only after storing the block's batches, and votes for at most one block per round.
     """
 
     round: Positive
     block: Digest
     """Id of the block."""
     share: SchemeSignature = b""
-    """Signature share for schemes that cannot build QCs from `signature`. See `CertificateScheme`."""
+    """Signature share for schemes that cannot build QCs from `signature` (see `CertificateScheme`)."""
     signature: Signature = b""
 
     def statement(self) -> Statement:
-        """Return the statement that the voter signs; a correct member signs one in each round."""
+        """Return the statement that the voter signs."""
         return Statement(VOTE_KIND, self.round, 0, self.block)
 
 
 class Timeout(SignedMessage, tag="timeout", frozen=True):
-    """The sender's round has timed out: it will not vote in it any more."""
+    """Notice that the sender has timed out and will no longer vote in the round."""
 
     round: Positive
     high_qc: QuorumCertificate
@@ -216,7 +228,7 @@ class Certificates(WireStruct, tag="certificates", frozen=True):
 
     @property
     def round(self) -> int:
-        """Return the round that these certificates begin."""
+        """Return the round that these certificates allow a replica to enter."""
         return max(round_of(self.high_qc), self.tc.round if self.tc is not None else 0) + 1
 
 
@@ -228,7 +240,10 @@ class FetchBlocks(WireStruct, tag="fetch-blocks", frozen=True):
 
 
 class Blocks(WireStruct, tag="blocks", frozen=True):
-    """Reply to `FetchBlocks`: a block and its ancestors, newest first. Empty if the sender lacks the block."""
+    """The reply to `FetchBlocks`, with the requested block and its ancestors, newest first.
+
+    The reply contains no blocks if the sender lacks the requested block.
+    """
 
     block: Digest
     """Id of the requested block."""
@@ -251,9 +266,9 @@ class Voted(WireStruct, tag="voted", frozen=True):
     tc: TimeoutCertificate | None
     """The TC in the block's proposal."""
     high_qc: QuorumCertificate | None
-    """The newest QC, if it is newer than the one in the block."""
+    """The replica's newest QC, or None if the block already contains that QC."""
     lock: QuorumCertificate | None
-    """The QC of the locked block; None under Jolteon's rules."""
+    """The QC of the locked block, or None under Jolteon's rules."""
 
 
 class TimedOutRound(WireStruct, tag="gave-up", frozen=True):
@@ -277,9 +292,9 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     """Snapshot of the engine's persistent state, which replaces all earlier records at a stable checkpoint."""
 
     voted_round: int
-    """Highest round in which the replica voted or timed out. It may vote only in later rounds."""
+    """Highest round in which the replica voted or timed out."""
     voted_block: bytes
-    """Id of the block that got the last vote."""
+    """Id of the last block that the replica voted for."""
     voted_tc: TimeoutCertificate | None
     """The TC in the proposal for `voted_block`, kept so that the author can resend the proposal."""
     timed_out: TimedOutRound | None
@@ -296,4 +311,4 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
 
 
 HotStuffRecord = Voted | TimedOutRound | CompactedState
-"""Every record that a replica persists."""
+"""Union of all persisted record types."""

@@ -1,4 +1,4 @@
-"""Rounds: how they begin and how they time out (Jolteon Fig. 2, Advance Round and Timeout; DiemBFT v4 §3.5).
+"""Round advancement and timeouts (Jolteon Fig. 2, Advance Round and Timeout; DiemBFT v4 §3.5).
 
 A round begins only with a QC or a TC of the previous round. A replica whose timer expires broadcasts a TIMEOUT with its
 newest QC. f + 1 TIMEOUTs make the other replicas time out too, and a quorum of them makes a TC.
@@ -35,7 +35,10 @@ from bftkit_hotstuff.state import State
 
 
 def take_qc(state: State, qc: QuorumCertificate, out: list[EngineOutput]) -> None:
-    """Adopt a QC if it is the newest: enter the round after it, and fetch its block if that is missing."""
+    """Adopt a QC that is newer than `high_qc`.
+
+    The replica advances to the following round if necessary, and fetches the certified block if that block is missing.
+    """
     if round_of(qc) <= round_of(state.high_qc):
         return
     # Jolteon Fig. 2, Lock: qc_high <- max(qc_high, qc).
@@ -88,7 +91,10 @@ def enter_round(state: State, number: int) -> None:
 
 
 def on_certificates(state: State, event: Received) -> list[EngineOutput]:
-    """Process the certificates that began another member's round; send newer ones back if it lags."""
+    """Process the certificates that started another member's round.
+
+    If the sender is in an earlier round, this replica replies with its newer certificates.
+    """
     out: list[EngineOutput] = []
     message: Certificates = event.message
     if state.sealed is None:
@@ -103,13 +109,16 @@ def on_certificates(state: State, event: Received) -> list[EngineOutput]:
 
 
 def send_certificates(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Send the certificates of this round to a member that is in an earlier one, at a limited rate."""
+    """Send the current round's certificates to a lagging member, subject to a rate limit."""
     if may_resend(state, peer):
         out.append(Send(peer, Certificates(state.high_qc, state.entry_tc)))
 
 
 def may_resend(state: State, peer: ReplicaIndex) -> bool:
-    """Return whether a retransmission to a peer is allowed now. The limit is one per retransmission delay."""
+    """Return whether a retransmission to a peer is allowed now.
+
+    The limit is one per retransmission delay.
+    """
     if peer == state.own or state.now - state.resent_at[peer] < state.options.retransmit_delay_ms:
         return False
     state.resent_at[peer] = state.now
@@ -120,7 +129,10 @@ def may_resend(state: State, peer: ReplicaIndex) -> bool:
 
 
 def on_round_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Time out if the round's deadline has passed. A full window extends the deadline instead."""
+    """Time out if the round's deadline has passed.
+
+    If the voting window is full, the deadline is extended instead, because the leader cannot propose.
+    """
     out: list[EngineOutput] = []
     until = deadline(state)
     if until is None or until > state.now:
@@ -153,7 +165,7 @@ def skip_round(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Forward waiting batches to the leader, with the certificates of the round; the round's timeout starts here."""
+    """Forward overdue batches and the round's certificates to the leader, and start the round timeout."""
     out: list[EngineOutput] = []
     first = leader(state)
     if first == state.own or state.has_timed_out or not forward_to_leader(state, first, out):
@@ -166,7 +178,7 @@ def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def time_out(state: State, out: list[EngineOutput]) -> None:
-    """Broadcast this round's TIMEOUT once it is persisted."""
+    """Persist and broadcast this replica's TIMEOUT for the current round."""
     if state.has_timed_out or state.sealed is not None or state.is_left_behind:
         return
     # Jolteon Fig. 2, Timeout: "stop voting for round r". The record makes that hold after a restart.
@@ -188,7 +200,10 @@ def send_timeout(state: State, timed_out: TimedOutRound, out: list[EngineOutput]
 
 
 def on_timeout(state: State, event: Received) -> list[EngineOutput]:
-    """Process the certificates in a TIMEOUT, then count it; reply to an old one with newer certificates."""
+    """Count a TIMEOUT after processing the certificates that it carries.
+
+    If the TIMEOUT is for an earlier round, this replica replies with newer certificates instead.
+    """
     out: list[EngineOutput] = []
     message: Timeout = event.message
     if state.sealed is not None:
@@ -211,7 +226,10 @@ def on_timeout(state: State, event: Received) -> list[EngineOutput]:
 
 
 def _repeated(state: State, sender: ReplicaIndex, known: Timeout, message: Timeout, out: list[EngineOutput]) -> None:
-    """Handle a member's second TIMEOUT for a round: report equivocation, or resend this replica's TIMEOUT."""
+    """Handle a member's second TIMEOUT for the same round.
+
+    A conflicting TIMEOUT is reported as equivocation. An identical TIMEOUT is answered with this replica's own.
+    """
     first, second = known.statement(), message.statement()
     if first != second:
         state.report_equivocation(Evidence(sender, first, known.signature, second, message.signature), out)
@@ -234,7 +252,7 @@ def count_timeouts(state: State, out: list[EngineOutput]) -> None:
 
 
 def make_tc(round_number: int, timeouts: dict[ReplicaIndex, Timeout]) -> TimeoutCertificate:
-    """Return the TC of a quorum's TIMEOUTs: each member's signature, and the newest of their QCs."""
+    """Build a timeout certificate from a quorum of TIMEOUTs."""
     votes = tuple(
         TimeoutVote(signer, round_of(timeouts[signer].high_qc), timeouts[signer].signature)
         for signer in sorted(timeouts)
@@ -247,7 +265,7 @@ def make_tc(round_number: int, timeouts: dict[ReplicaIndex, Timeout]) -> Timeout
 
 
 def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Send this round's proposal, vote or TIMEOUT again, and request missing blocks and batches again."""
+    """Retransmit the current round's messages, and retry the fetches for missing blocks and batches."""
     out: list[EngineOutput] = []
     state.retransmissions += 1
     retry_fetches(state, out)
@@ -270,7 +288,8 @@ def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]
 def repeat_round(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
     """Resend the current round's messages to a newly connected member, at most once per round.
 
-    Earlier messages to the member were lost. If it is the leader or vote collector, the whole group is waiting for it.
+    The member missed these messages while disconnected, which stalls the group if the member is the leader or the vote
+    collector.
     """
     if peer in state.repeated_to or state.sealed is not None:
         return

@@ -1,4 +1,4 @@
-"""Proposals: what a leader proposes, and how a replica receives it (Jolteon Fig. 2, Propose; HotStuff Algorithm 5)."""
+"""Creating and receiving proposals (Jolteon Fig. 2, Propose; HotStuff Algorithm 5)."""
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable, Received
@@ -17,7 +17,7 @@ from bftkit_hotstuff.voting import cast_vote, repeat_vote
 
 
 def propose(state: State, out: list[EngineOutput]) -> None:
-    """Propose a block on the newest certified one, if this replica leads the round and there is work.
+    """Propose a child of the newest certified block, if this replica is the leader and has pending work.
 
     A block with batches is committed only by certified blocks on top of it. So a leader without new batches proposes
     empty blocks until that has happened, and then broadcasts the last QC, which no block will carry.
@@ -43,7 +43,7 @@ def propose(state: State, out: list[EngineOutput]) -> None:
 
 
 def may_propose(state: State) -> bool:
-    """Return whether this replica leads the round, has not proposed in it yet, and holds the branch to extend."""
+    """Return whether this replica is the current leader, has not proposed yet, and has the branch to extend."""
     return (
         state.sealed is None
         and state.voted_round < state.round
@@ -66,7 +66,7 @@ def is_joined(state: State) -> bool:
 
 
 def broadcast_new_qc(state: State, out: list[EngineOutput]) -> None:
-    """Broadcast the QC that this replica has formed, if no block carries it."""
+    """Broadcast a newly formed QC that no proposal will carry."""
     if state.unannounced:
         state.unannounced = False
         out.append(Broadcast(Certificates(state.high_qc, None)))
@@ -76,7 +76,10 @@ def broadcast_new_qc(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_proposal(state: State, event: Received) -> list[EngineOutput]:
-    """Process the certificates in a proposal, which may begin its round here; then accept its block."""
+    """Handle a proposal, accepting its block if the block is valid for the current round.
+
+    The proposal's certificates are processed first, because they may advance this replica to the block's round.
+    """
     out: list[EngineOutput] = []
     message: Proposal = event.message
     if state.sealed is not None:
@@ -102,7 +105,11 @@ def on_relayed_proposal(state: State, event: Received) -> list[EngineOutput]:
 
 
 def accept(state: State, message: Proposal, out: list[EngineOutput], sender: ReplicaIndex) -> bool:
-    """Accept the leader's first valid block and fetch its missing bodies and parent. Return False if rejected."""
+    """Accept a valid proposal, and fetch any missing batch bodies and parent block.
+
+    Returns:
+        Whether the proposal was accepted.
+    """
     block = message.block
     if not is_valid_here(state, block, out):
         return False
@@ -141,7 +148,10 @@ def _note_complete(state: State, node: BlockNode) -> None:
 
 
 def is_valid_here(state: State, block: Block, out: list[EngineOutput]) -> bool:
-    """Return whether the round's leader proposed a block and its height is right; True while the parent is missing."""
+    """Return whether a block comes from its round's leader and has the correct height.
+
+    Checks that depend on a missing parent pass for now, and `recheck_proposal` repeats them later.
+    """
     if not may_lead(state, block):
         return False
     parent = state.tree.header(block_of(block.justify))
@@ -152,10 +162,10 @@ def is_valid_here(state: State, block: Block, out: list[EngineOutput]) -> bool:
 
 
 def recheck_proposal(state: State, out: list[EngineOutput]) -> None:
-    """Replace this round's block if its parent has arrived and shows that the block is invalid.
+    """Replace the current round's block if its newly arrived parent shows that the block is invalid.
 
-    Until the parent is here, the leader is unknown, and a Byzantine member may have sent its block first. The block may
-    also repeat a batch of that parent.
+    The leader is unknown until the parent arrives, so a Byzantine member's block may have been accepted first. The
+    block may also repeat a batch from the parent.
     """
     node = state.proposal
     if node is None or state.voted_round >= node.round:
@@ -171,7 +181,7 @@ def recheck_proposal(state: State, out: list[EngineOutput]) -> None:
 def _on_second_proposal(state: State, node: BlockNode, message: Proposal, out: list[EngineOutput]) -> None:
     """Handle a second proposal from the same leader in one round.
 
-    It is this replica's own proposal coming back signed, a retransmission, or equivocation.
+    The message is either the signed copy of this replica's own proposal, a retransmission, or equivocation.
     """
     first = node.proposal
     second = message.statement()
@@ -187,7 +197,7 @@ def _on_second_proposal(state: State, node: BlockNode, message: Proposal, out: l
 
 
 def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
-    """Track batches whose bodies have arrived, and complete this round's block with them."""
+    """Track newly stored batches, and remove them from the current block's missing batches."""
     out: list[EngineOutput] = []
     node = state.proposal
     for ref in event.refs:

@@ -38,7 +38,10 @@ def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: 
 
 
 def _propose_again(state: State) -> None:
-    """Restore this round's block if this replica voted for it; its batches were durable before the vote."""
+    """Restore the current round's block if this replica voted for that block before the restart.
+
+    No batch bodies are missing, because they were durable before the vote was cast.
+    """
     node = state.tree.get(state.voted_block)
     if node is None or node.round != state.round:
         return

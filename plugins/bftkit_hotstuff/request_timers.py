@@ -23,7 +23,7 @@ RETRANSMIT = "retransmit"
 """Timer that retransmits unanswered messages."""
 
 ABANDONED_DIVISOR = 8
-"""Divisor of the timeout that gives the minimum wait for a QC after another member has timed out."""
+"""Minimum wait for a QC after another member has timed out, as a fraction (1/N) of the round timeout."""
 
 MAX_FORWARDED = 64
 """Maximum number of batches forwarded in one message."""
@@ -33,13 +33,13 @@ MAX_FORWARDED = 64
 
 
 def track_request(state: State, ref: BatchRef) -> None:
-    """Add a batch that must be ordered."""
+    """Start tracking a batch that is waiting to be ordered."""
     if state.pending.add(ref):
         state.tracked[ref.digest] = TrackedBatch(ref, state.now)
 
 
 def note_ordered(state: State, ref: BatchRef) -> None:
-    """Discard a batch that has been ordered."""
+    """Stop tracking a batch that has been ordered."""
     state.pending.discard(ref.digest)
     state.tracked.pop(ref.digest, None)
 
@@ -50,7 +50,7 @@ def _newest_block(state: State) -> bytes:
 
 
 def newest_branch(state: State) -> list[BlockNode]:
-    """List the uncommitted blocks from the newest one down."""
+    """List the uncommitted blocks on the newest branch, newest first."""
     return list(state.tree.branch(_newest_block(state)))
 
 
@@ -77,13 +77,13 @@ def window_is_full(state: State) -> bool:
 
 
 def next_height(state: State) -> int:
-    """Return the height of a block on top of the newest certified one."""
+    """Return the height that a child of the newest certified block would have."""
     header = state.tree.header(block_of(state.high_qc))
     return (header.height if header is not None else state.committed) + 1
 
 
 def has_work(state: State) -> bool:
-    """Return whether any batch waits to be proposed or committed."""
+    """Return whether any batch is waiting to be proposed or committed."""
     return bool(state.tracked) or is_unfinished(state)
 
 
@@ -91,7 +91,11 @@ def has_work(state: State) -> bool:
 
 
 def forward_to_leader(state: State, leader: ReplicaIndex | None, out: list[EngineOutput]) -> bool:
-    """Forward batches that have waited long enough to the leader, if it is known; return whether there are any."""
+    """Forward overdue batches to the leader, if the leader is known.
+
+    Returns:
+        Whether any unproposed batch is overdue.
+    """
     due = state.now - state.options.relay_after_ms
     in_blocks = state.tree.batches_in_branch(_newest_block(state))
     offered: list[BatchRef] = []
@@ -120,7 +124,7 @@ def _forward_around_link(state: State, leader: ReplicaIndex, out: list[EngineOut
 
 
 def forward_to_all(state: State, out: list[EngineOutput], but: ReplicaIndex | None = None) -> None:
-    """Forward pending batches to all members, or all `but` one, so that they track them and time out as well."""
+    """Forward pending batches to all peers except `but`, so that the peers start their round timers too."""
     receivers = sum(1 << member for member in range(state.quorum.members) if member != but)
     offered = [watched for _, watched in zip(range(MAX_FORWARDED), state.tracked.values(), strict=False)]
     for watched in offered:
@@ -131,7 +135,7 @@ def forward_to_all(state: State, out: list[EngineOutput], but: ReplicaIndex | No
 
 
 def forward_to_member(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Forward the oldest pending batches to a member that may have missed them, without starting the round's clock."""
+    """Forward the oldest pending batches to a member that may have missed them, without starting the round timeout."""
     if refs := tuple(watched.ref for watched in islice(state.tracked.values(), MAX_FORWARDED)):
         out.append(ForwardBatches(refs, peer))
 
@@ -167,7 +171,7 @@ def may_lack_votes(state: State) -> bool:
 
 
 def arm_timers(state: State, out: list[EngineOutput], leader: ReplicaIndex | None) -> None:
-    """Start the timers that pending work needs and stop the others; called after each step."""
+    """Start the timers that are needed after a step, and cancel all other timers."""
     if state.sealed is not None:
         for timer in (ROUND, RELAY, RETRANSMIT):
             cancel_timer(state, out, timer)
@@ -201,7 +205,7 @@ def arm_timers(state: State, out: list[EngineOutput], leader: ReplicaIndex | Non
 
 
 def _arm_round(state: State, out: list[EngineOutput]) -> None:
-    """Set the round's timer to fire at the deadline or before it."""
+    """Set the round timer to fire no later than the round's deadline."""
     due = state.armed.get(ROUND)
     if due is None:
         until = deadline(state)
@@ -223,7 +227,10 @@ def _is_known_to(state: State, leader: ReplicaIndex | None) -> bool:
 
 
 def _retransmit_delay(state: State) -> int:
-    """Return the delay until the next retransmission; after a timeout it doubles each time while the round lasts."""
+    """Return the delay until the next retransmission.
+
+    After this replica has timed out, the delay backs off exponentially until the round ends.
+    """
     delay = state.options.retransmit_delay_ms
     if not state.has_timed_out:
         passed = state.now - state.entered_at

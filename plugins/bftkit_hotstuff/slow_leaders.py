@@ -12,26 +12,29 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import Quorum
 
 PENALTY_FACTOR = 16
-"""Penalty factor. A slow leader is skipped for this factor times f times the delay that it caused."""
+"""How long a slow leader is skipped, as a multiple of f times the delay that the leader caused."""
 SLOW_FACTOR = 2
-"""A leader is slow only if its proposal takes more than twice the usual time."""
+"""Multiple of the usual proposal latency above which a leader counts as slow."""
 MIN_DELAY_DIVISOR = 32
-"""Divisor of the round timeout that gives the delay below which a leader never counts as slow."""
+"""Latency below which a leader never counts as slow, as a fraction (1/N) of the round timeout."""
 GRACE_DIVISOR = 8
-"""Divisor of the round timeout that gives the minimum grace period for a leader within its delay budget."""
+"""Minimum grace period for a leader within its delay budget, as a fraction (1/N) of the round timeout."""
 BUDGET_DIVISOR = 2
-"""Divisor of the round timeout that gives each leader's delay budget. A delay expires after 16 f times its length."""
+"""Total delay that each leader may cause, as a fraction (1/N) of the round timeout.
+
+A delay stops counting against this budget after `PENALTY_FACTOR` * f times its duration.
+"""
 FAILURES_IN_A_ROW = 2
 """Number of consecutive timeouts after which a skipped leader loses its grace period."""
 TURNS_PER_CHANCE = 8
-"""A leader without a grace period gets one again once in this many turns, so that a correct leader can recover."""
+"""Number of leader rotations between the grace periods that allow a repeatedly failing leader to recover."""
 
 
 class SlowLeaderTracker:
     """Measures each leader's proposal latency and decides which leaders to skip, and for how long."""
 
     def __init__(self, own: ReplicaIndex, quorum: Quorum, timeout_ms: int) -> None:
-        """Start without any measurement; `timeout_ms` is the base timeout of a round."""
+        """Create a tracker for a group whose base round timeout is `timeout_ms`."""
         self.since: int | None = None
         """Start time of the current latency measurement, or None if no proposal is expected."""
         self.until: int = 0
@@ -47,11 +50,11 @@ class SlowLeaderTracker:
         self._failed = [0] * quorum.members  # each leader's timeouts since its last proposal
 
     def rest(self) -> None:
-        """Stop measuring: no proposal is due."""
+        """Stop the current latency measurement, because no proposal is expected."""
         self.since = None
 
     def on_proposal(self, leader: ReplicaIndex, now: int, before: ReplicaIndex | None = None) -> None:
-        """Measure a proposal that has arrived with all its batches, and begin to measure the next one.
+        """Record the latency of a fully received proposal, and start timing the next proposal.
 
         `before` is the previous round's leader, which may have caused the delay by sending its block late or
         withholding its vote. A replica cannot tell which leader was slow, so it penalizes both.
@@ -77,7 +80,7 @@ class SlowLeaderTracker:
         was_skipped: bool = False,
         is_away: bool = False,
     ) -> None:
-        """Penalize the leader of a timed-out round, if known. A skipped round does not extend the penalty.
+        """Penalize the leader of a timed-out round, unless the leader is unknown or was already being skipped.
 
         A leader that is away does not count as failed. Its delay is still charged, because it may have announced its
         absence just before the timeout.
@@ -133,7 +136,7 @@ class SlowLeaderTracker:
 
     @property
     def grace_ms(self) -> int:
-        """Return the time within which a leader counts as prompt."""
+        """Return the proposal latency, in milliseconds, up to which a leader is not considered slow."""
         return min(self._timeout_ms, SLOW_FACTOR * self._usual_ms)
 
     @property

@@ -43,7 +43,7 @@ from bftkit_hotstuff.slow_leaders import SlowLeaderTracker
 from bftkit_hotstuff.validation import window_length
 
 LONG_AGO_MS = 1 << 40
-"""An interval longer than any delay. Its negation is the timestamp for "never"."""
+"""A duration longer than any real delay, negated to form a timestamp that means "never"."""
 
 REPORTS_KEPT = 64
 """Number of recent equivocation reports kept to suppress duplicates."""
@@ -62,7 +62,10 @@ class TrackedBatch:
     """Bit mask of the members to which this replica has forwarded the batch."""
 
     def offer_to(self, member: ReplicaIndex) -> bool:
-        """Mark the batch as forwarded to a member. Return False if it was already marked."""
+        """Mark the batch as forwarded to a member.
+
+        Return False if it was already marked.
+        """
         before, self.offered = self.offered, self.offered | 1 << member
         return self.offered != before
 
@@ -72,7 +75,7 @@ class Wanted:
     """An outstanding fetch for a missing certified block."""
 
     sources: list[ReplicaIndex]
-    """Members to ask, the block's voters first."""
+    """The members to request the block from, starting with its voters."""
     asked: int = 0
 
 
@@ -90,17 +93,20 @@ class State(TimerState):
     pending: PendingBatches
     """Uncommitted batches whose bodies are stored locally."""
     timeouts: list[Timeout | None]
-    """For each member, its TIMEOUT for the highest round."""
+    """Each member's most recent TIMEOUT."""
     resent_at: list[int]
     """Time of the last rate-limited retransmission to each member."""
     slow_leaders: SlowLeaderTracker
-    """Leaders that this replica does not wait for, since they were slow before."""
+    """The tracker that decides which slow leaders this replica skips."""
     history: list[LeaderRecord] = field(default_factory=list)
-    """Recent committed blocks for leader election. The list is either empty or contiguous up to `tree.committed`."""
+    """Recent committed blocks for leader election.
+
+    The list is either empty or contiguous up to `tree.committed`.
+    """
 
     round: int = 1
     entered_at: int = 0
-    """When this round was entered."""
+    """Time at which this replica entered the current round."""
     voted_round: int = 0
     """The highest round in which this replica voted or timed out."""
     voted_block: bytes = b""
@@ -118,15 +124,15 @@ class State(TimerState):
     undecided: QuorumCertificate | None = None
     """A QC whose complete branch is known to commit nothing, cached so that `decide` can skip it."""
     tc: TimeoutCertificate | None = None
-    """The newest TC, unless the newest QC is newer."""
+    """The newest timeout certificate, or None if a QC has superseded it."""
     lock: QuorumCertificate | None = None
-    """QC of the locked block; always None under Jolteon's rules."""
+    """The QC for the locked block, or None under Jolteon's rules."""
     proposal: BlockNode | None = None
     """The current round's block, or None if it has not arrived."""
     rivals: dict[ReplicaIndex, Proposal] = field(default_factory=dict)
     """Competing proposals for this round, kept until the missing parent arrives and identifies the leader."""
     votes: dict[int, Votes] = field(default_factory=dict)
-    """Votes by round, for the last round and the next few."""
+    """Vote tallies by round, from the previous round to `ROUNDS_AHEAD` rounds in the future."""
     unannounced: bool = False
     """Whether this replica formed `high_qc` and has not yet sent it to any peer."""
     accused: dict[tuple[ReplicaIndex, str, int], None] = field(default_factory=dict)
@@ -140,7 +146,7 @@ class State(TimerState):
     failures: int = 0
     """Number of rounds since the last commit that ran for their full timeout."""
     grace_ms: int | None = None
-    """Grace period that replaces the timeout if the current leader is being skipped; otherwise None."""
+    """Grace period that replaces the round timeout, or None if the current leader is not being skipped."""
     elected: ReplicaIndex | None = None
     """Cached result of the last leader election, or None if the leader was unknown."""
     elected_for: tuple[bytes, int, int] = (b"", 0, 0)
@@ -152,13 +158,13 @@ class State(TimerState):
     connected: tuple[ReplicaIndex, ...] = ()
     """Peers that are connected to this replica."""
     repeated_to: set[ReplicaIndex] = field(default_factory=set)
-    """Members that have connected in this round, and were sent its messages again."""
+    """Members that connected during the current round and have been resent the round's messages."""
     given_up: int = 0
     """The last round in which this replica timed out immediately because members were away."""
     skipped_rounds: int = 0
     """Number of rounds since the last commit that ended early because the leader was away or skipped."""
     waiting_since: int | None = None
-    """When the round's timeout began to run; None while there is nothing to wait for."""
+    """Time at which the round timeout started, or None if the timeout is not running."""
     retransmissions: int = 0
     """Number of retransmissions in the current round."""
     settled: int = 0
@@ -167,7 +173,7 @@ class State(TimerState):
     """When this replica last asked to catch up."""
 
     def report_equivocation(self, evidence: Evidence, out: list[EngineOutput]) -> None:
-        """Report a member that signed two statements for one slot, once for each kind and round."""
+        """Report an equivocating member, at most once per statement kind and round."""
         key = (evidence.signer, evidence.first.kind, evidence.first.view)
         if key in self.accused:
             return
@@ -190,12 +196,12 @@ class State(TimerState):
 
     @property
     def vote_limit(self) -> int:
-        """Return the last height at which a block with batches may get a vote."""
+        """Return the maximum height at which this replica may vote for a non-empty block."""
         return self.tree.low + window_length(self.context)
 
     @property
     def is_left_behind(self) -> bool:
-        """Return whether the group has passed this replica's window.
+        """Return whether the group has committed blocks beyond this replica's voting window.
 
         Such a replica does not commit, vote for other members' blocks, or time out. Each of those actions adds records
         that only a stable checkpoint can discard, and there are no checkpoints while the application hangs.
@@ -209,15 +215,15 @@ class State(TimerState):
 
     @property
     def longest_branch(self) -> int:
-        """Return the maximum distance between a certified block and its voters' committed height. See `may_vote`."""
+        """Return the maximum distance between a certified block and its voters' committed height (see `may_vote`)."""
         return max(window_length(self.context), MAX_LINKS)
 
     def relays_to(self, peer: ReplicaIndex, author: ReplicaIndex) -> bool:
-        """Return whether to relay an author's messages to a peer that recently missed one of its proposals."""
+        """Return whether `peer` recently missed a proposal from `author` and therefore needs relayed messages."""
         return self.relays.get((author, peer), 0) > self.now
 
     def vote_for(self, node: BlockNode) -> Vote:
-        """Return the vote for a block, signed later by the replica that hosts the engine."""
+        """Return this replica's unsigned vote for a block."""
         vote = Vote(node.round, node.id)
         share = self.options.scheme.share(self.context, vote.statement())
         return msgspec.structs.replace(vote, share=share) if share else vote
@@ -278,4 +284,7 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
 
 
 MAX_LINKS = 1_024
-"""Maximum number of headers in a commit proof. It also limits the length of an uncommitted branch."""
+"""Maximum number of headers in a commit proof.
+
+It also limits the length of an uncommitted branch.
+"""

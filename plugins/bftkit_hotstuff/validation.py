@@ -43,7 +43,10 @@ def window_length(context: EngineContext) -> int:
 
 
 def check(context: EngineContext, sender: ReplicaIndex, message: HotStuffMessage) -> str | None:
-    """Return why a message is malformed, or None if it is well-formed. The caller verifies the signatures."""
+    """Return why a message is malformed, or None if it is well-formed.
+
+    The caller verifies the signatures.
+    """
     return None if type(message) is FetchBlocks else _CHECKS[type(message)](context, sender, message)
 
 
@@ -54,7 +57,10 @@ def block_refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str 
 
 
 def certificate_problem(context: EngineContext, certificate: QuorumCertificate) -> str | None:
-    """Return why a QC is malformed, or None. The only valid QC for round 0 is that of the epoch's first block."""
+    """Return why a QC is malformed, or None.
+
+    The only valid QC for round 0 is that of the epoch's first block.
+    """
     statement = certificate.statement
     if statement.view == 0:
         is_first = certificate == first_certificate(context.start.position)
@@ -66,7 +72,10 @@ def certificate_problem(context: EngineContext, certificate: QuorumCertificate) 
 
 
 def timeout_certificate_problem(context: EngineContext, tc: TimeoutCertificate) -> str | None:
-    """Return why a TC is malformed, or None. A TC needs a quorum of signers and the newest QC that they report."""
+    """Return why a TC is malformed, or None.
+
+    A TC needs a quorum of signers and the newest QC that they report.
+    """
     signers = [vote.signer for vote in tc.votes]
     if signers != sorted(set(signers)) or not all(signer < len(context.membership) for signer in signers):
         return "the signers of a timeout certificate are not distinct members in order"
@@ -80,7 +89,7 @@ def timeout_certificate_problem(context: EngineContext, tc: TimeoutCertificate) 
 
 
 def _entry_problem(context: EngineContext, round_number: int, qc: QuorumCertificate, tc: Any) -> str | None:
-    """Return why the certificates do not justify entering a round, or None. One must be from the previous round."""
+    """Return why a QC and an optional TC do not justify entering a round, or None if they do."""
     if round_of(qc) >= round_number:
         return "the QC is not from an earlier round than the message"
     if round_number == round_of(qc) + 1:
@@ -202,7 +211,9 @@ def references(message: HotStuffMessage) -> Iterable[BatchRef]:
 
 
 def routing_key(message: HotStuffMessage) -> bytes:
-    """Return the routing key of a message. Messages with the same key are processed in order.
+    """Return the routing key of a message.
+
+    Messages with the same key are processed in order.
 
     A round's proposal and votes share one key, and all other messages share another.
     """

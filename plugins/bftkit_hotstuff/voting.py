@@ -1,4 +1,4 @@
-"""Votes for this round's block: the rules that allow one, casting it, and counting votes into a QC.
+"""The voting rules, and the aggregation of votes into quorum certificates.
 
 Jolteon Fig. 2, Vote; HotStuff Algorithm 4 and 5 for `three_chain`.
 """
@@ -15,7 +15,7 @@ from bftkit_hotstuff.request_timers import is_certified
 from bftkit_hotstuff.state import State
 
 ROUNDS_AHEAD = 16
-"""Votes are kept for this many rounds above the current one, since they may overtake the proposal."""
+"""Number of future rounds for which votes are kept, because votes may arrive before their proposal."""
 
 
 # --- The voting rules -------------------------------------------------------------------------------------------------
@@ -70,7 +70,7 @@ def lock_of(state: State, node: BlockNode) -> QuorumCertificate | None:
 
 
 def try_vote(state: State, out: list[EngineOutput]) -> None:
-    """Vote for the current block if its batches are available and the rules allow it. Called after each step."""
+    """Vote for the current block if its batches are available and the voting rules permit a vote."""
     node = state.proposal
     if node is None or node.missing or state.voted_round >= node.round:
         return
@@ -79,7 +79,11 @@ def try_vote(state: State, out: list[EngineOutput]) -> None:
 
 
 def cast_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
-    """Persist a vote with its block, the newest QC and the lock; then send it. A leader sends its proposal here too."""
+    """Persist and send a vote for a block.
+
+    The record includes the block, the newest QC and the lock. If this replica is the block's author, the proposal is
+    broadcast too.
+    """
     lock = lock_of(state, node)
     if lock is not None and (state.lock is None or round_of(lock) > round_of(state.lock)):
         state.lock = lock
@@ -107,13 +111,16 @@ def send_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
 
 
 def repeat_vote(state: State, node: BlockNode, out: list[EngineOutput]) -> None:
-    """Send the vote for this round's block again, if one was cast and the round has not timed out since."""
+    """Resend this replica's vote for the current block, unless the replica has not voted or has timed out."""
     if state.voted_block == node.id and not state.has_timed_out:
         send_vote(state, node, out)
 
 
 def on_vote(state: State, event: Received) -> list[EngineOutput]:
-    """Count a vote. A quorum of matching votes forms the block's QC, which starts the next round."""
+    """Count a vote.
+
+    A quorum of matching votes forms the block's QC, which starts the next round.
+    """
     out: list[EngineOutput] = []
     message: Vote = event.message
     if state.sealed is not None or is_certified(state, message.round):

@@ -1,4 +1,4 @@
-"""Water marks (PBFT §4.3), positions learnt from peers, and the end of the epoch.
+"""Handlers for stable checkpoints (PBFT §4.3), catch-up and the end of the epoch.
 
 Checkpoints are created by the host replica, not by the engine.
 """
@@ -38,7 +38,7 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
 
 
 def advance_window(state: State, checkpoint: CheckpointCertificate) -> None:
-    """Make a checkpoint the low water mark, and discard all slots up to it (PBFT §4.3)."""
+    """Raise the low water mark to a checkpoint, and discard the slots that the checkpoint covers (PBFT §4.3)."""
     old = state.low
     state.stable = checkpoint
     if checkpoint.position > old:
@@ -58,7 +58,7 @@ def take_back(state: State, refs: list[BatchRef]) -> None:
 
 
 def snapshot(state: State) -> CompactedState:
-    """Return one record that replaces all earlier ones."""
+    """Return a snapshot of the engine's persistent state that replaces all earlier records."""
     slots = [state.slots[position] for position in sorted(state.slots)]
     return CompactedState(
         state.view,
@@ -74,7 +74,7 @@ def snapshot(state: State) -> CompactedState:
 
 
 def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
-    """Skip positions that the replica learnt from its peers."""
+    """Advance past the log positions that the replica obtained through catch-up."""
     out: list[EngineOutput] = []
     for ref in event.refs:
         state.pending.discard(ref.digest)

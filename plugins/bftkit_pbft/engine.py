@@ -114,7 +114,10 @@ TIMER_HANDLERS: dict[str, Handler] = {
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
-    """Dispatch a message to its handler. A replica that is left behind handles only fetch requests from peers."""
+    """Dispatch a message to its handler.
+
+    If this replica is more than a window behind the group, it ignores all peer messages except fetch requests.
+    """
     if state.is_left_behind and event.sender != state.own and not isinstance(event.message, FETCHES):
         return []
     return MESSAGE_HANDLERS[type(event.message)](state, event)
@@ -140,14 +143,17 @@ INPUT_HANDLERS: dict[type, Handler] = {
 
 
 class PbftEngine:
-    """One replica's PBFT state machine; see `ConsensusEngine` for the contract."""
+    """The PBFT implementation of `ConsensusEngine` for one replica."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         """The engine's protocol state."""
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Start the engine and return its initial outputs. Called once, before the first step."""
+        """Start the engine and return its initial outputs.
+
+        The replica calls this method once, before the first step.
+        """
         self.state.now = now
         out = start_again(self.state)
         arm_timers(self.state, out)
@@ -169,7 +175,7 @@ class PbftEngine:
         return self.state.view
 
     def status(self) -> EngineStatus:
-        """Return the view, the primary, and what this replica waits for and from which members."""
+        """Return the view, the primary, and what this replica is waiting for."""
         return status(self.state)
 
 
@@ -239,7 +245,7 @@ def _has_voted(state: State) -> bool:
 
 
 def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
-    """Return what must happen next, and which members can make it happen."""
+    """Describe the event that the engine is waiting for, and list the members that can cause that event."""
     if state.sealed is not None:
         return "", ()
     if state.is_left_behind:
@@ -264,7 +270,7 @@ def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
 
 
 def missing_in_view_change(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
-    """Return what the next view still needs to begin."""
+    """Describe what the view change is waiting for, and list the members that have yet to act."""
     absent = behind_view(state)
     if state.quorum.members - len(absent) < state.quorum.quorum:
         return f"a quorum of view changes to view {state.view}", absent
@@ -272,7 +278,7 @@ def missing_in_view_change(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]
 
 
 def missing_at(state: State, position: int, slot: Slot | None) -> tuple[str, tuple[ReplicaIndex, ...]]:
-    """Return what a position still needs to be decided."""
+    """Describe what an undecided log position is waiting for, and list the members that have yet to act."""
     if slot is None or slot.refs is None:
         return f"the proposal of position {position}", (state.primary,)
     if slot.missing:

@@ -26,13 +26,13 @@ _OF_A_VIEW = frozenset((PREPARE_KIND, COMMIT_KIND))
 
 
 class PbftInvariants:
-    """Checks all honest members of one simulated run."""
+    """Checks PBFT's invariants across all honest members of one simulation."""
 
     def __init__(self, members: int) -> None:
         self._floor = [0] * members
-        """The highest view that each member has requested. It must not vote in a lower view (PBFT §4.4)."""
+        """The highest view that each member has requested, below which the member must not vote (PBFT §4.4)."""
         self._prepared: dict[tuple[int, int], bytes] = {}
-        """The proposal that prepared, by view and position: there is only one (PBFT §4.2)."""
+        """Digest of the unique prepared proposal for each view and position (PBFT §4.2)."""
         self._decided: dict[int, tuple[int, bytes]] = {}
         """For each decided position, the lowest known view of the decision, and the proposal (PBFT §4.4)."""
         self._voted: dict[int, dict[tuple[int, bytes], None]] = {}
@@ -43,7 +43,7 @@ class PbftInvariants:
         """For each member, its persisted view and low water mark."""
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
-        """Check a statement that an honest member is about to sign; return the problem or None."""
+        """Return the invariant that an honest member would violate by signing a statement, or None."""
         kind, view, position = statement.slot
         if kind == VIEW_CHANGE_KIND:
             self._floor[member] = max(self._floor[member], view)
@@ -64,7 +64,7 @@ class PbftInvariants:
         return None
 
     def decided(self, position: int, certificate: QuorumCertificate) -> str | None:
-        """Check the certificate of a commit."""
+        """Check that a commit certificate does not conflict with earlier certificates."""
         statement = certificate.statement
         known = self._decided.get(position)
         if known is not None and known[1] != statement.content:

@@ -1,4 +1,4 @@
-"""Messages of PBFT replicas, and the records that they persist.
+"""The messages that PBFT replicas exchange, and the records that they persist.
 
 A *proposal* is an ordered list of batches for one position. Its digest does not contain the view, so it stays the same
 in a later view (PBFT §4.4). The null proposal has no batches.
@@ -23,25 +23,25 @@ VIEW_CHANGE_KIND = "view-change"
 NEW_VIEW_KIND = "new-view"
 
 MAX_WINDOW = 8_192
-"""Upper bound on the window length. This many prepared certificates never fit in one message."""
+"""Upper bound on the window length, chosen to exceed the number of prepared certificates that fit in a message."""
 
 
 def proposal_digest(refs: Sequence[BatchRef]) -> bytes:
-    """Return the proposal digest used in PREPARE and COMMIT. It covers the batches but not the view."""
+    """Return the view-independent digest that identifies a proposal in PREPARE and COMMIT messages."""
     return digest_of("pbft proposal", refs)
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class for unsigned structures. They are encoded as arrays, and unknown fields are rejected."""
+    """Base class for unsigned structures, which are encoded as arrays and reject unknown fields."""
 
 
 # --- Normal case, PBFT §4.2 -------------------------------------------------------------------------------------------
 
 
 class PrePrepare(SignedMessage, tag="pre-prepare", frozen=True):
-    """The primary's proposal for a position. It contains references to batches, not their bodies.
+    """The primary's proposal of a list of batch references for a log position.
 
-    It is the primary's PREPARE too: its signature covers the same statement.
+    The message also counts as the primary's PREPARE, because both messages sign the same statement.
     """
 
     view: Number
@@ -55,9 +55,9 @@ class PrePrepare(SignedMessage, tag="pre-prepare", frozen=True):
 
 
 class Prepare(SignedMessage, tag="prepare", frozen=True):
-    """PREPARE: the sender holds the proposal and accepts no other for its view and position.
+    """A PREPARE vote, by which the sender accepts exactly one proposal for a view and position.
 
-    The primary sends it only for the proposals in its NEW-VIEW.
+    The primary sends a separate PREPARE only for the proposals in its NEW-VIEW.
     """
 
     view: Number
@@ -71,7 +71,7 @@ class Prepare(SignedMessage, tag="prepare", frozen=True):
 
 
 class CommitVote(SignedMessage, tag="commit", frozen=True):
-    """COMMIT: the sender has a prepared certificate for the proposal."""
+    """A COMMIT vote, which attests that the sender has a prepared certificate for the proposal."""
 
     view: Number
     position: Positive
@@ -87,13 +87,13 @@ class CommitVote(SignedMessage, tag="commit", frozen=True):
 
 
 class Suspect(WireStruct, tag="suspect", frozen=True):
-    """The sender has waited too long for the primary of this view, but still takes part in the view."""
+    """Notice that the sender suspects the view's primary but is still participating in the view."""
 
     view: Number
 
 
 class PreparedProof(WireStruct, frozen=True):
-    """An element of the set P: a proposal with a quorum's PREPAREs for it."""
+    """A proposal with a quorum of matching PREPAREs (an element of the set P in the paper)."""
 
     certificate: QuorumCertificate
     """Quorum certificate over the proposal's "prepare" statement."""
@@ -101,7 +101,7 @@ class PreparedProof(WireStruct, frozen=True):
 
     @property
     def view(self) -> int:
-        """Return the view in which the proposal prepared."""
+        """Return the view in which the proposal was prepared."""
         return self.certificate.statement.view
 
     @property
@@ -111,7 +111,7 @@ class PreparedProof(WireStruct, frozen=True):
 
 
 class ViewChange(SignedMessage, tag="view-change", frozen=True):
-    """VIEW-CHANGE: the sender leaves all views below this one and reports its prepared certificates."""
+    """A VIEW-CHANGE message, by which the sender leaves all earlier views and reports its prepared certificates."""
 
     view: Positive
     """The view to move to."""
@@ -136,20 +136,20 @@ class ViewChangeName(WireStruct, frozen=True):
 
     signer: ReplicaIndex
     digest: Digest
-    """Content of the VIEW-CHANGE's statement."""
+    """Digest that identifies the VIEW-CHANGE, taken from its signed statement."""
 
 
 class Reproposal(WireStruct, frozen=True):
-    """An element of the set O: the proposal for a position at the start of a view."""
+    """The proposal that a new view assigns to a log position (an element of the set O in the paper)."""
 
     position: Positive
     refs: Refs
 
 
 class NewView(SignedMessage, tag="new-view", frozen=True):
-    """NEW-VIEW: references to a quorum's VIEW-CHANGEs, and the set O computed from them.
+    """A NEW-VIEW message, with references to a quorum of VIEW-CHANGEs and the proposals derived from them.
 
-    It replaces the PRE-PREPAREs in O; there are no separate ones.
+    The primary sends no separate PRE-PREPAREs for these proposals, which form the set O in the paper.
     """
 
     view: Positive
@@ -168,7 +168,7 @@ class NewView(SignedMessage, tag="new-view", frozen=True):
 
 
 class FetchViewChange(WireStruct, tag="fetch-view-change", frozen=True):
-    """A request for a VIEW-CHANGE that a NEW-VIEW names."""
+    """A request for a VIEW-CHANGE that a NEW-VIEW refers to."""
 
     view: Number
     signer: ReplicaIndex
@@ -183,7 +183,7 @@ class ViewChangeCopy(WireStruct, tag="view-change-copy", frozen=True):
 
 
 class FetchNewView(WireStruct, tag="fetch-new-view", frozen=True):
-    """A request for the NEW-VIEW of this view or a later one."""
+    """A request for a NEW-VIEW message whose view is at least `view`."""
 
     view: Number
 
@@ -196,7 +196,7 @@ class NewViewCopy(WireStruct, tag="new-view-copy", frozen=True):
 
 
 class FetchProposal(WireStruct, tag="fetch-proposal", frozen=True):
-    """A request for a proposal that other members vote for."""
+    """A request for a missing proposal that other members have voted for."""
 
     view: Number
     position: Positive
@@ -254,7 +254,7 @@ class ViewEntered(WireStruct, tag="view-entered", frozen=True):
 
     new_view: NewView
     checkpoint: CheckpointCertificate
-    """The highest checkpoint in V, where the window begins."""
+    """The highest checkpoint in the view's VIEW-CHANGE messages, which marks the start of the window."""
 
 
 class CompactedState(WireStruct, tag="snapshot", frozen=True):
@@ -272,4 +272,4 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
 
 
 PbftRecord = Accepted | Prepared | ViewLeft | ViewEntered | CompactedState
-"""Every record that a replica persists."""
+"""Union of all persisted record types."""

@@ -1,4 +1,4 @@
-"""NEW-VIEW: the new primary computes the proposals that a view begins with; each replica verifies them (PBFT §4.4)."""
+"""Creation and verification of NEW-VIEW messages, which determine a view's initial proposals (PBFT §4.4)."""
 
 from collections.abc import Sequence
 
@@ -28,7 +28,7 @@ from bftkit_pbft.state import PendingNewView, State
 
 
 def starting_point(votes: Sequence[ViewChange]) -> tuple[CheckpointCertificate, tuple[Reproposal, ...]]:
-    """Return min-s with its proof, and the set O, computed from the VIEW-CHANGEs of a quorum (PBFT §4.4).
+    """Compute a new view's checkpoint (min-s) and proposals (O) from a quorum of VIEW-CHANGEs (PBFT §4.4).
 
     min-s is the highest stable checkpoint in V, and max-s the highest prepared position. Each position between them
     gets the proposal that prepared in the highest view, or the null proposal.
@@ -51,7 +51,7 @@ def starting_point(votes: Sequence[ViewChange]) -> tuple[CheckpointCertificate, 
 
 
 def make_new_view(state: State, out: list[EngineOutput]) -> None:
-    """Begin the view that this replica leads, once a quorum has sent VIEW-CHANGEs for it (PBFT §4.4)."""
+    """Start the new view if this replica is its primary and has a quorum of VIEW-CHANGEs (PBFT §4.4)."""
     if state.active or state.primary != state.own or state.sealed is not None:
         return
     votes = {signer: kept[state.view] for signer, kept in enumerate(state.view_changes) if state.view in kept}
@@ -68,7 +68,7 @@ def make_new_view(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_new_view(state: State, event: Received) -> list[EngineOutput]:
-    """Handle a NEW-VIEW from the primary that made it."""
+    """Handle a NEW-VIEW received directly from the view's primary."""
     return consider_new_view(state, event.sender, event.sender, event.message)
 
 
@@ -81,7 +81,10 @@ def on_new_view_copy(state: State, event: Received) -> list[EngineOutput]:
 def consider_new_view(
     state: State, sender: ReplicaIndex, signer: ReplicaIndex, new_view: NewView
 ) -> list[EngineOutput]:
-    """Verify a NEW-VIEW, fetching any missing VIEW-CHANGEs first. Duplicates are harmless."""
+    """Verify a NEW-VIEW, fetching any missing VIEW-CHANGEs first.
+
+    Duplicates are harmless.
+    """
     out: list[EngineOutput] = []
     if state.sealed is not None or new_view.view < state.view:
         return out
@@ -125,7 +128,7 @@ def missing_votes(state: State, candidate: PendingNewView) -> list[FetchViewChan
 
 
 def find_vote(state: State, candidate: PendingNewView, name: ViewChangeName) -> ViewChange | None:
-    """Return a VIEW-CHANGE that a NEW-VIEW names, or None."""
+    """Return the VIEW-CHANGE that a NEW-VIEW refers to, or None if that message has not arrived."""
     kept = state.view_changes[name.signer].get(candidate.new_view.view)
     named = candidate.named.get(name.signer)
     return next((vote for vote in (kept, named) if vote is not None and vote.statement().content == name.digest), None)
@@ -143,13 +146,13 @@ def keep_named(state: State, signer: ReplicaIndex, vote: ViewChange) -> None:
 
 
 def retry_pending(state: State, out: list[EngineOutput]) -> None:
-    """Try again to verify each NEW-VIEW that waits for VIEW-CHANGEs."""
+    """Retry the verification of each NEW-VIEW that is waiting for VIEW-CHANGEs."""
     for sender in list(state.candidates):
         try_enter(state, sender, out)
 
 
 def try_enter(state: State, sender: ReplicaIndex, out: list[EngineOutput]) -> None:
-    """Enter a view if its NEW-VIEW follows from the VIEW-CHANGEs that it names."""
+    """Enter a view if its NEW-VIEW is consistent with the referenced VIEW-CHANGEs."""
     candidate = state.candidates.get(sender)
     if candidate is None:
         return
@@ -180,7 +183,7 @@ def enter_view(
     checkpoint: CheckpointCertificate,
     out: list[EngineOutput],
 ) -> None:
-    """Begin a view, and accept each proposal in O as if the primary had sent a PRE-PREPARE for it (PBFT §4.4)."""
+    """Enter a view, treating each proposal in its NEW-VIEW like a PRE-PREPARE (PBFT §4.4)."""
     out.append(Persist(ViewEntered(new_view, checkpoint)))
     for timer in (VIEW_CHANGE, WATCH, RETRANSMIT):
         cancel_timer(state, out, timer)
@@ -225,7 +228,7 @@ def begin_view(state: State, new_view: NewView, votes: dict[ReplicaIndex, ViewCh
 
 
 def replay_early(state: State, out: list[EngineOutput]) -> None:
-    """Handle the buffered messages of this view that came before its NEW-VIEW."""
+    """Process the current view's messages that were buffered before the NEW-VIEW arrived."""
     for sender, messages in enumerate(state.early):
         due = [message for _, message in messages if message.view == state.view]
         later = [(sender, message) for _, message in messages if message.view > state.view]

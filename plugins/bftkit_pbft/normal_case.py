@@ -41,7 +41,10 @@ Vote = PrePrepare | Prepare | CommitVote
 
 
 def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
-    """Record batch bodies that have arrived: cast votes that waited for them, and track or propose new batches."""
+    """Handle newly stored batch bodies.
+
+    The replica casts any votes that were waiting for these bodies, and queues new batches for ordering.
+    """
     out: list[EngineOutput] = []
     for ref in event.refs:
         complete = state.body_arrived(ref)
@@ -86,12 +89,12 @@ def propose(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_pre_prepare(state: State, event: Received) -> list[EngineOutput]:
-    """Accept the primary's proposal unless another one is accepted for its view and position (PBFT §4.2)."""
+    """Accept the primary's proposal unless it conflicts with an already accepted proposal (PBFT §4.2)."""
     return consider_proposal(state, event.sender, event.sender, event.message)
 
 
 def on_pre_prepare_copy(state: State, event: Received) -> list[EngineOutput]:
-    """Accept a proposal of the primary that another member has forwarded."""
+    """Handle a PRE-PREPARE that another member has forwarded on behalf of the primary."""
     copy: PrePrepareCopy = event.message
     return consider_proposal(state, event.sender, copy.signer, copy.pre_prepare)
 
@@ -99,7 +102,10 @@ def on_pre_prepare_copy(state: State, event: Received) -> list[EngineOutput]:
 def consider_proposal(
     state: State, sender: ReplicaIndex, signer: ReplicaIndex, message: PrePrepare
 ) -> list[EngineOutput]:
-    """Handle a PRE-PREPARE that `signer` signed and `sender` sent; it counts as the PREPARE of its signer."""
+    """Handle a PRE-PREPARE signed by `signer` and delivered by `sender`.
+
+    The message also counts as the signer's PREPARE.
+    """
     out: list[EngineOutput] = []
     slot = admit(state, sender, message, out)
     if slot is None:
@@ -165,7 +171,10 @@ def accept(state: State, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes, 
 
 
 def request_bodies(state: State, slot: Slot) -> FetchBatches:
-    """Return a request for a slot's missing bodies. Fetches for a new proposal are subject to rate limits."""
+    """Return a request for a slot's missing bodies.
+
+    Fetches for a new proposal are subject to rate limits.
+    """
     # Only a quorum's certificate lifts the limits. That the position is committed says nothing about this proposal.
     is_new = slot.pre_prepare is not None and slot.decision is None
     # Ask the primary first, since it must have the batches that it proposes.
@@ -177,7 +186,7 @@ def request_bodies(state: State, slot: Slot) -> FetchBatches:
 
 
 def may_vote(state: State, position: int) -> bool:
-    """Return whether this replica may vote for a position: in an active view, between the water marks (PBFT §4.3)."""
+    """Return whether the view is active and `position` lies between the water marks, as voting requires (PBFT §4.3)."""
     return state.active and state.sealed is None and state.low < position <= state.vote_limit
 
 
@@ -205,14 +214,17 @@ def vote(state: State, slot: Slot, out: list[EngineOutput]) -> None:
 
 
 def own_prepare(state: State, slot: Slot) -> PrePrepare | Prepare:
-    """Return this replica's unsigned PREPARE for a slot. The primary uses its PRE-PREPARE if there is one."""
+    """Return this replica's unsigned PREPARE for a slot, or its PRE-PREPARE if this replica made the proposal."""
     if slot.pre_prepare is not None and state.primary == state.own:
         return PrePrepare(state.view, slot.position, slot.pre_prepare.refs)
     return Prepare(state.view, slot.position, slot.digest)
 
 
 def on_prepare(state: State, event: Received) -> list[EngineOutput]:
-    """Count a PREPARE. A proposal is prepared once it has a quorum of matching PREPAREs (PBFT §4.2)."""
+    """Count a PREPARE.
+
+    A proposal is prepared once it has a quorum of matching PREPAREs (PBFT §4.2).
+    """
     out: list[EngineOutput] = []
     message: Prepare = event.message
     slot = admit(state, event.sender, message, out)
@@ -234,7 +246,10 @@ def on_prepare(state: State, event: Received) -> list[EngineOutput]:
 
 
 def on_commit(state: State, event: Received) -> list[EngineOutput]:
-    """Count a COMMIT. A quorum of matching COMMITs decides the position (PBFT §4.2)."""
+    """Count a COMMIT.
+
+    A quorum of matching COMMITs decides the position (PBFT §4.2).
+    """
     out: list[EngineOutput] = []
     message: CommitVote = event.message
     state.last_commit_votes[event.sender] = message.position
@@ -252,7 +267,7 @@ def on_commit(state: State, event: Received) -> list[EngineOutput]:
 
 
 def is_redundant_vote(state: State, sender: ReplicaIndex, message: Prepare | CommitVote) -> bool:
-    """Return whether a vote comes after the quorum that it could have helped to form."""
+    """Return whether a vote is unnecessary because its proposal already has a quorum of such votes."""
     # Not redundant: a PREPARE for a decided position, since its sender may lack this replica's COMMIT; and a vote for
     # another digest or a second vote of a member, since it may be evidence of equivocation.
     if message.view != state.view or not state.active or state.sealed is not None:
@@ -266,14 +281,14 @@ def is_redundant_vote(state: State, sender: ReplicaIndex, message: Prepare | Com
 
 
 def notice_proposal(state: State, slot: Slot) -> None:
-    """Record that a correct member has voted for a missing proposal; the retransmission timer fetches it."""
+    """Record that a correct member voted for a missing proposal, so that the retransmission timer fetches it."""
     if state.top <= state.committed:
         state.progress_at = state.now
     state.top = max(state.top, slot.position)
 
 
 def report_double_vote(slot: Slot, evidence: Evidence, out: list[EngineOutput]) -> None:
-    """Report a member that has voted or proposed twice, once for each slot."""
+    """Report an equivocating member, at most once per slot."""
     if not slot.accused >> evidence.signer & 1:
         slot.accused |= 1 << evidence.signer
         out.append(ReportEquivocation(evidence))
@@ -349,7 +364,7 @@ def buffer_early(state: State, sender: ReplicaIndex, message: Vote, out: list[En
 
 
 def fetch_new_view(state: State, peer: ReplicaIndex, view: int, out: list[EngineOutput]) -> None:
-    """Ask a member that is in a later view for its NEW-VIEW, at a limited rate."""
+    """Request the NEW-VIEW from a member that is in a later view, subject to a rate limit."""
     # If the primary's NEW-VIEW has come, the VIEW-CHANGEs that it names may still arrive. After the delay, ask others:
     # a Byzantine primary may have sent them another NEW-VIEW.
     recently = state.now - state.options.retransmit_delay_ms
@@ -400,7 +415,7 @@ def send_new_view(state: State, peer: ReplicaIndex, out: list[EngineOutput]) -> 
 
 
 def note_ahead(state: State, sender: ReplicaIndex, position: int, out: list[EngineOutput]) -> None:
-    """Ask to catch up once f + 1 members have voted above the window, one of which is correct."""
+    """Record a vote beyond the window, and start catch-up once f + 1 members have sent such votes."""
     state.ahead[sender] = max(state.ahead[sender], position)
     beyond = sorted((place for place in state.ahead if place > state.window_end), reverse=True)
     if len(beyond) < state.quorum.weak:

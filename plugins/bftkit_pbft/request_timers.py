@@ -59,7 +59,10 @@ def note_proposed(state: State, ref: BatchRef) -> None:
 
 
 def note_committed(state: State, ref: BatchRef) -> None:
-    """Stop tracking a committed batch; the next one of its origin becomes the oldest."""
+    """Stop tracking a committed batch.
+
+    If the batch was the oldest from its origin, the timeout starts for that origin's next batch.
+    """
     queue = state.tracked[ref.origin]
     if ref.digest not in queue:
         return
@@ -93,7 +96,7 @@ def oldest_tracked(state: State) -> list[TrackedBatch]:
 
 
 def has_undecided(state: State) -> bool:
-    """Return whether a proposal of this view is not decided yet."""
+    """Return whether any proposal in the current view is still undecided."""
     for position in range(max(state.committed, state.low) + 1, state.top + 1):
         slot = state.slots.get(position)
         if slot is None or slot.decision is None:
@@ -157,7 +160,7 @@ def starves_origin(state: State) -> bool:
 
 
 def arm_timers(state: State, out: list[EngineOutput]) -> None:
-    """Start the timers that pending work needs; called after each step.
+    """Start the timers that pending work requires after a step.
 
     Timers are not reset for every batch. Instead, each handler checks whether any work is overdue when its timer fires.
     """
@@ -197,7 +200,7 @@ def start_view_change_timer(state: State, out: list[EngineOutput]) -> None:
 
 
 def behind_view(state: State) -> tuple[ReplicaIndex, ...]:
-    """List the members that may still be in a view below this one."""
+    """List the members that are not known to have reached the current view."""
     reached = (
         max(max(kept, default=0), seen_view)
         for kept, seen_view in zip(state.view_changes, state.seen_view, strict=True)
@@ -223,7 +226,7 @@ def watch_delay(state: State) -> int:
 
 
 def retransmit_delay(state: State) -> int:
-    """Return the delay until the next retransmission. It backs off exponentially in a stalled view change."""
+    """Return the delay until the next retransmission, with exponential backoff during a stalled view change."""
     if state.active:
         return state.options.retransmit_delay_ms
     shortest = max(state.options.retransmit_delay_ms, state.view_timer.timeout_ms // 4)
@@ -232,7 +235,7 @@ def retransmit_delay(state: State) -> int:
 
 
 def on_relay_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Forward batches that the primary has not proposed in time; their deadlines start here."""
+    """Forward overdue batches to the primary, and start their timeouts."""
     if not state.active or state.primary == state.own:
         return []
     due = state.now - state.options.relay_after_ms

@@ -1,4 +1,4 @@
-"""Retransmission, and replies to members that fetch a message, since the network may lose any message."""
+"""Recovery from message loss through retransmission and replies to fetch requests."""
 
 from itertools import islice
 
@@ -26,7 +26,7 @@ REPEATED_BATCHES = 64
 """Maximum number of batches forwarded to a member when it reconnects."""
 
 CANDIDATE_ROUNDS = 16
-"""After this many retransmissions, unverified NEW-VIEWs are dropped: a Byzantine primary may have made them."""
+"""Number of retransmissions after which unverified NEW-VIEWs are dropped, in case their primary is Byzantine."""
 
 
 def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
@@ -109,9 +109,9 @@ def repeat_undecided(state: State, peer: ReplicaIndex, out: list[EngineOutput]) 
 
 
 def forward_again(state: State, out: list[EngineOutput]) -> None:
-    """Forward each origin's oldest batch to the primary again, if it has not proposed it.
+    """Forward each origin's oldest batch to the primary again if the batch is still unproposed.
 
-    A correct primary may have had no room for the batch, so it gets another chance before it is suspected.
+    A correct primary may have had no room for the batch, and deserves another chance before being suspected.
     """
     refs = tuple(
         watched.ref
@@ -123,7 +123,7 @@ def forward_again(state: State, out: list[EngineOutput]) -> None:
 
 
 def forward_to_all(state: State, out: list[EngineOutput]) -> None:
-    """Forward the oldest batches to all members, so that they track them and join the view change."""
+    """Forward the oldest batches to all peers, so that the peers also time out and join the view change."""
     refs = tuple(watched.ref for watched in oldest_tracked(state))
     if refs:
         out.extend(ForwardBatches(refs, peer) for peer in state.others)
@@ -159,7 +159,7 @@ def on_fetch_new_view(state: State, event: Received) -> list[EngineOutput]:
 
 
 def on_fetch_view_change(state: State, event: Received) -> list[EngineOutput]:
-    """Reply with a VIEW-CHANGE that a NEW-VIEW names."""
+    """Reply with the requested VIEW-CHANGE if this replica has a copy."""
     message: FetchViewChange = event.message
     signer: ReplicaIndex = message.signer
     found = state.view_changes[signer].get(message.view)

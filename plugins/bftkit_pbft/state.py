@@ -59,13 +59,16 @@ class ViewTimer:
         self.failures += 1
 
     def progressed(self) -> None:
-        """Record a commit."""
+        """Reset the timeout backoff after a commit."""
         self.failures = 0
 
 
 @dataclass(slots=True)
 class Slot:
-    """The state of one position. All fields but `prepared` and `decision` belong to the current view."""
+    """The state of one position.
+
+    All fields but `prepared` and `decision` belong to the current view.
+    """
 
     position: int
     prepares: VoteTally
@@ -75,15 +78,18 @@ class Slot:
     digest: bytes = b""
     """Digest of the accepted proposal."""
     pre_prepare: PrePrepare | None = None
-    """The message with the proposal; None if a NEW-VIEW contained it."""
+    """The PRE-PREPARE that carried the proposal, or None if the proposal came from a NEW-VIEW."""
     missing: dict[bytes, BatchRef] = field(default_factory=dict)
-    """Proposed batches whose bodies have not arrived. The replica does not vote while any are missing."""
+    """Proposed batches whose bodies have not arrived.
+
+    The replica does not vote while any are missing.
+    """
     voted: bool = False
     """Whether this replica has persisted the proposal and sent its PREPARE."""
     commit_voted: bool = False
     """Whether this replica has sent its COMMIT in this view."""
     prepared: PreparedProof | None = None
-    """The prepared certificate of the highest view: this position's element of P (PBFT §4.4)."""
+    """This position's highest-view prepared certificate, which a VIEW-CHANGE reports in the set P (PBFT §4.4)."""
     decision: Commit | None = None
     """The committed proposal, from any view."""
     accused: int = 0
@@ -104,7 +110,7 @@ class TrackedBatch:
 
 @dataclass(slots=True)
 class PendingNewView:
-    """A NEW-VIEW that waits for the VIEW-CHANGEs that it names."""
+    """A NEW-VIEW that cannot be verified until the referenced VIEW-CHANGEs arrive."""
 
     new_view: NewView
     arrived: int
@@ -120,20 +126,26 @@ class State(TimerState):
     options: PbftOptions
     quorum: Quorum
     stable: CheckpointCertificate
-    """The newest known stable checkpoint: the low water mark h, and C in a VIEW-CHANGE."""
+    """The newest known stable checkpoint, which defines the low water mark h."""
     own_stable: int
-    """The position of the newest stable checkpoint whose state this replica has. A NEW-VIEW may move h above it."""
+    """Position of the newest stable checkpoint whose state is stored locally.
+
+    A NEW-VIEW may raise the low water mark above this position.
+    """
     window: int
     """The window length L: the number of positions above the low water mark that may receive votes."""
     committed: int
-    """The last position that was committed here or learnt from peers."""
+    """The last log position that was committed locally or obtained through catch-up."""
     view_timer: ViewTimer
     pending: PendingBatches
-    """Batches waiting to be proposed. Their bodies are stored locally."""
+    """Batches waiting to be proposed.
+
+    Their bodies are stored locally.
+    """
     early: list[deque[tuple[ReplicaIndex, Prepare | CommitVote | PrePrepare]]]
     """A bounded buffer per sender of messages for views that this replica has not entered yet."""
     view_changes: list[dict[int, ViewChange]]
-    """For each member, its VIEW-CHANGEs for the highest few views above the current one."""
+    """Each member's most recent VIEW-CHANGEs, keyed by view."""
     tracked: list[dict[bytes, TrackedBatch]]
     """For each origin, its uncommitted batches in order of arrival."""
     head_since: list[int]
@@ -141,30 +153,30 @@ class State(TimerState):
     window_full_at: list[int | None]
     """For each origin, the committed position when a full window first held up its oldest tracked batch."""
     ahead: list[int]
-    """For each member, the highest position above the window that it voted for."""
+    """The highest log position beyond the window that each member has voted for."""
     suspected: list[tuple[int, int]]
-    """For each member, the view whose primary it suspected last, and when its message arrived."""
+    """The view and arrival time of each member's latest `Suspect` message."""
     seen_view: list[int]
     """For each member, the highest view in which it was seen proposing or voting ahead of this replica."""
     fetched_at: list[int]
     """For each member, when it was last asked for a NEW-VIEW."""
     resent_at: list[dict[ReplicaIndex | None, int]]
-    """For each member, when it was last sent a signer's VIEW-CHANGE, or the NEW-VIEW (key None)."""
+    """Time of the last retransmission to each member, keyed by VIEW-CHANGE signer or by None for the NEW-VIEW."""
 
     view: int = 0
     active: bool = True
-    """False from this replica's VIEW-CHANGE until the NEW-VIEW."""
+    """Whether the replica is in normal operation rather than in a view change."""
     slots: dict[int, Slot] = field(default_factory=dict)
     top: int = 0
-    """Highest position with a proposal in this view, or with votes of a correct member for one."""
+    """Highest log position for which a proposal is known to exist in the current view."""
     next_position: int = 1
     """Position of the primary's next proposal."""
     held: dict[bytes, BatchRef] = field(default_factory=dict)
     """Batches that the engine still needs and whose bodies are durably stored, by digest."""
     waiting: dict[bytes, list[int]] = field(default_factory=dict)
-    """For each missing body, the positions that need it."""
+    """The log positions that are waiting for each missing batch body, keyed by digest."""
     ordered: dict[bytes, int] = field(default_factory=dict)
-    """For each batch in an accepted or decided proposal above h, its position."""
+    """The log position of each batch in an accepted or decided proposal above the low water mark."""
     unforwarded: dict[bytes, TrackedBatch] = field(default_factory=dict)
     """Tracked batches that have been neither forwarded to nor proposed by the current primary."""
     tracked_count: int = 0
@@ -189,13 +201,13 @@ class State(TimerState):
     new_view_votes: dict[ReplicaIndex, ViewChange] = field(default_factory=dict)
     """The locally available VIEW-CHANGEs (the set V) that `new_view` refers to."""
     candidates: dict[ReplicaIndex, PendingNewView] = field(default_factory=dict)
-    """For each member, the latest NEW-VIEW from it that can't be verified yet."""
+    """The latest NEW-VIEW from each sender that cannot be verified yet."""
     away: tuple[ReplicaIndex, ...] = ()
     """Members that have announced that they are shutting down or cannot lead."""
     unreachable: tuple[ReplicaIndex, ...] = ()
     """Members that are not connected to this replica."""
     repeats_from: dict[ReplicaIndex, tuple[int, bool, int]] = field(default_factory=dict)
-    """For each reconnected member, the (`view`, `active`, `committed`) to reach before resending to it again."""
+    """The (`view`, `active`, `committed`) state to reach before messages are resent to each reconnected member."""
     skipped_view: int = -1
     """The last view whose primary this replica has suspected without waiting for a timeout."""
     follows_again_at: int = 0
@@ -220,17 +232,17 @@ class State(TimerState):
 
     @property
     def vote_limit(self) -> int:
-        """Return H = h + L, the high water mark: the last position that may get a vote."""
+        """Return the high water mark H = h + L, which is the last log position that may receive a vote."""
         return self.stable.checkpoint.position + self.window
 
     @property
     def window_end(self) -> int:
-        """Return the last position for which messages are kept: one checkpoint interval above the high water mark."""
+        """Return the last position whose messages are kept, one checkpoint interval above the high water mark."""
         return self.vote_limit + self.context.limits.checkpoint_interval
 
     @property
     def is_left_behind(self) -> bool:
-        """Return whether a NEW-VIEW has moved h more than a window above this replica's own stable checkpoint.
+        """Return whether the low water mark is more than a window above this replica's own stable checkpoint.
 
         Such a replica stops following view changes. Otherwise, while its application hangs, every new view would add
         another window to its memory and log.
@@ -262,7 +274,7 @@ class State(TimerState):
         return [ref for slot in slots if slot is not None and slot.decision is None for ref in slot.refs or ()]
 
     def slot(self, position: int) -> Slot:
-        """Return the slot of a position in the window; create it if needed."""
+        """Return the slot for a log position in the window, creating the slot if necessary."""
         slot = self.slots.get(position)
         if slot is None:
             members = self.quorum.members
@@ -314,14 +326,14 @@ class State(TimerState):
                 self.waiting.setdefault(ref.digest, []).append(slot.position)
 
     def _stop_waiting(self, slot: Slot) -> None:
-        """Remove a slot from `waiting`; other slots may need the same bodies."""
+        """Remove a slot from `waiting` without affecting other slots that need the same batch bodies."""
         for digest in slot.missing:
             positions = [position for position in self.waiting.pop(digest, ()) if position != slot.position]
             if positions:
                 self.waiting[digest] = positions
 
     def _release(self, slot: Slot) -> list[BatchRef]:
-        """Remove a slot's batches from `ordered`; return those that are held."""
+        """Remove a slot's batches from `ordered`, and return the batches whose bodies are stored locally."""
         freed: list[BatchRef] = []
         for ref in (slot.refs if slot.decision is None else slot.decision.refs) or ():
             if self.ordered.get(ref.digest) == slot.position:
@@ -337,7 +349,11 @@ class State(TimerState):
             self.held.pop(ref.digest, None)
 
     def drop_through(self, position: int) -> list[BatchRef]:
-        """Discard all slots up to a position; return the held batches of proposals that were not committed."""
+        """Discard all slots up to and including `position`.
+
+        Returns:
+            The locally stored batches from discarded proposals that were not committed.
+        """
         freed: list[BatchRef] = []
         for done in sorted(self.slots):
             if done > position:
@@ -395,11 +411,14 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
 
 
 MAX_SILENCE_MS = 1 << 40
-"""An interval longer than any delay. Its negation is the timestamp for "never"."""
+"""A duration longer than any real delay, negated to form a timestamp that means "never"."""
 
 
 def place_again(state: State, position: int, refs: tuple[BatchRef, ...], *, voted: bool) -> None:
-    """Accept a proposal from a record. If this replica voted for it, its bodies are durable."""
+    """Restore an accepted proposal from a persisted record.
+
+    If `voted` is true, the batch bodies are marked as available, because they were durable before the vote.
+    """
     if position <= state.low:
         return
     slot = state.slot(position)

@@ -36,7 +36,10 @@ from bftkit_pbft.window import window_length
 
 
 def check(context: EngineContext, sender: ReplicaIndex, message: PbftMessage) -> str | None:
-    """Return why a message is malformed, or None if it is well-formed. The caller verifies the signatures."""
+    """Return why a message is malformed, or None if it is well-formed.
+
+    The caller verifies the signatures.
+    """
     rule = _CHECKS.get(type(message))  # the decoder fully validates the other message types
     return None if rule is None else rule(context, sender, message)
 
@@ -191,7 +194,9 @@ def references(message: PbftMessage) -> Iterable[BatchRef]:
 
 
 def routing_key(message: PbftMessage) -> bytes:
-    """Return the routing key of a message. Messages with the same key are processed in order.
+    """Return the routing key of a message.
+
+    Messages with the same key are processed in order.
 
     Each position has its own key, and all view change messages share one key.
     """
@@ -204,7 +209,10 @@ def routing_key(message: PbftMessage) -> bytes:
 
 
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
-    """Return why a proof does not show that its entry is committed, or None. The caller verifies the signatures."""
+    """Return why an entry's commit proof is invalid, or None if the proof is well-formed.
+
+    The caller must still verify the signatures.
+    """
     certificate = entry.proof.certificate
     if certificate is None:
         return "the commit proof has no votes"

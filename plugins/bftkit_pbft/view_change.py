@@ -27,7 +27,10 @@ from bftkit_pbft.retransmission import forward_to_all, repeat_undecided
 from bftkit_pbft.state import State
 
 VIEWS_KEPT = 3
-"""Maximum number of VIEW-CHANGEs stored per member. Those for the highest views are kept."""
+"""Maximum number of VIEW-CHANGEs stored per member.
+
+Those for the highest views are kept.
+"""
 
 
 # --- Leaving a view ---------------------------------------------------------------------------------------------------
@@ -52,7 +55,7 @@ def on_watch_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
-    """Suspect the primary if the replica finds it slow or faulty."""
+    """Broadcast a suspicion when the host replica reports the current primary as slow or faulty."""
     is_primary = state.active and state.sealed is None and event.member == state.primary
     return suspect_costly_primary(state) if is_primary else []
 
@@ -102,7 +105,10 @@ def skip_view(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_suspect(state: State, event: Received) -> list[EngineOutput]:
-    """Record that a member suspects the primary. The suspicion expires after one view timeout."""
+    """Record that a member suspects the primary.
+
+    The suspicion expires after one view timeout.
+    """
     out: list[EngineOutput] = []
     message: Suspect = event.message
     if state.sealed is not None:
@@ -117,7 +123,10 @@ def on_suspect(state: State, event: Received) -> list[EngineOutput]:
 
 
 def follow_suspicion(state: State, out: list[EngineOutput]) -> None:
-    """Leave the view if f + 1 members suspect its primary or have left it: one of them is correct."""
+    """Leave the view once f + 1 members have suspected the primary or moved to a later view.
+
+    This threshold guarantees that at least one of those members is correct.
+    """
     fresh = state.now - state.options.view_timeout_ms
     against = sum(
         1
@@ -157,7 +166,7 @@ def _hears_quorum(state: State, position: int) -> bool:
 
 
 def on_view_change_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Move to the next view, since the NEW-VIEW has not come in time (PBFT §4.5.2)."""
+    """Move to the next view because the NEW-VIEW did not arrive in time (PBFT §4.5.2)."""
     out: list[EngineOutput] = []
     if not state.active:
         leave_view(state, state.view + 1, out)
@@ -189,7 +198,10 @@ def leave_view(state: State, view: int, out: list[EngineOutput]) -> None:
 
 
 def on_view_change(state: State, event: Received) -> list[EngineOutput]:
-    """Store a VIEW-CHANGE and act on it; reply with the NEW-VIEW if its view has begun."""
+    """Store a VIEW-CHANGE and advance the view change if possible.
+
+    If the requested view has already started, this replica replies with the NEW-VIEW instead.
+    """
     out: list[EngineOutput] = []
     message: ViewChange = event.message
     if state.sealed is not None:
@@ -216,7 +228,10 @@ def on_view_change_copy(state: State, event: Received) -> list[EngineOutput]:
 
 
 def store_view_change(state: State, signer: ReplicaIndex, message: ViewChange, out: list[EngineOutput]) -> None:
-    """Store a VIEW-CHANGE: one for each member and view, for the highest few views only."""
+    """Store a member's VIEW-CHANGE, keeping only that member's `VIEWS_KEPT` highest views.
+
+    A conflicting VIEW-CHANGE for the same view is reported as equivocation.
+    """
     kept = state.view_changes[signer]
     known = kept.get(message.view)
     if known is not None:
@@ -231,7 +246,7 @@ def store_view_change(state: State, signer: ReplicaIndex, message: ViewChange, o
 
 
 def reply_view_change(state: State, peer: ReplicaIndex, view: int, out: list[EngineOutput]) -> None:
-    """Send this replica's VIEW-CHANGE to a member that has reached its view, at a limited rate."""
+    """Resend this replica's VIEW-CHANGE to a peer that has joined the view change, subject to a rate limit."""
     if state.active or view < state.view or peer == state.own or state.own_view_change is None:
         return
     state.view_change_rounds = 0
@@ -241,7 +256,7 @@ def reply_view_change(state: State, peer: ReplicaIndex, view: int, out: list[Eng
 
 
 def advance(state: State, out: list[EngineOutput]) -> None:
-    """Do what the stored VIEW-CHANGEs allow: enter a view, join a higher one, or begin one as its primary."""
+    """Advance the view change as far as the stored VIEW-CHANGE messages allow."""
     retry_pending(state, out)
     join_higher_view(state, out)
     follow_suspicion(state, out)
@@ -249,7 +264,7 @@ def advance(state: State, out: list[EngineOutput]) -> None:
 
 
 def highest_views(state: State) -> list[int]:
-    """List for each member the highest view that it has asked for; 0 if none."""
+    """List the highest view in each member's stored VIEW-CHANGEs, using 0 for a member without any."""
     return [max(kept, default=0) for kept in state.view_changes]
 
 

@@ -1,4 +1,4 @@
-"""Log compaction at stable checkpoints (Raft §5), committed entries learnt from peers, and the end of the epoch."""
+"""Handlers for stable checkpoints (Raft §5), catch-up and the end of the epoch."""
 
 from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
 from bftkit.core.outputs import EngineOutput, Persist
@@ -11,7 +11,7 @@ from bftkit_raft.validation import term_of_proof, window_length
 
 
 def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
-    """Compact the log at a stable checkpoint: one record replaces all earlier ones (Raft §5.1)."""
+    """Compact the log and the persisted records at a stable checkpoint (Raft §5.1)."""
     position = event.checkpoint.position
     if position < state.low:
         return []
@@ -28,7 +28,7 @@ def on_stable(state: State, event: CheckpointStable) -> list[EngineOutput]:
 
 
 def snapshot(state: State) -> CompactedState:
-    """Return one record that replaces all earlier ones."""
+    """Return a snapshot of the engine's persistent state that replaces all earlier records."""
     log = state.log
     begin = max(log.base, state.low)
     # The record must include the term and vote; otherwise the member could vote twice in a term after a restart.
@@ -44,7 +44,7 @@ def snapshot(state: State) -> CompactedState:
 
 
 def on_synced(state: State, event: CaughtUp) -> list[EngineOutput]:
-    """Skip entries that the replica learnt from its peers."""
+    """Advance past the log entries that the replica obtained through catch-up."""
     out: list[EngineOutput] = []
     if event.position > state.commit:
         term = term_of_proof(event.proof) if event.proof is not None else 0
@@ -97,7 +97,10 @@ def leader_is_stale(state: State, position: int, term: int) -> bool:
 
 
 def on_sealed(state: State, event: EpochEnded) -> list[EngineOutput]:
-    """Stop participating when the epoch ends. The host replica sends proof of the end to lagging members."""
+    """Stop participating when the epoch ends.
+
+    The host replica sends proof of the end to lagging members.
+    """
     out: list[EngineOutput] = []
     if state.leads:
         send_last_commit(state, out)

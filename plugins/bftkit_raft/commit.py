@@ -1,4 +1,4 @@
-"""The commit rule (Raft §3.5, §3.6.2), and which followers are notified of a commit immediately."""
+"""The commit rule (Raft §3.5, §3.6.2), and commit notifications to followers."""
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.batch_queue import SMALL_PROPOSAL_BYTES
@@ -8,7 +8,7 @@ from bftkit_raft.validation import proof_of_term
 
 
 def commit_through(state: State, position: int, out: list[EngineOutput]) -> None:
-    """Output all entries up to a committed position, in order."""
+    """Emit a `Commit` for each uncommitted entry up to and including `position`."""
     log = state.log
     while state.commit < position:
         state.commit += 1
@@ -19,7 +19,7 @@ def commit_through(state: State, position: int, out: list[EngineOutput]) -> None
 
 
 def note_committed(state: State, refs: tuple[BatchRef, ...]) -> None:
-    """Mark the followers that the leader must notify immediately of the entry it just committed.
+    """Mark the followers that must be notified immediately of the newly committed entry.
 
     Other followers receive the commit index with the next entry or heartbeat (Raft §3.5).
     """

@@ -16,7 +16,7 @@ ENTRY_BYTES = 8
 """Maximum encoded size of an entry, excluding its batch references."""
 
 MESSAGE_BYTES = 524_288
-"""Maximum total size of the entries in one AppendEntries message: half the frame limit."""
+"""Maximum total size of the entries in one AppendEntries message, set to half the frame limit."""
 
 
 class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

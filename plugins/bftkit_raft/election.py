@@ -24,7 +24,7 @@ def on_election_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def election_delay_ms(state: State) -> int:
-    """Return the milliseconds until an election may start; zero or negative if it may start now."""
+    """Return the number of milliseconds until an election may start, which is at most 0 if an election is due."""
     remaining = state.quiet_since + state.options.election_timeout_ms - state.now
     return max(remaining, state.no_vote_until - state.now)
 
@@ -96,7 +96,10 @@ def may_vote(state: State, message: RequestVote) -> bool:
 
 
 def on_vote(state: State, event: Received) -> list[EngineOutput]:
-    """Count a granted vote. A quorum of pre-votes starts the election, a quorum of votes wins it."""
+    """Count a granted vote or pre-vote.
+
+    A quorum of pre-votes starts the election, and a quorum of votes makes this member the leader.
+    """
     message: RequestVoteReply = event.message
     awaited = Role.PRE_CANDIDATE if message.pre else Role.CANDIDATE
     asked = state.term + 1 if message.pre else state.term
@@ -112,7 +115,7 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
 
 
 def become_leader(state: State) -> list[EngineOutput]:
-    """Become the leader, and append an entry of the new term.
+    """Become the leader, and append a no-op entry for the new term.
 
     Committing this entry commits all earlier entries (Raft §3.6.2, §6.4). It has no batches and may lie past the end of
     the window; otherwise a new leader could never commit a full window.
@@ -145,7 +148,10 @@ def adopt_term(state: State, term: int, out: list[EngineOutput]) -> None:
 
 
 def become_follower(state: State, leader: ReplicaIndex | None) -> None:
-    """Become a follower in the current term and reset all role-specific state. `leader` is None if unknown."""
+    """Become a follower in the current term and reset all role-specific state.
+
+    `leader` is None if unknown.
+    """
     honour_lease(state)
     if state.leads:
         state.quiet_since = state.now
@@ -172,7 +178,7 @@ def honour_lease(state: State) -> None:
 
 
 def has_live_leader(state: State) -> bool:
-    """Return whether this member is the leader or heard from it within the election timeout (Raft §4.2.3)."""
+    """Return whether this member is the leader or has heard from a leader within the election timeout (Raft §4.2.3)."""
     if state.leads:
         return True
     return state.leader is not None and state.now - state.heard_at < state.options.election_timeout_ms

@@ -74,7 +74,7 @@ TIMER_HANDLERS: dict[str, Handler] = {
 
 
 def on_received(state: State, event: Received) -> list[EngineOutput]:
-    """Adopt a later term (Raft §3.3), then pass the message to the handler of its type."""
+    """Dispatch a message to its handler, first adopting the sender's term if that term is later (Raft §3.3)."""
     message = event.message
     if state.sealed is not None:
         return []
@@ -99,14 +99,17 @@ INPUT_HANDLERS: dict[type, Handler] = {
 
 
 class RaftEngine:
-    """One member's Raft state machine; see `ConsensusEngine` for the contract."""
+    """The Raft implementation of `ConsensusEngine` for one member."""
 
     def __init__(self, state: State) -> None:
         self.state = state
         """The engine's protocol state."""
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Start the engine and return its initial outputs. Called once, before the first step."""
+        """Start the engine and return its initial outputs.
+
+        The replica calls this method once, before the first step.
+        """
         self.state.now = now
         out = start_again(self.state)
         arm_timers(self.state, out)
@@ -134,7 +137,7 @@ class RaftEngine:
         return self.state.term
 
     def status(self) -> EngineStatus:
-        """Return the term, the leader, and what this member waits for and from which members."""
+        """Return the term, the leader, and what this member is waiting for."""
         return status(self.state)
 
 
@@ -181,7 +184,7 @@ def _has_voted(state: State) -> bool:
 
 
 def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
-    """Return what must happen next, and which members can make it happen."""
+    """Describe the event that the engine is waiting for, and list the members that can cause that event."""
     if state.sealed is not None:
         return "", ()
     if state.leads:
@@ -197,7 +200,7 @@ def what_is_missing(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
 
 
 def missing_for_leader(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
-    """Return what a leader needs to commit an entry or to serve a read."""
+    """Describe what the leader is waiting for, and list the members that have yet to act."""
     if state.log.last > state.commit:
         position = state.commit + 1
         behind = (member for member, one in enumerate(state.progress) if one.match < position)
@@ -214,7 +217,7 @@ def missing_for_leader(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
 
 
 def missing_for_follower(state: State, leader: ReplicaIndex) -> tuple[str, tuple[ReplicaIndex, ...]]:
-    """Return what a follower needs to continue."""
+    """Describe what a follower is waiting to receive from its leader."""
     if state.deferred:
         missing = {ref.digest for entry in state.deferred for ref in entry.refs if ref.digest not in state.held}
         return f"bodies of {len(missing)} batches after position {state.matched}", (leader,)

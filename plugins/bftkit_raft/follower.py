@@ -22,11 +22,17 @@ from bftkit_raft.state import Role, State
 # --- AppendEntries ----------------------------------------------------------------------------------------------------
 
 MAX_DEFERRED = 1_024
-"""Limit on deferred entries past the window. It is needed because the sender may be Byzantine after a hot swap."""
+"""Maximum number of deferred entries once the window is full.
+
+This limit is needed because the sender may be Byzantine after a hot swap.
+"""
 
 
 def accept_leader(state: State, sender: ReplicaIndex, term: int, out: list[EngineOutput]) -> bool:
-    """Process the term and the sender of a leader's message; return whether it is from the current leader."""
+    """Return whether a message comes from the current leader, and follow the sender if so.
+
+    A sender with a stale term receives a rejection, and a second leader in the same term is reported.
+    """
     if term < state.term:
         out.append(Send(sender, AppendRejected(state.term, 0, 0, 0, 0)))  # makes the stale leader step down (Raft §3.3)
         return False
@@ -40,7 +46,7 @@ def accept_leader(state: State, sender: ReplicaIndex, term: int, out: list[Engin
 
 
 def on_append_entries(state: State, event: Received) -> list[EngineOutput]:
-    """Append the leader's entries if both logs match before them (Raft Fig. 3.1, AppendEntries RPC)."""
+    """Append the leader's entries if the log consistency check passes (Raft Fig. 3.1, AppendEntries RPC)."""
     out: list[EngineOutput] = []
     message: AppendEntries = event.message
     if not accept_leader(state, event.sender, message.term, out):
@@ -71,7 +77,10 @@ def on_append_entries(state: State, event: Received) -> list[EngineOutput]:
 
 
 def contradicts_decision(state: State, message: AppendEntries) -> bool:
-    """Return whether the message conflicts with a committed entry. Entries with unknown terms are ignored."""
+    """Return whether the message conflicts with a committed entry.
+
+    Entries with unknown terms are ignored.
+    """
     log, position = state.log, message.previous_position
     if position > state.commit:
         return False
@@ -103,7 +112,7 @@ def matches_before(state: State, message: AppendEntries) -> bool:
 
 
 def rejection(state: State, message: AppendEntries) -> AppendRejected:
-    """Return a rejection with a hint where the logs diverge (Raft §3.5, end)."""
+    """Build a rejection that tells the leader where the two logs diverge (end of Raft §3.5)."""
     previous, log = message.previous_position, state.log
     if previous > log.last:
         end = max(log.last, state.matched + len(state.deferred))
@@ -132,7 +141,7 @@ def append_from_leader(state: State, message: AppendEntries, out: list[EngineOut
 
 
 def log_reaches(state: State, position: int, term: int) -> bool:
-    """Return whether the log itself holds the leader's entry at a position, not only `deferred` (Raft §3.5).
+    """Return whether the leader's entry at `position` is in the log rather than merely deferred (Raft §3.5).
 
     The log may still hold a previous leader's entries at the deferred positions.
     """
@@ -159,7 +168,7 @@ def defer_entries(state: State, reached: int, entries: tuple[LogEntry, ...]) -> 
 
 
 def append_complete(state: State, out: list[EngineOutput]) -> None:
-    """Append the deferred entries before the first one that lacks a body, and fetch the missing bodies.
+    """Append deferred entries until one lacks a batch body, and fetch the missing bodies.
 
     Conflicting entries are deleted only here, when others replace them.
     """
@@ -196,7 +205,7 @@ def acknowledge(state: State, out: list[EngineOutput]) -> None:
 
 
 def on_snapshot_needed(state: State, event: Received) -> list[EngineOutput]:
-    """Catch up: the leader has compacted entries that this member lacks (Raft §5)."""
+    """Start catch-up because the leader has compacted entries that this member lacks (Raft §5)."""
     out: list[EngineOutput] = []
     message: SnapshotNeeded = event.message
     if not accept_leader(state, event.sender, message.term, out):
@@ -213,7 +222,10 @@ def on_snapshot_needed(state: State, event: Received) -> list[EngineOutput]:
 
 
 def on_available(state: State, event: BatchesAvailable) -> list[EngineOutput]:
-    """Record batch bodies that have arrived: a leader appends them, a follower completes its deferred entries."""
+    """Handle newly stored batch bodies.
+
+    New batches are queued for ordering. A follower also appends the deferred entries that were waiting for the bodies.
+    """
     out: list[EngineOutput] = []
     for ref in event.refs:
         state.held[ref.digest] = ref

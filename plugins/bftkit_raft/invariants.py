@@ -22,17 +22,20 @@ class CommittedEntry(NamedTuple):
     """Term of the entry."""
     refs: tuple[BatchRef, ...]
     committed_in: int
-    """Term in which the commit was first observed. The commit happened in this term or earlier."""
+    """Term in which the commit was first observed.
+
+    The commit happened in this term or earlier.
+    """
 
 
 class RaftInvariants:
-    """Checks all members of one simulated run."""
+    """Checks Raft's invariants across all members of one simulation."""
 
     def __init__(self, members: int) -> None:
         self._leaders: dict[int, ReplicaIndex] = {}
-        """The leader of each term: there is only one (Election Safety)."""
+        """The unique leader of each term (Election Safety)."""
         self._votes: dict[tuple[ReplicaIndex, int], ReplicaIndex] = {}
-        """The vote of each member and term, as persisted or counted: there is only one (Raft §3.4)."""
+        """The single candidate that each member voted for, keyed by member and term (Raft §3.4)."""
         self._doubled = ""
         """Description of a double vote found in the persisted records, or an empty string."""
         self._entries: dict[tuple[int, int], tuple[int, tuple[BatchRef, ...]]] = {}
@@ -51,7 +54,7 @@ class RaftInvariants:
         """For each member, its persisted term."""
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
-        """Check a statement that a member is about to sign: Raft signs only checkpoints."""
+        """Report a violation if a member is about to sign anything other than a checkpoint."""
         return (
             f"the member signs a {statement.kind}, but Raft signs only checkpoints"
             if statement.kind != "checkpoint"
@@ -59,7 +62,7 @@ class RaftInvariants:
         )
 
     def decided(self, position: int, certificate: QuorumCertificate) -> str | None:
-        """Check the proof of a commit: it must have no certificate."""
+        """Report any commit certificate as a violation, because Raft commits without certificates."""
         return f"position {position} is decided by a certificate"
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
@@ -124,7 +127,7 @@ class RaftInvariants:
         return None
 
     def _incomplete(self, state: State) -> str | None:
-        """Return which committed entry of an earlier term a new leader lacks, or None (Leader Completeness)."""
+        """Return an error message if a new leader lacks an entry committed in an earlier term (Leader Completeness)."""
         log = state.log
         for position, known in self._committed.items():
             if known.committed_in >= state.term or position <= log.base:
@@ -134,7 +137,7 @@ class RaftInvariants:
         return None
 
     def _counted(self, state: State) -> str | None:
-        """Record newly committed entries; check that a leader counts only those of its own term (Raft §3.6.2)."""
+        """Record newly committed entries, and check that the leader obeyed the commit rule (Raft §3.6.2)."""
         log, commit = state.log, state.commit
         if commit <= self._highest:
             return None

@@ -1,6 +1,7 @@
-"""Leadership transfer (Raft §3.10): wait until the target's log is complete, then tell it to start an election.
+"""Leadership transfer (Raft §3.10).
 
-A transfer belongs to one term: it ends when the leader becomes a follower for any reason.
+The leader waits until the target's log is up to date, and then tells the target to start an election. The transfer ends
+if the leader becomes a follower for any reason.
 """
 
 from bftkit.core.inputs import Received, TransferLeadership
@@ -11,7 +12,7 @@ from bftkit_raft.state import LeadershipTransfer, Role, State
 
 
 def on_transfer(state: State, event: TransferLeadership) -> list[EngineOutput]:
-    """Begin to transfer leadership to another member; a new target replaces an earlier one."""
+    """Start transferring leadership to the requested member, replacing any transfer to a different target."""
     target = event.target
     if not state.leads or target == state.own or not 0 <= target < state.quorum.members:
         return []
@@ -21,7 +22,7 @@ def on_transfer(state: State, event: TransferLeadership) -> list[EngineOutput]:
 
 
 def send_timeout_now(state: State) -> list[EngineOutput]:
-    """Send TimeoutNow to the target once its log is complete; repeated with each heartbeat."""
+    """Send TimeoutNow to the leadership transfer's target if the target's log is up to date."""
     transfer = state.transfer
     if transfer is None or state.progress[transfer.target].match < state.log.last:
         return []

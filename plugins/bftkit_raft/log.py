@@ -30,9 +30,12 @@ class RaftLog:
 
     def __init__(self, base: int) -> None:
         self.base: int = base
-        """Last compacted position. All entries up to this position are committed."""
+        """Last compacted position.
+
+        All entries up to this position are committed.
+        """
         self.base_term: int = 0
-        """Term of the entry at `base`; 0 if it is unknown or there is none."""
+        """Term of the entry at `base`, or 0 if the term is unknown or no such entry exists."""
         self.entries: list[LogEntry] = []
         self.highest_term: int = 0
 
@@ -43,20 +46,20 @@ class RaftLog:
 
     @property
     def last_term(self) -> int:
-        """Return the term of the last entry, as elections compare it (Raft §3.6.1)."""
+        """Return the last log term to use when comparing logs in an election (Raft §3.6.1)."""
         if self.entries:
             return self.entries[-1].term
         return self.base_term or self.highest_term
 
     def term_at(self, position: int) -> int:
-        """Return the term of the entry at a position; 0 if it is unknown or there is none."""
+        """Return the term of the entry at `position`, or 0 if the term is unknown or no such entry exists."""
         place = position - self.base - 1
         if 0 <= place < len(self.entries):
             return self.entries[place].term
         return self.base_term if place == -1 else 0
 
     def entry(self, position: int) -> LogEntry:
-        """Return the entry at a position after the base."""
+        """Return the entry at `position`, which must be greater than `base`."""
         return self.entries[position - self.base - 1]
 
     def entries_after(self, position: int, count: int) -> tuple[LogEntry, ...]:
@@ -77,16 +80,16 @@ class RaftLog:
         return gone
 
     def compact_through(self, position: int, term: int) -> list[LogEntry]:
-        """Compact the log up to a position; return the deleted entries."""
+        """Delete and return the entries up to and including `position`."""
         gone = self.entries[: position - self.base]
         del self.entries[: position - self.base]
         self.base, self.base_term = position, term
         return gone
 
     def first_of_term(self, term: int) -> int:
-        """Return the first position after the base with an entry of this term, which the log must contain."""
+        """Return the position of the first uncompacted entry from `term`, assuming that such an entry exists."""
         return self.base + 1 + bisect_left(self.entries, term, key=_term)
 
     def last_up_to_term(self, term: int) -> int:
-        """Return the last position with an entry of this term or an earlier one; the base if there is none."""
+        """Return the position of the last entry whose term is at most `term`, or `base` if there is no such entry."""
         return self.base + bisect_right(self.entries, term, key=_term)

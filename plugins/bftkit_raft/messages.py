@@ -1,4 +1,6 @@
-"""Messages between Raft members, and the records that they persist. The channel authenticates; no message is signed.
+"""The messages that Raft members exchange, and the records that they persist.
+
+Messages are unsigned, because the connection authenticates the sender.
 
 An entry's index in the log is called its *position*. Every message carries its sender's term (Raft §3.3).
 """
@@ -17,16 +19,19 @@ MAX_ENTRIES = 64
 
 
 class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class for messages and records. They are encoded as arrays, and unknown fields are rejected."""
+    """Base class for messages and records, which are encoded as arrays and reject unknown fields."""
 
 
 class LogEntry(WireStruct, frozen=True):
-    """An entry of the log."""
+    """An entry in the Raft log."""
 
     term: Positive
-    """Term of the leader that appended it."""
+    """Term of the leader that appended the entry."""
     refs: Refs
-    """The batches to execute, in order. Empty in the no-op entry that starts a leader's term (Raft §6.4)."""
+    """The batches to execute, in order.
+
+    The tuple is empty in the no-op entry that starts a leader's term (Raft §6.4).
+    """
 
 
 # --- Elections, Raft §3.4 ---------------------------------------------------------------------------------------------
@@ -36,19 +41,25 @@ class RequestVote(WireStruct, tag="request-vote", frozen=True):
     """A candidate's request for a vote, or for a pre-vote if `pre` is set (Raft §9.6)."""
 
     term: Positive
-    """The candidate's term; with `pre`, the term in which it would be a candidate."""
+    """The candidate's term or, for a pre-vote, the term in which the sender would stand for election."""
     last_position: Number
     last_term: Number
     pre: bool = False
     transfer: bool = False
-    """Whether the leader requested this election. If so, members vote despite a live leader (Raft §4.2.3)."""
+    """Whether the leader requested this election.
+
+    If so, members vote despite a live leader (Raft §4.2.3).
+    """
 
 
 class RequestVoteReply(WireStruct, tag="vote", frozen=True):
     """The reply to a `RequestVote`."""
 
     term: Number
-    """The voter's current term. The candidate adopts a higher term even if the vote is refused."""
+    """The voter's current term.
+
+    The candidate adopts a higher term even if the vote is refused.
+    """
     asked: Number
     """The term in the request."""
     granted: bool
@@ -56,7 +67,7 @@ class RequestVoteReply(WireStruct, tag="vote", frozen=True):
 
 
 class TimeoutNow(WireStruct, tag="timeout-now", frozen=True):
-    """The leader tells the target of a leadership transfer to start an election (Raft §3.10)."""
+    """The leader's instruction to the target of a leadership transfer to start an election (Raft §3.10)."""
 
     term: Positive
 
@@ -65,7 +76,10 @@ class TimeoutNow(WireStruct, tag="timeout-now", frozen=True):
 
 
 class AppendEntries(WireStruct, tag="append-entries", frozen=True):
-    """The leader's entries after a position; a heartbeat if there are none."""
+    """The leader's request to append entries after `previous_position`.
+
+    A message without entries serves as a heartbeat.
+    """
 
     term: Positive
     previous_position: Number
@@ -75,7 +89,10 @@ class AppendEntries(WireStruct, tag="append-entries", frozen=True):
     commit: Number
     """The leader's commit index."""
     round: Number
-    """Heartbeat round number. A reply confirms that the sender was still the leader in this round (Raft §6.4)."""
+    """Heartbeat round number.
+
+    A reply confirms that the sender was still the leader in this round (Raft §6.4).
+    """
 
 
 class AppendAccepted(WireStruct, tag="append-accepted", frozen=True):
@@ -84,11 +101,11 @@ class AppendAccepted(WireStruct, tag="append-accepted", frozen=True):
     term: Positive
     position: Number
     round: Number
-    """Newest round that the sender has received."""
+    """Latest heartbeat round that the sender has received."""
 
 
 class AppendRejected(WireStruct, tag="append-rejected", frozen=True):
-    """The sender's log differs from the leader's at `previous_position`, or the sender is in a later term."""
+    """A follower's rejection of AppendEntries, caused by a log mismatch or a stale term."""
 
     term: Positive
     position: Number
@@ -101,11 +118,11 @@ class AppendRejected(WireStruct, tag="append-rejected", frozen=True):
 
 
 class SnapshotNeeded(WireStruct, tag="snapshot-needed", frozen=True):
-    """Notice that the receiver must catch up, because the leader compacted entries that it lacks (Raft §5)."""
+    """Notice that a follower must catch up, because the leader has compacted the missing entries (Raft §5)."""
 
     term: Positive
     position: Number
-    """The leader's log begins after this position; everything up to it is committed."""
+    """The last compacted log position, up to which all entries are committed."""
     round: Number
 
 
@@ -113,7 +130,7 @@ class SnapshotNeeded(WireStruct, tag="snapshot-needed", frozen=True):
 
 
 class ReadIndex(WireStruct, tag="read-index", frozen=True):
-    """A follower's request for the read index: the position it must execute before serving its reads."""
+    """A follower's request for the log position that must be executed before its pending reads are served."""
 
     term: Positive
     incarnation: Number
@@ -122,7 +139,7 @@ class ReadIndex(WireStruct, tag="read-index", frozen=True):
 
 
 class ReadIndexReply(WireStruct, tag="read-index-reply", frozen=True):
-    """The reply of a leader that has confirmed its leadership."""
+    """The reply to `ReadIndex`, sent after the leader has confirmed its leadership."""
 
     term: Positive
     incarnation: Number
@@ -148,7 +165,10 @@ RaftMessage = (
 
 
 class HardState(WireStruct, tag="hard-state", frozen=True):
-    """Term and vote in one record: with two records, a crash between them would allow a second vote."""
+    """Record of the current term and vote.
+
+    Both are stored in one record, because a crash between two separate writes could allow a second vote.
+    """
 
     term: int
     vote: ReplicaIndex | None
@@ -158,7 +178,10 @@ class Appended(WireStruct, tag="appended", frozen=True):
     """Record of appended entries, which replace any existing entries at or after `position`."""
 
     position: int
-    """Position of the first entry. If the log ends before it, the entries between were committed and skipped."""
+    """Log position of the first appended entry.
+
+    If this position leaves a gap in the log, the missing entries were committed and obtained through catch-up.
+    """
     previous_term: int
     """Term of the entry before `position`, or 0 if unknown."""
     entries: tuple[LogEntry, ...]
@@ -176,7 +199,7 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     term: int
     vote: ReplicaIndex | None
     position: int
-    """The log begins after this position; everything up to it is committed."""
+    """The last compacted log position, up to which all entries are committed."""
     position_term: int
     """Term of the entry at `position`, or 0 if unknown."""
     highest_term: int

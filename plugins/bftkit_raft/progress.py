@@ -1,4 +1,4 @@
-"""A leader's view of each follower: how far the logs match, and which entries are in flight (Raft §10.2.1)."""
+"""The leader's record of each follower's replication progress (Raft §10.2.1)."""
 
 from collections import deque
 from enum import Enum
@@ -8,11 +8,11 @@ from bftkit_raft.config import ENTRY_BYTES
 from bftkit_raft.messages import LogEntry
 
 STALLED_TICKS = 2
-"""After this many heartbeats without a new acknowledgement, entries in flight count as lost."""
+"""Number of heartbeats without a new acknowledgement after which in-flight entries are considered lost."""
 
 
 class Mode(Enum):
-    """How the leader sends to a follower."""
+    """The leader's replication mode for a follower."""
 
     PROBE = "probe"
     """The match position is unknown, so the leader sends one message at a time."""
@@ -23,7 +23,10 @@ class Mode(Enum):
 
 
 class Progress:
-    """Replication progress of one member. The leader tracks its own disk writes in the same way."""
+    """Replication progress of one member.
+
+    The leader tracks its own disk writes in the same way.
+    """
 
     __slots__ = (
         "_bytes",
@@ -63,17 +66,17 @@ class Progress:
         self._bytes = 0
 
     def sent(self, last: int, size: int) -> None:
-        """Record entries up to a position as in flight."""
+        """Record that a message of `size` bytes, with entries up to position `last`, is in flight."""
         self._in_flight.append((last, size))
         self._bytes += size
         self.next = last + 1
 
     def is_full(self, messages: int, size: int) -> bool:
-        """Return whether this many messages or bytes are in flight."""
+        """Return whether the data in flight has reached the limit of `messages` messages or `size` bytes."""
         return len(self._in_flight) >= messages or self._bytes >= size
 
     def accepted(self, position: int) -> bool:
-        """Record an acknowledgement up to a position; return whether it is new."""
+        """Record an acknowledgement up to `position`, and return whether the match position advanced."""
         self.probe_sent = False
         while self._in_flight and self._in_flight[0][0] <= position:
             self._bytes -= self._in_flight.popleft()[1]

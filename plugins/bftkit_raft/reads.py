@@ -11,13 +11,19 @@ from bftkit_raft.replication import next_round
 from bftkit_raft.state import Confirmation, RequestedReadIndex, State
 
 MAX_WAITING_READS = 4_096
-"""Maximum number of local reads waiting for a read index. Additional reads are dropped."""
+"""Maximum number of local reads waiting for a read index.
+
+Additional reads are dropped.
+"""
 REQUESTS_KEPT = 4
-"""Maximum number of queued read index requests per follower. A correct follower has only one outstanding."""
+"""Maximum number of queued read index requests per follower.
+
+A correct follower has only one outstanding.
+"""
 
 
 def on_read(state: State, event: ReadIndexRequest) -> list[EngineOutput]:
-    """Queue a read; it is served or sent to the leader at the end of the step."""
+    """Queue a local read, to be processed at the end of the step."""
     if state.sealed is None and state.reads.count < MAX_WAITING_READS:
         state.reads.tokens.append(event.token)
     return []
@@ -27,7 +33,7 @@ def on_read(state: State, event: ReadIndexRequest) -> list[EngineOutput]:
 
 
 def on_read_index(state: State, event: Received) -> list[EngineOutput]:
-    """Queue a follower's request for the next round, unless it is queued already."""
+    """Queue a follower's read index request for the next heartbeat round, ignoring duplicates."""
     message: ReadIndex = event.message
     request = (event.sender, message.incarnation, message.number)
     requests = state.reads.requests
@@ -38,7 +44,7 @@ def on_read_index(state: State, event: Received) -> list[EngineOutput]:
 
 
 def serve_reads(state: State, out: list[EngineOutput]) -> None:
-    """Serve confirmed reads and start a heartbeat round for queued reads. Called after each step."""
+    """Serve confirmed reads and start a heartbeat round for queued reads."""
     reads = state.reads
     if state.options.lease_reads:
         renew_lease(state)
@@ -68,18 +74,18 @@ def may_read(state: State) -> bool:
 
 
 def is_confirmed(state: State, round_: int) -> bool:
-    """Return whether a quorum has replied to a round or to a later one, and so confirmed the leader."""
+    """Return whether a quorum has confirmed the leader by replying to heartbeat round `round_` or later."""
     return quorum_round(state) >= round_
 
 
 def quorum_round(state: State) -> int:
-    """Return the newest round to which a quorum has replied; the leader counts for each round."""
+    """Return the latest heartbeat round that a quorum has acknowledged, counting the leader itself."""
     rounds = [state.round if member == state.own else one.round for member, one in enumerate(state.progress)]
     return sorted(rounds, reverse=True)[state.quorum.quorum - 1]
 
 
 def reply(state: State, confirmed: Confirmation, out: list[EngineOutput]) -> None:
-    """Release confirmed reads: each may be served once its replica has executed up to the read index."""
+    """Deliver the confirmed read index to the waiting local reads and followers."""
     for token in confirmed.tokens:
         out.append(ReadIndexReady(token, confirmed.position))
     for follower, incarnation, number in confirmed.requests:
@@ -92,7 +98,7 @@ def reply(state: State, confirmed: Confirmation, out: list[EngineOutput]) -> Non
 
 
 def renew_lease(state: State) -> None:
-    """Extend the lease to the newest round that a quorum has confirmed."""
+    """Renew the leader's lease from the latest heartbeat round that a quorum has confirmed."""
     # The lease counts from when the round was sent. The followers' promise began when they received it; counting from
     # the replies would make the lease outlast that promise.
     reached = quorum_round(state)
@@ -135,7 +141,10 @@ def on_read_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def on_read_index_reply(state: State, event: Received) -> list[EngineOutput]:
-    """Release the reads covered by the outstanding request. Stale and duplicate replies are ignored."""
+    """Release the reads covered by the outstanding request.
+
+    Stale and duplicate replies are ignored.
+    """
     message: ReadIndexReply = event.message
     reads = state.reads
     if reads.sent is None or (message.incarnation, message.number) != (reads.incarnation, reads.sent.number):

@@ -34,7 +34,10 @@ def restore(context: EngineContext, checkpoint: CheckpointCertificate, records: 
 
 
 def start_again(state: State) -> list[EngineOutput]:
-    """Schedule an early pre-vote at startup. A pre-vote does not disrupt an existing leader (Raft §9.6)."""
+    """Schedule an early pre-vote at startup.
+
+    A pre-vote does not disrupt an existing leader (Raft §9.6).
+    """
     options = state.options
     state.quiet_since = state.now + 2 * options.heartbeat_ms - options.election_timeout_ms
     if state.quorum.members == 1 or _is_first_leader(state):

@@ -1,4 +1,6 @@
-"""The leader's side of log replication (Raft §3.5). See `commit.py` for the commit rule.
+"""The leader's side of log replication (Raft §3.5).
+
+See `commit.py` for the commit rule.
 
 Messages to followers are marked `early`, so they are sent in parallel with the leader's disk write (Raft §10.2.1). The
 leader acknowledges its own write with a message to itself, which is delivered once the write is durable.
@@ -61,7 +63,10 @@ def record(state: State, first: int, entries: tuple[LogEntry, ...], out: list[En
 
 
 def next_round(state: State) -> None:
-    """Start a heartbeat round. Replies confirm that this member was still the leader at its start (Raft §6.4)."""
+    """Start a heartbeat round.
+
+    A quorum of replies confirms that this member was still the leader when the round started (Raft §6.4).
+    """
     state.round += 1
     if state.options.lease_reads:
         sent = state.round_sent_at
@@ -71,7 +76,7 @@ def next_round(state: State) -> None:
 
 
 def send_appends(state: State, out: list[EngineOutput]) -> None:
-    """Send at most one message to each follower that needs an update. Called after each step."""
+    """Send at most one message to each follower that needs an update."""
     for peer in state.others:
         progress = state.progress[peer]
         message = message_for(state, progress)
@@ -117,12 +122,12 @@ def send_last_commit(state: State, out: list[EngineOutput]) -> None:
 
 
 def is_due(state: State, progress: Progress) -> bool:
-    """Return whether a follower has not been sent the newest round."""
+    """Return whether the latest heartbeat round has yet to be sent to a follower."""
     return progress.round_sent < state.round
 
 
 def entries_for(state: State, progress: Progress, previous: int, entries: tuple[LogEntry, ...]) -> AppendEntries:
-    """Return an AppendEntries with the entries after a position."""
+    """Build an AppendEntries message for the entries that follow position `previous`."""
     progress.commit_sent = state.commit
     return AppendEntries(state.term, previous, state.log.term_at(previous), entries, state.commit, state.round)
 
@@ -131,7 +136,11 @@ def entries_for(state: State, progress: Progress, previous: int, entries: tuple[
 
 
 def note_reply(state: State, sender: ReplicaIndex, term: int, round_: int) -> Progress | None:
-    """Record a follower's reply; return its progress, or None if this member does not lead the reply's term."""
+    """Record the arrival of a follower's reply.
+
+    Returns:
+        The follower's progress, or None if this member is not the leader in the reply's term.
+    """
     if not state.leads or term != state.term:
         return None
     progress = state.progress[sender]

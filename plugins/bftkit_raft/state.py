@@ -39,7 +39,7 @@ class Role(Enum):
 
 @dataclass(slots=True)
 class RequestedReadIndex:
-    """Reads that wait for a ReadIndexReply."""
+    """Local reads that are waiting for a `ReadIndexReply`."""
 
     number: int
     to: ReplicaIndex
@@ -48,11 +48,11 @@ class RequestedReadIndex:
 
 @dataclass(slots=True)
 class Confirmation:
-    """Reads that a leader may serve once a quorum has replied to a round (Raft §6.4)."""
+    """Reads that the leader may serve once a quorum has replied to a heartbeat round (Raft §6.4)."""
 
     round: int
     position: int
-    """The commit index when the round began, which is the read index."""
+    """The read index, which is the commit index at the start of the heartbeat round."""
     tokens: list[int]
     """The leader's own reads."""
     requests: list[tuple[ReplicaIndex, int, int]]
@@ -77,7 +77,10 @@ class Reads:
     incarnation_is_recorded: bool = False
 
     def requeue(self) -> None:
-        """Requeue all local reads for the next leader. Follower requests are dropped, since followers retry."""
+        """Requeue all local reads for the next leader.
+
+        Follower requests are dropped, since followers retry.
+        """
         if self.confirming is not None:
             self.tokens = self.confirming.tokens + self.tokens
             self.confirming = None
@@ -95,7 +98,7 @@ class Reads:
 
 @dataclass(slots=True)
 class LeadershipTransfer:
-    """A leadership transfer in progress; it ends with the leader's term (Raft §3.10)."""
+    """A leadership transfer in progress (Raft §3.10)."""
 
     target: ReplicaIndex
     since: int
@@ -112,9 +115,12 @@ class State(TimerState):
     low: int
     """Position of the newest stable checkpoint."""
     commit: int
-    """Commit index: the last position that was committed here or learnt from peers."""
+    """The commit index, including any positions obtained through catch-up."""
     pending: PendingBatches
-    """Batches waiting to be appended. Their bodies are stored locally."""
+    """Batches waiting to be appended.
+
+    Their bodies are stored locally.
+    """
     others: tuple[ReplicaIndex, ...]
     """The other members in circular order, starting after this member."""
 
@@ -123,7 +129,7 @@ class State(TimerState):
     role: Role = Role.FOLLOWER
     leader: ReplicaIndex | None = None
     heard_at: int = 0
-    """When the last message of this term's leader arrived."""
+    """Time at which the last message from the current leader arrived."""
     quiet_since: int = 0
     """When the election timer was last reset by a leader's message, a granted vote or a new election."""
     no_vote_until: int = 0
@@ -135,7 +141,7 @@ class State(TimerState):
     ordered: dict[bytes, int] = field(default_factory=dict)
     """The last log position of each batch, by digest."""
     forward_at: dict[bytes, int] = field(default_factory=dict)
-    """For each pending batch, when it is to be forwarded to the leader."""
+    """Time at which to forward each pending batch to the leader."""
 
     matched: int = 0
     leader_commit: int = 0
@@ -145,16 +151,16 @@ class State(TimerState):
     decided_to: int = 0
     """Highest position that a leader reported as compacted, and therefore committed."""
     deferred: list[LogEntry] = field(default_factory=list)
-    """Entries of the leader from `matched + 1` on that wait for batch bodies."""
+    """The leader's entries after `matched` that cannot be appended until missing batch bodies arrive."""
 
     progress: list[Progress] = field(default_factory=list)
     """Replication progress of every member, including this one (leader only)."""
     round: int = 0
     """Latest heartbeat round in this term (leader only)."""
     round_sent_at: deque[tuple[int, int]] = field(default_factory=deque)
-    """Rounds that may still extend the lease, with the time at which each was sent."""
+    """Heartbeat rounds that may still extend the lease, each with its send time."""
     lease_from: int | None = None
-    """When the newest confirmed round was sent; None without a lease."""
+    """Send time of the latest confirmed heartbeat round, or None if the leader has no lease."""
     lease_is_over: bool = False
     """Whether TimeoutNow was sent in this term, which disables leases for the rest of the term."""
     term_begin: int = 0
@@ -191,7 +197,7 @@ class State(TimerState):
                 self.forward_at.pop(ref.digest, None)
 
     def truncate(self, position: int) -> None:
-        """Delete the entries from a position on; their batches become pending again."""
+        """Delete the entries at and after `position`, and requeue their batches."""
         dropped = self.log.cut(position)
         for place, entry in enumerate(dropped, position):
             for ref in entry.refs:
@@ -205,14 +211,17 @@ class State(TimerState):
             self.forward_at[ref.digest] = self.now + self.options.relay_after_ms
 
     def discard(self, digest: bytes) -> None:
-        """Discard a batch that was committed by other means, unless an entry of the log contains it."""
+        """Drop an already committed batch from the pending queue.
+
+        The batch stays in `held` if a log entry still refers to the batch.
+        """
         if self.pending.discard(digest) is not None:
             self.forward_at.pop(digest, None)
         if digest not in self.ordered:
             self.held.pop(digest, None)
 
     def discard_through(self, position: int) -> None:
-        """Discard the batches of entries up to a position; those of uncommitted entries become pending again."""
+        """Release the batches in all entries up to `position`, requeuing the batches from uncommitted entries."""
         log = self.log
         for place in range(max(log.base, self.low) + 1, min(position, log.last) + 1):
             for ref in log.entry(place).refs:

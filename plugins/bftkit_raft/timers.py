@@ -31,7 +31,7 @@ READ_AGAIN_HEARTBEATS = 4
 
 
 def arm_timers(state: State, out: list[EngineOutput]) -> None:
-    """Start the timers that are needed now, and stop the others; called after each step."""
+    """Start the timers that are needed after a step, and cancel all other timers."""
     alive, leads, armed, options = state.sealed is None, state.leads, state.armed, state.options
     if alive and leads and state.quorum.members > 1:
         if HEARTBEAT not in armed:

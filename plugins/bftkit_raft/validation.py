@@ -90,7 +90,7 @@ _CHECKS: dict[type, Callable[[EngineContext, Any], str | None]] = {
 
 
 def claims(sender: ReplicaIndex, message: RaftMessage) -> Iterable[MemberSignature]:
-    """Return the signatures in a message: none, since the channel authenticates the sender."""
+    """Return no signatures, because Raft relies on the connection to authenticate the sender."""
     return ()
 
 
@@ -110,12 +110,12 @@ def routing_key(message: RaftMessage) -> bytes:
 
 
 def proof_of_term(term: int) -> CommitProof:
-    """Return the proof of a committed entry: its term, without votes."""
+    """Return the commit proof for an entry, which consists only of the entry's term."""
     return CommitProof(None, canonical(term))
 
 
 def term_of_proof(proof: CommitProof) -> int:
-    """Return the term in the proof of a committed entry; 0 if it has none."""
+    """Return the term stored in a commit proof, or 0 if the proof is malformed."""
     try:
         term = _terms.decode(proof.links)
     except DECODE_ERRORS:
@@ -124,7 +124,10 @@ def term_of_proof(proof: CommitProof) -> int:
 
 
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
-    """Return why a commit proof is malformed, or None. The crash fault model requires no votes in a proof."""
+    """Return why a commit proof is malformed, or None.
+
+    The crash fault model requires no votes in a proof.
+    """
     if entry.proof.certificate is not None:
         return "a Raft commit proof must contain no votes"
     if term_of_proof(entry.proof) == 0:

@@ -1,4 +1,7 @@
-"""Entry point of `bftkit` and `python -m bftkit`. It works without the `cli` extra, so it can report its absence."""
+"""Entry point for `bftkit` and `python -m bftkit`.
+
+This module does not depend on the `cli` extra, so that a missing extra produces a helpful error.
+"""
 
 import gc
 import json

@@ -58,11 +58,14 @@ class ConfigurationError(BftkitError):
 
 
 class KeyUnavailable(ConfigurationError):
-    """An HSM key cannot sign because the token, the key or the PIN is unavailable. The next call retries."""
+    """An HSM key cannot sign because the token, the key or the PIN is unavailable.
+
+    The next call retries.
+    """
 
 
 class TemporaryProblem(ConfigurationError):
-    """A configured resource is temporarily unavailable: for example, a port is in use or a volume is not mounted."""
+    """A configured resource is temporarily unavailable, such as a port in use or an unmounted volume."""
 
 
 class EngineError(BftkitError):
@@ -88,7 +91,10 @@ class CorruptLog(StorageError):
 
 
 class StateDamaged(StorageError):
-    """A typed application's state does not match its root hash. The node fetches it from peers when it restarts."""
+    """A typed application's state does not match its root hash.
+
+    After a restart, the node fetches the state from its peers.
+    """
 
 
 class StorageFull(StorageError):
@@ -127,7 +133,7 @@ class HandshakeRefused(WireError):
         self.reason = reason
         """Human-readable reason for the refusal."""
         self.key = key
-        """A machine-readable refusal code, or the settings that differ; may be empty."""
+        """An optional machine-readable refusal code, or a description of the settings that differ."""
 
 
 class ApplicationError(BftkitError):
@@ -145,7 +151,9 @@ class ClientError(BftkitError):
     """Base class for the exceptions raised by `submit` and `query`."""
 
     failures: "Mapping[int, ClientError]" = MappingProxyType({})
-    """For `submit_many`, the error of each failed command, by index. All other commands were executed.
+    """For `submit_many`, the error of each failed command, by index.
+
+    All other commands were executed.
 
     Empty if the call failed as a whole.
     """
@@ -162,13 +170,22 @@ class ActivityCode(StrEnum):
     STATES_DIFFER = "states_differ"
     """The members' states have diverged, and no state has a quorum."""
     REPLAYING = "replaying"
-    """The node is replaying its log after a restart. Progress is measured in positions."""
+    """The node is replaying its log after a restart.
+
+    Progress is measured in positions.
+    """
     FETCHING_SNAPSHOT = "fetching_snapshot"
-    """The node is downloading a snapshot. Progress is measured in chunks."""
+    """The node is downloading a snapshot.
+
+    Progress is measured in chunks.
+    """
     NO_QUORUM = "no_quorum"
     """The node is in contact with too few members."""
     CATCHING_UP = "catching_up"
-    """The node lags behind. Progress compares its log position with the group's."""
+    """The node lags behind.
+
+    Progress compares its log position with the group's.
+    """
     IN_DOUBT = "in_doubt"
     """Other members have yet to confirm the node's epoch, state or log."""
     LEARNING = "learning"
@@ -181,7 +198,10 @@ _Progress = Annotated[int, Meta(gt=-(2**53), lt=2**53)]  # `bftkit.core.bounds.I
 
 
 class Activity(msgspec.Struct, frozen=True, gc=False):
-    """What a node is doing while it is not ready. Branch on `code`, and display `text`."""
+    """What a node is doing while it is not ready.
+
+    Branch on `code`, and display `text`.
+    """
 
     code: ActivityCode
     text: Annotated[str, Meta(max_length=1 << 20)]
@@ -204,7 +224,7 @@ class NotReady(ClientError):
         self.activity: Activity | None = activity
         """What the node is doing, if the call was made on a `Node` and the reason is known."""
         self.is_final: bool = is_final or (activity is not None and activity.code is ActivityCode.STOPPED)
-        """Whether retrying is pointless: the client or node is closed, has failed, or cannot be used by the caller."""
+        """Whether retrying is pointless because the client or node is closed, has failed, or cannot be used here."""
 
 
 class HistoryTrimmed(ClientError):
@@ -220,7 +240,10 @@ class HistoryTrimmed(ClientError):
         self.height: int = height
         """Height of the requested block."""
         self.oldest: int = oldest
-        """The next height that is or will be available. Pass ``after=oldest - 1`` to resume there."""
+        """The next height that is or will be available.
+
+        Pass ``after=oldest - 1`` to resume there.
+        """
 
     def __str__(self) -> str:
         return (
@@ -245,7 +268,10 @@ class HistoryLost(HistoryTrimmed):
         super().__init__(height, oldest)
         self.args: tuple[int, ...] = (height, oldest, backup_blocks)
         self.backup_blocks: int = backup_blocks
-        """How many blocks survived: the backup's height modulo 10**12. It is 0 if the cluster was not restored."""
+        """Number of blocks that the restored backup covers, or 0 if the cluster was not restored.
+
+        The number equals the backup's height modulo 10**12.
+        """
 
     def __str__(self) -> str:
         cause = "is unavailable because the cluster was restored from a backup"
@@ -260,7 +286,9 @@ class HistoryLost(HistoryTrimmed):
 
 
 class Overloaded(ClientError):
-    """The cluster is overloaded. The command was not accepted and can safely be resubmitted.
+    """The cluster is overloaded.
+
+    The command was not accepted and can safely be resubmitted.
 
     Args:
         message: The error message.
@@ -313,7 +341,9 @@ class CommandFailed(ClientError):
 
 
 class OutcomeUnknown(ClientError):
-    """No result was received. The command may or may not have been executed.
+    """No result was received.
+
+    The command may or may not have been executed.
 
     Args:
         command_id: The id to pass to `resubmit`.
@@ -331,7 +361,7 @@ class OutcomeUnknown(ClientError):
         )
         super().__init__(f"command {command_id} has no result: {reason}; {advice}")
         self.command_id = command_id
-        """Pass this id to `resubmit` to keep waiting. The command executes at most once."""
+        """The id to pass to `resubmit` to keep waiting without executing the command twice."""
         self.reason = reason
         """Human-readable reason for the missing result."""
         self.is_final = is_final

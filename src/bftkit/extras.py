@@ -21,7 +21,7 @@ EXTRAS = {
 
 
 def needs(feature: str, module: str) -> str:
-    """Return the message for a feature whose module is missing, with the command that installs it."""
+    """Return an error message that explains how to install a module that a feature requires."""
     return f"{feature} needs {module}, which is not installed: pip install 'bftkit[{EXTRAS[module]}]'"
 
 

@@ -20,7 +20,7 @@ from bftkit.errors import EngineError
 from bftkit.extras import EXTRAS, needs
 
 ENTRY_POINT_GROUP = "bftkit"
-"""Entry-point group of engines."""
+"""The entry point group under which engine plugins register."""
 
 
 hookspec: pluggy.HookspecMarker = pluggy.HookspecMarker("bftkit")
@@ -71,7 +71,7 @@ def load_engine(name: str) -> EngineSpec:
 
 
 def _find(name: str) -> EntryPoint:
-    """Return the entry point of a plugin; this reads the metadata of all installed packages."""
+    """Find a plugin's entry point by scanning the metadata of all installed packages."""
     points = entry_points(group=ENTRY_POINT_GROUP)
     matching: list[EntryPoint] = [point for point in points if point.name == name]
     if not matching:
@@ -93,7 +93,10 @@ def _load(point: EntryPoint) -> EngineSpec:
             raise EngineError(needs(f"engine {name!r}", error.name)) from error
         raise EngineError(f"engine {name!r} cannot be loaded: {error}") from error
     if len(offers) != 1 or not isinstance(offers[0], EngineSpec) or offers[0].name != name:
-        raise EngineError(f"plugin {name!r} does not provide exactly one engine of that name")
+        raise EngineError(
+            f"plugin {name!r} does not provide exactly one engine of that name; "
+            f"its `bftkit_engine` hook must return an EngineSpec with name={name!r}"
+        )
     return offers[0]
 
 
@@ -112,7 +115,10 @@ def _import(point: EntryPoint) -> Any:
 
 
 _FOUND: dict[tuple[str, ...], EntryPoint] = {}
-"""Cache of entry points by engine name and `sys.path`. A lookup takes longer than opening a client."""
+"""Cache of entry points, keyed by engine name and `sys.path`.
+
+Entry points are cached because a lookup would otherwise dominate the time needed to open a client.
+"""
 
 
 class _LazyEngines(Mapping[str, EngineSpec]):

@@ -21,22 +21,34 @@ REF_BYTES = 111
 """Upper limit for the encoded size of a reference that `ref_problem` accepts."""
 
 BATCH_US = 150
-"""Fixed cost of storing, ordering and executing a batch, in microseconds. Profiled with single-request batches."""
+"""Fixed cost of storing, ordering and executing a batch, in microseconds.
+
+The value was measured with single-request batches.
+"""
 
 REQUEST_US = 80
-"""Fixed cost of verifying, executing and answering a request, in microseconds. Measured with failing reads."""
+"""Fixed cost of verifying, executing and answering a request, in microseconds.
+
+The value was measured with reads that fail.
+"""
 
 STORED_BYTES_PER_US = 64
 """Number of batch bytes that a member can receive, log, decode, execute and delete per microsecond."""
 
 COMMAND_BYTES = 128
-"""Minimum size charged for a command, in bytes. It approximates the execution cost in a trivial state machine."""
+"""Minimum size charged for a command, in bytes.
+
+It approximates the execution cost in a trivial state machine.
+"""
 
 FULL_US = 10_000
 """Cost of a full batch in microseconds: about 120 requests, 4,800 short commands, or 512 KiB."""
 
 MAX_ENVELOPE_COMMANDS = 4_096
-"""Maximum number of commands that a client may sign together. This many short commands fit in a full batch."""
+"""Maximum number of commands that a client may sign in one request.
+
+A full batch has room for this many short commands.
+"""
 
 MAX_TIME_MS = 253_402_300_799_999
 """Maximum timestamp of a batch: the end of the year 9999, which is the limit of `datetime`."""
@@ -51,7 +63,7 @@ MAX_REFS = 1_024
 """Maximum number of batches at one position, for any engine."""
 
 TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
-"""A Unix timestamp in milliseconds that `datetime` can represent; 0 means no timestamp."""
+"""A Unix timestamp in milliseconds that `datetime` can represent, or 0 for no timestamp."""
 
 ReadingMs = Annotated[int, Meta(ge=1, le=MAX_TIME_MS)]
 """A wall-clock reading, as a Unix timestamp in milliseconds."""
@@ -65,32 +77,41 @@ _Count = Annotated[int, Meta(ge=0, lt=2**32)]  # `REF_BYTES` allows five bytes f
 # `gc=False` here and in the messages: these objects cannot be part of a reference cycle, so the garbage collector need
 # not track the many thousands of them that a loaded replica holds.
 class BatchRef(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The identity and size of a batch. Engines order these references, never the commands."""
+    """The identity and size of a batch.
+
+    Engines order these references, never the commands.
+    """
 
     digest: Digest
     """SHA-256 over the other fields, 32 bytes."""
     origin: ReplicaIndex
     """The member that created the batch."""
     count: _Count
-    """Number of commands according to the header; 0 for a batch that only fills a log position."""
+    """Number of commands declared in the header, or 0 for a batch that only fills a log position."""
     size: _Count
     """Length of the blob in bytes."""
     control: bool = False
     """Whether the batch contains a single reconfiguration command for the replica, instead of client requests."""
     epoch: _Count = 0
-    """The epoch in which the batch was created. Only this epoch can order it."""
+    """The epoch in which the batch was created, which is the only epoch that can order the batch."""
     number: Number = 0
-    """Sequence number per origin and epoch, starting at 1. At most one batch with each number takes effect."""
+    """Sequence number per origin and epoch, starting at 1.
+
+    At most one batch with each number takes effect.
+    """
     content: OptionalDigest = b""
-    """SHA-256 over header and blob."""
+    """SHA-256 digest of the batch's header and blob."""
     reads: bool = False
-    """Whether the batch contains only reads. Such a batch changes no state and is not assigned a height."""
+    """Whether the batch contains only reads.
+
+    Such a batch changes no state and is not assigned a height.
+    """
     time_ms: TimeMs = 0
-    """The earliest clock reading in the header, in Unix milliseconds; 0 if there are no readings."""
+    """The earliest clock reading in the header, in Unix milliseconds, or 0 if there are no readings."""
 
 
 Refs = Annotated[tuple[BatchRef, ...], Meta(max_length=MAX_REFS)]
-"""The batches at one position."""
+"""The batch references ordered at one log position."""
 
 
 class SignedReading(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -102,7 +123,10 @@ class SignedReading(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """First part of a batch body; `BatchRef` explains the fields."""
+    """The header that precedes the blob in a batch body.
+
+    See `BatchRef` for the fields that both types share.
+    """
 
     epoch: _Count
     origin: ReplicaIndex
@@ -111,10 +135,10 @@ class BatchHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     number: Number = 0
     # The digest covers the signature, so a member that relays a batch cannot replace it.
     signature: RunSignature = b""
-    """The origin's signature over `batch_statement`; empty in a crash-tolerant epoch."""
+    """The origin's signature over `batch_statement`, or empty in a crash-tolerant epoch."""
     reads: bool = False
     readings: Annotated[tuple[SignedReading, ...], Meta(max_length=MAX_READINGS)] = ()
-    """Clock readings from f + 1 members, sorted by index; empty if the batch does not advance the agreed time."""
+    """Clock readings from f + 1 members, sorted by index, or empty if the batch does not advance the agreed time."""
 
 
 # Replica and engine only handle references. The node keeps the bodies, in memory or in its log.
@@ -133,11 +157,17 @@ class CommittedBatch(msgspec.Struct, frozen=True, gc=False):
 
     epoch: int
     height: int
-    """The batch's block height. Heights start at 1, increase by one per batch, and continue across epochs."""
+    """The batch's block height.
+
+    Heights start at 1, increase by one per batch, and continue across epochs.
+    """
     commands: list[bytes]
     """The commands as clients submitted them, in the order in which to execute them."""
     clients: tuple[tuple[bytes, int], ...] = ()
-    """The senders of `commands`, as pairs of public key and number of consecutive commands; empty if not needed."""
+    """The senders of `commands`, as pairs of public key and number of consecutive commands.
+
+    The tuple is empty if the application does not need the senders.
+    """
     application_version: int = 1
     """The active application version."""
     limits: Limits = Limits()
@@ -262,7 +292,7 @@ def _body(fields: BatchHeader, header: bytes, blob: bytes | memoryview) -> Batch
 
 
 def matches_digest(ref: BatchRef) -> bool:
-    """Check that a batch reference is self-consistent. This does not require the body.
+    """Check that a batch reference's digest matches its other fields.
 
     Args:
         ref: The reference to check.

@@ -6,7 +6,7 @@ from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 
 SMALL_PROPOSAL_BYTES = 8_192
-"""A leader proposes immediately while the batches in flight total fewer bytes than this."""
+"""Total size of in-flight batches below which a leader proposes without waiting for more batches."""
 
 
 class PendingBatches:

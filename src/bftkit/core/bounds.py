@@ -53,7 +53,7 @@ PublicKey = Annotated[bytes, Meta(min_length=PUBLIC_KEY_BYTES, max_length=PUBLIC
 """A raw Ed25519 public key."""
 
 Signature = Annotated[bytes, Meta(max_length=SIGNATURE_BYTES)]
-"""An Ed25519 signature. It is empty until the message is signed; a short one fails verification."""
+"""An Ed25519 signature, or empty bytes in a message that has not been signed yet."""
 
 RunSignature = Annotated[bytes, Meta(max_length=RUN_SIGNATURE_BYTES)]
 """A `Signature`, or the signature of a run key with its certificate."""
@@ -65,7 +65,10 @@ Name = Annotated[str, Meta(max_length=MAX_NAME)]
 """An identifier of at most `MAX_NAME` characters."""
 
 Text = Annotated[str, Meta(max_length=MAX_TEXT)]
-"""A human-readable message. Use `clipped` to make an arbitrary string fit."""
+"""A human-readable message.
+
+Use `clipped` to make an arbitrary string fit.
+"""
 
 LongText = Annotated[str, Meta(max_length=MAX_PAYLOAD_BYTES)]
 """A diagnosis for operators, which may list many members or quote paths."""

@@ -11,7 +11,10 @@ from bftkit.core.ids import MAX_MEMBERS, SIGNATURE_BYTES, ReplicaIndex
 from bftkit.core.statement import MemberSignature, Statement
 
 SchemeSignature = Annotated[bytes, Meta(max_length=96)]
-"""A signature in a certificate. An engine may use a scheme other than Ed25519, such as BLS12-381."""
+"""A signature in a certificate.
+
+An engine may use a scheme other than Ed25519, such as BLS12-381.
+"""
 
 
 class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -19,7 +22,10 @@ class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unk
 
     statement: Statement
     bitmap: Bitmap
-    """Bit i % 8 (lowest first) of byte i // 8 is set if member i signed; ceil(n / 8) bytes."""
+    """The set of signers, encoded in ceil(n / 8) bytes.
+
+    If member i signed, bit i % 8 of byte i // 8 is set, counting from the least significant bit.
+    """
     signatures: Annotated[tuple[SchemeSignature, ...], Meta(max_length=MAX_MEMBERS)]
     """One signature for each set bit, in the order of the members."""
 
@@ -49,7 +55,9 @@ class QuorumCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unk
         return tuple(index for index in range(mask.bit_length()) if mask >> index & 1)
 
     def claims(self) -> Iterator[MemberSignature]:
-        """Iterate over the signatures to verify. Call `certificate_problem` first.
+        """Iterate over the signatures to verify.
+
+        Call `certificate_problem` first.
 
         Yields:
             Each signature with its signer and the statement.
@@ -82,7 +90,9 @@ def signers_problem(certificate: QuorumCertificate, membership: Sized, threshold
 
 
 def certificate_problem(certificate: QuorumCertificate, membership: Sized, threshold: int) -> str | None:
-    """Validate a certificate's structure. The caller must still verify the signatures.
+    """Validate a certificate's structure.
+
+    The caller must still verify the signatures.
 
     Args:
         certificate: The certificate to validate.

@@ -1,4 +1,4 @@
-"""The channel: a bounded priority queue that is drained in batches. Also defines the message priorities."""
+"""Message priorities, and a bounded priority channel that is drained in batches."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 from bftkit.errors import ConfigurationError
 
 CONTROL = 0
-"""Priority of votes, checkpoints and epoch changes. It is the highest, because other messages may depend on them."""
+"""The highest priority, used for votes, checkpoints and epoch changes because other messages depend on them."""
 
 PROPOSALS = 1
 """Priority of proposals and batch bodies."""
@@ -16,13 +16,13 @@ CLIENTS = 2
 """Priority of client requests and replies."""
 
 BULK = 3
-"""Priority of state transfer. It is the lowest, because the data can be requested again."""
+"""The lowest priority, used for state transfer because the data can be requested again."""
 
 DRAIN_LIMIT = 1024
 """Default maximum number of items that `PriorityChannel.receive` returns."""
 
 SHARE_DIVISOR = 16
-"""Each priority with waiting items gets at least one sixteenth of a full drain."""
+"""The fraction (1/N) of each `receive` call's limit that is reserved for every priority with queued items."""
 
 T = TypeVar("T")
 
@@ -46,7 +46,7 @@ class PriorityChannel(Generic[T]):
 
     def __init__(self, capacities: Sequence[int], limit: int = DRAIN_LIMIT) -> None:
         if not capacities or min(capacities) < 1:
-            raise ConfigurationError(f"a channel needs one capacity of at least 1 per priority, not {list(capacities)}")
+            raise ConfigurationError(f"a channel needs one or more positive capacities, got {list(capacities)}")
         # Each priority is guaranteed a share of every drain, and all shares together must fit into one.
         if len(capacities) > min(limit, SHARE_DIVISOR):
             raise ConfigurationError(
@@ -88,7 +88,10 @@ class PriorityChannel(Generic[T]):
         return [queue.popleft() for queue, take in zip(self._queues, takes, strict=True) for _ in range(take)]
 
     def _shares(self, depths: Sequence[int]) -> list[int]:
-        """Return how many items to take from each queue: the reserved shares first, then the rest by priority."""
+        """Return how many items to take from each queue.
+
+        Each queue first gets its reserved share, and the remainder is assigned in priority order.
+        """
         takes = [min(depth, self._share) for depth in depths]
         left = self._limit - sum(takes)
         for priority, depth in enumerate(depths):

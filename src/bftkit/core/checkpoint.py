@@ -11,11 +11,14 @@ CHECKPOINT_KIND = "checkpoint"
 """Statement kind of a checkpoint vote."""
 
 GENERATION_SPAN = 10**12
-"""How many heights belong to one generation. Each restore from a backup starts a later generation (decision 0102)."""
-LAST_GENERATION = 900
-"""Maximum generation.
+"""Number of block heights reserved for each cluster generation.
 
-It keeps heights below 10**15, which reconfigurations accept and JavaScript represents exactly.
+Every restore from a backup starts a new generation (decision 0102).
+"""
+LAST_GENERATION = 900
+"""Highest generation that a cluster can reach through restores from backups.
+
+This limit keeps heights below 10**15, so that reconfigurations accept them and JavaScript represents them exactly.
 """
 
 
@@ -47,19 +50,22 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Digests of the replicated state after every position up to `position` was executed."""
 
     position: Number
-    """Position in the log. A new epoch continues after the last position of the previous epoch."""
+    """Position in the log.
+
+    A new epoch continues after the last position of the previous epoch.
+    """
     height: Number
     """Number of batches executed so far, in all epochs, plus `GENERATION_SPAN` times the generation."""
     log_root: Digest
-    """Hash chain over the digests of all executed batches, see `bftkit.core.log.extend_log_root`."""
+    """Hash chain over the digests of all executed batches (see `bftkit.core.log.extend_log_root`)."""
     state_root: Digest
     """Digest of the application's state."""
     sessions_root: Digest
     """Digest of the client sessions and of pending reconfigurations, which are part of the replicated state too."""
     tracks: Payload = b""
-    """The batch numbers that each origin has used in this epoch; see `replica.batching.used_numbers`."""
+    """The batch numbers that each origin has used in this epoch (see `replica.batching.used_numbers`)."""
     commit_hash: Digest = ZERO_DIGEST
-    """Hash chain over all positions, see `bftkit.core.log.extend_commit_hash`."""
+    """Hash chain over all log positions (see `bftkit.core.log.extend_commit_hash`)."""
     snapshot_root: OptionalDigest = b""
     """Merkle root of the snapshot's chunks, if the application encodes its whole state at every checkpoint."""
 
@@ -83,8 +89,9 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 class CheckpointCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """A checkpoint with the signatures of a quorum.
 
-    It allows replicas to delete the log below it, proves a state that is transferred from a peer, and is part of view
-    changes. The first checkpoint of an epoch has no certificate: the genesis of the epoch contains it.
+    A certified checkpoint lets replicas truncate their logs, authenticates a state transferred from a peer, and is
+    included in view changes. An epoch's first checkpoint needs no certificate, because the epoch's genesis contains
+    that checkpoint.
     """
 
     checkpoint: Checkpoint

@@ -29,7 +29,10 @@ MAX_WINDOW_CHECKPOINTS = 8
 """Maximum length of an engine's window, in checkpoint intervals."""
 
 MESSAGE_BYTES = 1_048_576 - 4_096
-"""Maximum size of an encoded engine message. The message and its envelope must fit in a 1 MiB frame."""
+"""Maximum size of an encoded engine message.
+
+The message and its envelope must fit in a 1 MiB frame.
+"""
 
 # Sentinel default of `EngineContext.leaders`; `__post_init__` replaces it with the weighted schedule.
 _BY_WEIGHT = RoundRobin(0)
@@ -43,15 +46,18 @@ class EngineStatus(msgspec.Struct, frozen=True):
     view: int
     """Current term, view or round."""
     leader: ReplicaIndex | None
-    """Leader of the view, if the engine knows it."""
+    """The leader of the current view, or None if the leader is unknown."""
     position: int
-    """Last position that the engine committed or that `CaughtUp` reported to it."""
+    """The last log position that the engine committed or learnt through `CaughtUp`."""
     mode: str
-    """Phase of the protocol in a word or two: "normal", "view change"."""
+    """A short name for the protocol phase, such as "normal" or "view change"."""
     waiting_for: str = ""
-    """A description of the event that the engine is waiting for; empty if nothing is pending."""
+    """A description of the event that the engine is waiting for, or empty if nothing is pending."""
     waiting_on: tuple[ReplicaIndex, ...] = ()
-    """Members whose messages are missing. Leave it empty for checkpoint votes, which the replica tracks itself."""
+    """The members whose messages the engine is waiting for.
+
+    Omit missing checkpoint votes, because the replica tracks those itself.
+    """
     has_voted: bool = True
     """Whether a vote of this member may have contributed to a decision in this epoch, even before a restart.
 
@@ -114,7 +120,9 @@ class ConsensusEngine(Protocol[Message_co]):
         ...
 
     def status(self) -> EngineStatus:
-        """Report the engine's state. The replica may call this between any two steps.
+        """Report the engine's state.
+
+        The replica may call this between any two steps.
 
         Returns:
             The view, the leader, and what the engine is waiting for.
@@ -132,11 +140,17 @@ class EngineContext(msgspec.Struct, frozen=True):
     """Instance of the spec's `options_type`."""
     limits: Limits
     leaders: LeaderSchedule = _BY_WEIGHT
-    """The leader of each view. By default, leadership rotates in proportion to the members' weights."""
+    """The leader of each view.
+
+    By default, leadership rotates in proportion to the members' weights.
+    """
     start: Checkpoint = EMPTY_CHECKPOINT
-    """The previous epoch's final checkpoint. This epoch starts at the following position."""
+    """The previous epoch's final checkpoint.
+
+    This epoch starts at the following position.
+    """
     domain: bytes = b""
-    """Domain separator for all signatures in this epoch; see `statement_bytes`."""
+    """Domain separator for all signatures in this epoch (see `statement_bytes`)."""
 
     @property
     def follows(self) -> bool:
@@ -155,12 +169,18 @@ class EngineContext(msgspec.Struct, frozen=True):
 # a replica that has sent a timeout votes in higher rounds only. A replica that broke this could help to decide two
 # contents for one position.
 class SigningRule(msgspec.Struct, frozen=True):
-    """How signing one kind of statement restricts later signatures. The replica's signing guard enforces the rule."""
+    """A rule for how signing one kind of statement restricts later signatures.
+
+    The replica's double-signing guard enforces the rule.
+    """
 
     guarded: bool = True
     """Whether to refuse statements of this kind below the replica's minimum view, that is, in an abandoned view."""
     raises_floor: int | None = None
-    """Signing this kind in view v raises the minimum view to v + this number; None leaves the minimum as it is."""
+    """Offset from a signed statement's view to the replica's new minimum view.
+
+    If None, signing this kind of statement leaves the minimum view unchanged.
+    """
     decides: bool = False
     """Whether signing this kind of statement implies `EngineStatus.has_voted`.
 
@@ -169,7 +189,9 @@ class SigningRule(msgspec.Struct, frozen=True):
 
 
 def widest_window(context: EngineContext) -> int:
-    """Use the largest window for which replicas keep checkpoint votes; the default `EngineSpec.window`.
+    """Return the largest window for which replicas keep checkpoint votes.
+
+    This function is the default for `EngineSpec.window`.
 
     Args:
         context: The engine's configuration.
@@ -181,7 +203,9 @@ def widest_window(context: EngineContext) -> int:
 
 
 def single_leader(options: Any) -> int:
-    """Require only one live leader for a decision; the default `EngineSpec.consecutive_leaders_needed`.
+    """Declare that one live leader is enough to reach a decision.
+
+    This function is the default for `EngineSpec.consecutive_leaders_needed`.
 
     Args:
         options: Ignored.
@@ -193,7 +217,9 @@ def single_leader(options: Any) -> int:
 
 
 def never_redundant(engine: Any, sender: ReplicaIndex, message: Any) -> bool:
-    """Deliver every message to the engine; the default `EngineSpec.is_redundant`.
+    """Declare that the engine needs every message.
+
+    This function is the default for `EngineSpec.is_redundant`.
 
     Args:
         engine: Ignored.
@@ -207,7 +233,9 @@ def never_redundant(engine: Any, sender: ReplicaIndex, message: Any) -> bool:
 
 
 def no_claims(sender: ReplicaIndex, message: Any) -> Iterable[MemberSignature]:
-    """Declare that messages are unsigned; the default `EngineSpec.claims`.
+    """Declare that the engine's messages are unsigned.
+
+    This function is the default for `EngineSpec.claims`.
 
     Args:
         sender: Ignored.
@@ -220,7 +248,9 @@ def no_claims(sender: ReplicaIndex, message: Any) -> Iterable[MemberSignature]:
 
 
 def single_shard(message: Any) -> bytes:
-    """Route all messages to the same shard; the default `EngineSpec.routing_key`.
+    """Route all messages to the same shard.
+
+    This function is the default for `EngineSpec.routing_key`.
 
     Args:
         message: Ignored.
@@ -232,7 +262,9 @@ def single_shard(message: Any) -> bytes:
 
 
 def empty_proof_problem(context: EngineContext, entry: CommitEntry) -> str | None:
-    """Accept only empty proofs; the default `EngineSpec.commit_problem`.
+    """Accept only empty commit proofs.
+
+    This function is the default for `EngineSpec.commit_problem`.
 
     Members of a crash-tolerant group trust each other's decisions without seeing the votes.
 
@@ -247,7 +279,9 @@ def empty_proof_problem(context: EngineContext, entry: CommitEntry) -> str | Non
 
 
 def certificate_claims(entry: CommitEntry) -> Iterable[MemberSignature]:
-    """List the signatures in a commit certificate; the default `EngineSpec.proof_claims`.
+    """List the signatures in a commit certificate.
+
+    This function is the default for `EngineSpec.proof_claims`.
 
     Args:
         entry: A decided position.
@@ -274,16 +308,20 @@ class EngineSpec(msgspec.Struct, frozen=True):
     name: str
     """Name of the engine in configurations, equal to the name of its entry point."""
     version: str
-    """Version of the protocol. All members of an epoch must run the same one."""
+    """The engine's protocol version, which must be the same on all members of an epoch."""
     fault_model: FaultModel
     messages: Any
-    """Union of the message types: tagged, frozen, array-like Structs. The node encodes and decodes them.
+    """Union of the engine's message types, which must be tagged, frozen, array-like Structs.
 
-    Every field needs a bounded type: see `bftkit.core.bounds`."""
+    Every field needs a bounded type: see `bftkit.core.bounds`.
+    """
     records: Any
     """Union of the types of records in `Persist` outputs."""
     options_type: type[msgspec.Struct]
-    """Struct with a default for each option. Its `__post_init__` may raise ValueError to reject values."""
+    """Struct with a default for each option.
+
+    Its `__post_init__` may raise ValueError to reject values.
+    """
     build: Callable[[EngineContext, Genesis, CheckpointCertificate, Sequence[Any]], "ConsensusEngine[Any]"]
     """Create an engine from the epoch's genesis, the latest stable checkpoint, and the records persisted since.
 
@@ -291,25 +329,33 @@ class EngineSpec(msgspec.Struct, frozen=True):
     every vote that it has cast from the records.
     """
     check: Callable[[EngineContext, ReplicaIndex, Any], str | None]
-    """Return why a message from this sender is malformed, or None. Signatures are verified separately."""
+    """Return why a message from this sender is malformed, or None.
+
+    Signatures are verified separately.
+    """
     references: Callable[[Any], Iterable[BatchRef]]
     """Return every batch that a message refers to."""
     claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]] = no_claims
-    """Return every signed statement in a message, including those in nested certificates. The node verifies them."""
+    """Return every signed statement that the node must verify in a message, including nested certificates."""
     routing_key: Callable[[Any], bytes] = single_shard
     """Return up to 32 bytes that identify the proposal that a message is about.
 
     The sharded message router sends messages with equal keys to the same worker for signature verification.
     """
     commit_problem: Callable[[EngineContext, CommitEntry], str | None] = empty_proof_problem
-    """Return why an entry's proof does not show that its position is decided, or None. The caller verifies
-    signatures."""
+    """Return why an entry's commit proof is invalid, or None if the proof is well-formed.
+
+    The caller verifies the signatures.
+    """
     signing: Mapping[str, SigningRule] = {}
     """The signing rule for each kind of statement that the engine signs."""
     # An engine may use certificates of another kind, for example with one signature for all signers. It verifies these
     # itself in `commit_problem`.
     proof_claims: Callable[[CommitEntry], Iterable[MemberSignature]] = certificate_claims
-    """Return the signatures in an entry's proof that must be verified. `commit_problem` checks everything else."""
+    """Return the signatures in an entry's proof that must be verified.
+
+    `commit_problem` checks everything else.
+    """
     proposals: frozenset[type] = frozenset()
     """Message types that may refer to new batches.
 
@@ -343,8 +389,10 @@ class EngineSpec(msgspec.Struct, frozen=True):
     """Minimum number of members."""
     # Raft thesis §6.4. This needs replicas that trust each other.
     answers_reads: bool = False
-    """Whether a crash-tolerant engine answers `ReadIndexRequest` with `ReadIndexReady`. If not, linearizable reads go
-    through the log."""
+    """Whether a crash-tolerant engine answers `ReadIndexRequest` with `ReadIndexReady`.
+
+    If not, linearizable reads go through the log.
+    """
     voted_position: Callable[[Any], int | None] | None = None
     """Return the highest non-empty position that this member's votes may have helped to decide.
 
@@ -356,7 +404,10 @@ class EngineSpec(msgspec.Struct, frozen=True):
     later one. Without this function, linearizable reads go through the log.
     """
     transfers_lead: bool = False
-    """Whether the engine supports `TransferLeadership`. If so, a leader transfers leadership before it shuts down."""
+    """Whether the engine supports `TransferLeadership`.
+
+    If so, a leader transfers leadership before it shuts down.
+    """
     replaces_leader: bool = True
     """Whether the group keeps making progress after its leader fails.
 
@@ -364,9 +415,15 @@ class EngineSpec(msgspec.Struct, frozen=True):
     this flag and only count members.
     """
     suspects_leaders: bool = False
-    """Whether the engine receives `SuspectLeader`. If not, only its own timeouts replace a slow leader."""
+    """Whether the engine receives `SuspectLeader`.
+
+    If not, only its own timeouts replace a slow leader.
+    """
     skips_away_members: bool = False
-    """Whether the engine receives `MembersAway`. If so, a node notifies the other members before it shuts down."""
+    """Whether the engine receives `MembersAway`.
+
+    If so, a node notifies the other members before it shuts down.
+    """
 
     def __post_init__(self) -> None:
         if unbounded := unbounded_fields(self.messages):
@@ -376,7 +433,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
         if (is_byzantine or self.signing) and self.claims is no_claims:
             raise ValueError(f"{self.name} needs `claims`; otherwise its message signatures are never verified")
         if is_byzantine and self.commit_problem is empty_proof_problem:
-            raise ValueError(f"{self.name} needs `commit_problem`: a Byzantine member could forge decisions")
+            raise ValueError(f"{self.name} needs `commit_problem`; otherwise a member could forge decisions")
         if is_byzantine and self.answers_reads:
             raise ValueError(f"{self.name} cannot set `answers_reads`: a BFT engine must use `voted_position`")
 

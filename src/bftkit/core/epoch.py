@@ -36,30 +36,33 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1 << 20)] = 128
     """Positions between two checkpoints (K in PBFT §4.3)."""
     max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
-    """Maximum number of open client sessions. Opening another session evicts one; see `EvictionOrder`."""
+    """Maximum number of open client sessions. At the limit, a new session evicts another (see `EvictionOrder`)."""
     session_window: Annotated[int, Meta(ge=1, le=MAX_SESSION_WINDOW)] = 65_536
     """How far the sequence numbers of a session may run ahead of the last result that the client acknowledged."""
     session_reply_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 4_194_304
-    """A session's commands are deferred once its unacknowledged results reach this many bytes."""
+    """Total size in bytes of unacknowledged results at which a session's commands are deferred."""
     open_batches: Annotated[int, Meta(ge=1, le=1_024)] = 6
     """Maximum number of batches per member that are waiting to be decided or executed."""
     max_key_bytes: Annotated[int, Meta(ge=1, le=1 << 14)] = 4_096
     """Maximum size of an encoded row key in bytes, including the table name."""
     max_row_bytes: Annotated[int, Meta(ge=1, le=1 << 27)] = 8_388_608
-    """Maximum length of an encoded row, or plain field, of a typed class."""
+    """Maximum encoded size in bytes of a row or plain field in a typed application."""
     max_result_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 16_777_216
-    """Maximum length of the result of a command."""
+    """Maximum size of a command result in bytes."""
     max_answer_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 16_777_216
-    """Maximum length of the answer to a query."""
+    """Maximum size of a query answer in bytes."""
     clock_ms: Annotated[int, Meta(ge=0, le=60_000)] = 250
     """Age in milliseconds at which a member refreshes the clock readings for its batches; 0 disables agreed time."""
 
 
 class Operators(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The keys that may authorize a reconfiguration, and how many of them must sign it."""
+    """The operator keys, and the number of their signatures that a reconfiguration requires."""
 
     keys: Annotated[tuple[PublicKey, ...], Meta(max_length=MAX_MEMBERS)] = ()
-    """Raw Ed25519 public keys. If there are none, only a governing application can reconfigure the group."""
+    """Raw Ed25519 public keys.
+
+    If there are none, only a governing application can reconfigure the group.
+    """
     threshold: Number = 1
 
 
@@ -79,7 +82,10 @@ class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """A revoked client certificate."""
 
     name: Name
-    """The name in the certificate. Sessions held under this name are evicted when `epoch` begins."""
+    """The name in the certificate.
+
+    Sessions held under this name are evicted when `epoch` begins.
+    """
     certificate: Digest
     """SHA-256 of the signed part of the certificate."""
     epoch: Number
@@ -108,21 +114,27 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     limits: Limits = Limits()
     operators: Operators = Operators()
     fallback: Fallback | None = None
-    """The engine that takes over if this epoch decides nothing; None: the members keep trying."""
+    """The engine that takes over if this epoch decides nothing, or None to keep trying with the current engine."""
     # Raft thesis §4.2.1: a new member without the log would increase the quorum size without being able to vote
     # (decision 0025).
     learners: Members = ()
-    """Replicas that follow the log and have no vote. A future member catches up as a learner first."""
+    """Replicas that follow the log and have no vote.
+
+    A future member catches up as a learner first.
+    """
     application: Name = ""
-    """Name of the application that every replica must run; empty to allow any application."""
+    """Name of the application that every replica must run, or an empty string to allow any application."""
     application_version: Number = 1
-    """The active application version. Replicas that do not support it cannot participate in the epoch."""
+    """The active application version, which a replica must support to participate in the epoch."""
     revoked: Annotated[tuple[Revocation, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
     """The revoked client certificates, including those revoked in earlier epochs."""
     governed: Governed | msgspec.UnsetType = msgspec.UNSET
-    """Set if the application may reconfigure the group. It is identical in all epochs, and not encoded if unset."""
+    """The application's permission to reconfigure the group, if granted.
+
+    The value is identical in all epochs, and is omitted from the encoding if unset.
+    """
     first_turn: Number | msgspec.UnsetType = msgspec.UNSET
-    """The epoch's starting offset in the leader schedule. Only groups in a sharded cluster set it."""
+    """The epoch's starting offset in the leader schedule, set only for groups in a sharded cluster."""
 
     @property
     def is_governed(self) -> bool:
@@ -223,7 +235,9 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.structs.replace(self, members=members, learners=learners)
 
     def digest(self) -> bytes:
-        """Hash the configuration. Every signature in the epoch is bound to this digest.
+        """Hash the configuration.
+
+        Every signature in the epoch is bound to this digest.
 
         Returns:
             The 32-byte digest.
@@ -271,15 +285,25 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # The digest covers this field, so a member whose state has diverged signs in a different domain and its votes are
     # invalid.
     start: Checkpoint
-    """The last checkpoint of the previous epoch, or the state of the backup that a cluster was restored from. Positions
-    and heights continue from there."""
+    """The checkpoint from which this epoch's log positions and heights continue.
+
+    This is the previous epoch's last checkpoint or, in a restored cluster's first epoch, the state in the backup.
+    """
     parent: Digest = ZERO_DIGEST
-    """Digest of the previous epoch's genesis; zeros for the first epoch. The first epoch of a restored cluster names
-    the epoch of the backup instead."""
+    """Digest of the previous epoch's genesis, or all zeros for the first epoch.
+
+    In a restored cluster, the first epoch refers to the backup's epoch instead.
+    """
     arguments: Payload | msgspec.UnsetType = msgspec.UNSET
-    """Arguments for the application's `genesis`, as a canonical msgpack map. Only the first epoch may set them."""
+    """Arguments for the application's `genesis`, as a canonical msgpack map.
+
+    Only the first epoch may set them.
+    """
     groups: GroupDigests | msgspec.UnsetType = msgspec.UNSET
-    """The `cluster_digest` of each group in a sharded cluster, by group number. Only the first epoch sets them."""
+    """The `cluster_digest` of each group in a sharded cluster, by group number.
+
+    Only the first epoch sets them.
+    """
 
     @property
     def is_restored(self) -> bool:

@@ -9,14 +9,18 @@ from bftkit.core.ids import canonical
 from bftkit.errors import ConfigurationError
 
 MAX_ARGUMENTS_BYTES = 65_536
-"""Maximum length of the encoded arguments. Every proof and every chain of epochs contains them."""
+"""Maximum size of the encoded genesis arguments, kept small because every proof and epoch chain includes them."""
 
 EncodedArguments = bytes | msgspec.UnsetType
 """The type of `Genesis.arguments`."""
 
 
 def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
-    """Encode genesis arguments; raise ConfigurationError if they are too large or cannot be serialized."""
+    """Encode the genesis arguments as canonical msgpack.
+
+    Raises:
+        ConfigurationError: If the arguments are too large or cannot be serialized.
+    """
     if not arguments:
         return msgspec.UNSET
     try:
@@ -27,11 +31,14 @@ def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
         raise ConfigurationError(f"the genesis arguments cannot be encoded: {error}") from None
     if len(data) > MAX_ARGUMENTS_BYTES:
         raise ConfigurationError(
-            f"the genesis arguments are too large: {len(data):,} bytes, the maximum is {MAX_ARGUMENTS_BYTES:,}"
+            f"the genesis arguments are too large: {len(data):,} bytes, but the maximum is {MAX_ARGUMENTS_BYTES:,}"
         )
     return data
 
 
 def decode_arguments(arguments: EncodedArguments) -> dict[str, Any]:
-    """Decode genesis arguments into a dictionary. The keys of nested dictionaries are sorted."""
+    """Decode genesis arguments into a dictionary.
+
+    The keys of nested dictionaries are sorted.
+    """
     return {} if arguments is msgspec.UNSET else msgspec.msgpack.decode(arguments, type=dict[str, Any])

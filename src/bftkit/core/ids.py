@@ -12,17 +12,23 @@ SIGNATURE_BYTES = 64
 """Length of an Ed25519 signature."""
 
 RUN_SIGNATURE_BYTES = 168
-"""Length of a run key's signature, with its certificate; see `bftkit.protocol.wire.run_key`."""
+"""Length of a run key's signature, with its certificate (see `bftkit.protocol.wire.run_key`)."""
 
 
 PUBLIC_KEY_BYTES = 32
 """Length of an Ed25519 public key."""
 
 PROTOCOL_VERSION = 3
-"""Latest wire protocol version. A connection uses the highest version that both ends support."""
+"""Latest wire protocol version.
+
+A connection uses the highest version that both ends support.
+"""
 
 OLDEST_PROTOCOL_VERSION = 3
-"""Oldest supported wire protocol version. It must not exceed the previous release's `PROTOCOL_VERSION`."""
+"""Oldest supported wire protocol version.
+
+It must not exceed the previous release's `PROTOCOL_VERSION`.
+"""
 
 STATEMENT_VERSION = 1
 """Version of signed statements, and of the rules for valid signatures (see `bftkit.protocol.wire.auth`).
@@ -33,7 +39,10 @@ ZERO_DIGEST = bytes(DIGEST_BYTES)
 """First value of a hash chain."""
 
 MAX_MEMBERS = 256
-"""Maximum number of members in a group. The same limit applies to its learners, and to its operators."""
+"""Maximum number of members in a group.
+
+The same limit applies to its learners, and to its operators.
+"""
 
 MAX_REPLICAS = 2 * MAX_MEMBERS
 """Maximum number of members and learners together."""
@@ -42,7 +51,10 @@ MAX_GROUPS = 256
 """Maximum number of groups in a sharded cluster."""
 
 ReplicaIndex = Annotated[int, msgspec.Meta(ge=0, lt=MAX_REPLICAS)]
-"""A replica's zero-based index in an epoch's membership. The index may change between epochs."""
+"""A replica's zero-based index in an epoch's membership.
+
+The index may change between epochs.
+"""
 
 DECODE_ERRORS = (msgspec.DecodeError, ValueError, RecursionError)
 """All exceptions that msgspec raises for malformed input.

@@ -1,4 +1,7 @@
-"""The inputs of an engine. Each carries `now`, the replica's monotonic clock in milliseconds."""
+"""The inputs that a replica passes to its engine.
+
+Every input carries `now`, the replica's monotonic time in milliseconds.
+"""
 
 from typing import Any
 
@@ -21,13 +24,19 @@ class Received(msgspec.Struct, frozen=True, gc=False):
     message: Any
     """The message, or None if it belongs to another epoch and cannot be decoded."""
     epoch: int | None = None
-    """Epoch of the sender, if the message states it. Engines receive only messages of their own epoch."""
+    """Epoch of the sender, if the message states it.
+
+    Engines receive only messages of their own epoch.
+    """
     counted_in: int | None = None
-    """The epoch whose membership `sender` indexes. The replica may have entered a later epoch in the meantime."""
+    """The epoch whose membership `sender` indexes.
+
+    The replica may have entered a later epoch in the meantime.
+    """
 
 
 class BatchesAvailable(msgspec.Struct, frozen=True, gc=False):
-    """The bodies of these batches are now stored locally.
+    """Notification that the bodies of these batches are now stored locally.
 
     A leader may propose them, and other members start monitoring that they get ordered. An engine that was waiting for
     a body may now vote. Like every output not marked `early`, the vote is sent only after the body is durable.
@@ -54,9 +63,9 @@ class TimerFired(msgspec.Struct, frozen=True, gc=False):
 # PBFT §4.3: a replica that lacks messages below a stable checkpoint fetches the state, so the others need not keep
 # them.
 class CheckpointStable(msgspec.Struct, frozen=True, gc=False):
-    """A quorum certified the state at a position that this replica has executed.
+    """Notification that a quorum has certified the state at a log position that this replica has executed.
 
-    The engine discards everything below it.
+    The engine discards everything below that position.
     """
 
     now: int
@@ -72,20 +81,23 @@ class CaughtUp(msgspec.Struct, frozen=True, gc=False):
     now: int
     position: int
     refs: tuple[BatchRef, ...]
-    """Batches that were decided since the last position of the engine, as far as the replica knows them."""
+    """The batches known to have been decided since the engine's last committed position."""
     proof: CommitProof | None
     """Proof of the decision at `position`, if the replica has one."""
 
 
 class EpochEnded(msgspec.Struct, frozen=True, gc=False):
-    """The epoch ends at this position. The engine orders nothing after it, but still answers lagging members."""
+    """Notification that the epoch ends at `position`.
+
+    The engine orders nothing after this position, but still answers lagging members.
+    """
 
     now: int
     position: int
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, gc=False):
-    """A client wants a linearizable read (Raft §6.4).
+    """A request for the log position at which a linearizable read may be served (Raft §6.4).
 
     The engine answers with `ReadIndexReady` and this `token` once it knows a position that includes every earlier
     write.
@@ -110,14 +122,19 @@ class SuspectLeader(msgspec.Struct, frozen=True, gc=False):
 
 
 class MembersAway(msgspec.Struct, frozen=True, gc=False):
-    """Skip these members as leaders. Each input replaces the previous one; initially, no member is away.
+    """Notification of the members that the engine should skip as leaders.
+
+    Each notification replaces the previous list. Initially, no member is away.
 
     This is only a hint, because a Byzantine member may report a different status to each replica.
     """
 
     now: int
     away: tuple[ReplicaIndex, ...]
-    """Members that announced a shutdown or cannot lead, and have not caught up since. May include this member."""
+    """Members that announced a shutdown or cannot lead, and have not caught up since.
+
+    The list may include the local member.
+    """
     unreachable: tuple[ReplicaIndex, ...] = ()
     """Members that are disconnected from this member, although they may still reach the others.
 
@@ -138,4 +155,4 @@ EngineInput = (
     | SuspectLeader
     | MembersAway
 )
-"""Every input of `ConsensusEngine.step`."""
+"""Union of all input types that `ConsensusEngine.step` accepts."""

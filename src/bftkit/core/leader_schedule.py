@@ -1,4 +1,4 @@
-"""Leader schedules: the leader of each view, round robin or weighted."""
+"""Round-robin and weighted schedules that assign a leader to each view."""
 
 from collections.abc import Sequence
 from typing import Protocol
@@ -9,13 +9,15 @@ from bftkit.core.ids import ReplicaIndex
 
 
 class LeaderSchedule(Protocol):
-    """The leader of each view.
+    """A schedule that assigns a leader to each view.
 
     All members of an epoch must use the same schedule, or they reject each other's proposals.
     """
 
     def leader(self, view: int) -> ReplicaIndex:
-        """Look up the leader of a view. The result must be deterministic.
+        """Look up the leader of a view.
+
+        The result must be deterministic.
 
         Args:
             view: The view, term or round, starting at 0.
@@ -27,14 +29,17 @@ class LeaderSchedule(Protocol):
 
 
 MAX_WEIGHT = 8
-"""Maximum weight of a member. In a group of four or more, it allows at most four consecutive views as leader."""
+"""Maximum weight of a member in the leader schedule.
+
+With this limit, no member of a group of four or more leads more than four consecutive views.
+"""
 
 _SEARCH_STEPS = 500_000
-"""Step limit for checking the liveness of a weighted schedule; about 50 ms of work."""
+"""Step limit for checking the liveness of a weighted schedule (about 50 ms of work)."""
 
 
 class RoundRobin(msgspec.Struct, frozen=True):
-    """Members lead in turn, in the order of their names: p = v mod n (PBFT §4)."""
+    """A schedule in which members lead in name order, so that member v mod n leads view v (PBFT §4)."""
 
     members: int
     """n, the number of voting members."""
@@ -52,10 +57,13 @@ class RoundRobin(msgspec.Struct, frozen=True):
 
 
 class WeightedRoundRobin(msgspec.Struct, frozen=True):
-    """Members lead in a fixed order, which repeats after its last entry."""
+    """A schedule that cycles through a fixed sequence of leaders."""
 
     order: tuple[ReplicaIndex, ...]
-    """The leaders of consecutive views. A member with weight w appears w times."""
+    """The leaders of consecutive views.
+
+    A member with weight w appears w times.
+    """
 
     def leader(self, view: int) -> ReplicaIndex:
         """Look up the leader of a view.
@@ -131,7 +139,7 @@ def _listed(weights: Sequence[int]) -> str:
 
 
 def _may_stop(weights: Sequence[int], faults: int, successive: int) -> bool:
-    """Return whether some set of `faults` members has a turn in every run of `successive` views."""
+    """Return whether `faults` silent members could prevent `successive` consecutive views from having live leaders."""
     members = len(weights)
     # Every weight is at least 1, so each live member leads at some time. One live member is enough if a single view
     # decides.
@@ -154,7 +162,7 @@ def _may_stop(weights: Sequence[int], faults: int, successive: int) -> bool:
 
 
 def _have_hitting_set(runs: list[int], size: int) -> bool:
-    """Return whether `size` members can intersect every run, where a run is a bit mask of its leaders.
+    """Return whether some set of at most `size` members intersects every bit mask of leaders in `runs`.
 
     The search is exponential and runs on the event loop. It therefore gives up after `_SEARCH_STEPS` and returns True,
     which rejects the schedule.

@@ -22,7 +22,14 @@ _REPLY_OVERHEAD_BYTES = 2 << 20
 
 
 def excess(what: str, size: int, limits: Limits, setting: str) -> str:
-    """Format the error for a value that exceeds the limit `setting`; `what` describes the value, as in "a command"."""
+    """Format the error message for a value that exceeds a size limit.
+
+    Args:
+        what: A description of the value, such as "a command".
+        size: The value's size in bytes.
+        limits: The group's limits.
+        setting: The name of the exceeded limit.
+    """
     return (
         f"{what} has {size:,} bytes, and the limit is {getattr(limits, setting):,}: "
         f"`bftkit cluster raise-limits` raises the setting {setting}"

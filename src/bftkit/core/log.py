@@ -26,11 +26,11 @@ class CommitProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class CommitEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A decided position."""
+    """A decided log position, with its batches and commit proof."""
 
     position: Positive
     refs: Refs
-    """Batches in the order of their execution; empty for a null request or an empty block."""
+    """Batches in the order of their execution, or empty for a null request or an empty block."""
     proof: CommitProof
 
 

@@ -30,13 +30,19 @@ def name_problem(name: str) -> str | None:
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A replica's name and key. Addresses are not part of the configuration (decision 0056)."""
+    """A replica's name and key.
+
+    Addresses are not part of the configuration (decision 0056).
+    """
 
     name: Name
     public_key: PublicKey
-    """Raw Ed25519 public key, 32 bytes. It verifies everything that the replica signs."""
+    """The raw 32-byte Ed25519 public key that verifies the replica's signatures."""
     weight: Annotated[int, Meta(ge=1, le=MAX_WEIGHT)] = 1
-    """How often the member leads, compared with the others. Quorums ignore it."""
+    """How often the member leads, relative to the other members.
+
+    Weights do not affect quorums.
+    """
 
 
 Members = Annotated[tuple[Member, ...], Meta(max_length=MAX_MEMBERS)]

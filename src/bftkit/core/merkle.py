@@ -19,7 +19,10 @@ MAX_PATH = 64
 """Maximum number of digests between a chunk and the root."""
 
 ChunkPath = Annotated[tuple[Payload, ...], Meta(max_length=MAX_PATH)]
-"""A chunk's proof: the sibling digests up to the root or, for a typed state, the nodes before and after the chunk."""
+"""The proof that a chunk belongs to a snapshot.
+
+The proof consists of the sibling digests up to the root or, for a typed state, the tree nodes around the chunk.
+"""
 
 
 class MerkleRoot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -28,7 +31,7 @@ class MerkleRoot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     size: Number
     """Length of the data in bytes."""
     chunk_bytes: Positive
-    """Length of each chunk; the last one may be shorter."""
+    """Size in bytes of every chunk except the last, which may be shorter."""
     root: Digest
     """Digest over all chunks, the size and the chunk length."""
 
@@ -101,7 +104,7 @@ def merkle_root_of(parts: Iterable[bytes], chunk_bytes: int) -> MerkleRoot:
 
 
 def parent_node(left: bytes, right: bytes) -> bytes:
-    """Return the parent of two nodes."""
+    """Hash two sibling digests into their parent's digest."""
     # The prefix is the one of RFC 6962 §2.1 for inner nodes.
     return sha256(b"\x01" + left + right).digest()
 

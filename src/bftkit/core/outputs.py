@@ -26,8 +26,11 @@ class Send(msgspec.Struct, frozen=True, gc=False):
     message: Any
     # Raft §10.2.1: the leader sends new entries while it writes them to its own disk. This saves the time of one sync.
     early: bool = False
-    """Whether the message may leave before earlier records are durable. Never set it for a vote, nor for a proposal in
-    a Byzantine group: after a crash the sender could contradict it."""
+    """Whether the message may be sent before earlier records are durable.
+
+    Never set this flag for a vote, or for a proposal in a Byzantine group, because the sender could contradict the
+    message after a crash.
+    """
 
 
 class Broadcast(msgspec.Struct, frozen=True, gc=False):
@@ -35,7 +38,10 @@ class Broadcast(msgspec.Struct, frozen=True, gc=False):
 
     message: Any
     early: bool = False
-    """Whether the message may be sent before earlier records are durable; see `Send.early` for the restrictions."""
+    """Whether the message may be sent before earlier records are durable.
+
+    The restrictions on `Send.early` apply here too.
+    """
 
 
 # Raft Fig. 2 requires a server to persist its term, vote and log entries before it answers an RPC. In a Byzantine
@@ -70,17 +76,23 @@ class CancelTimer(msgspec.Struct, frozen=True, gc=False):
 
 
 class Commit(msgspec.Struct, frozen=True, gc=False):
-    """A position is decided. The engine must commit positions in order and without a gap."""
+    """Report that a log position is decided.
+
+    The engine must commit positions in order and without gaps.
+    """
 
     position: int
     # PBFT §4.4: a new primary fills gaps between the proposals of earlier views with null requests.
     refs: tuple[BatchRef, ...]
-    """The batches in the order in which to execute them; empty for a null request or an empty block."""
+    """The batches in the order in which to execute them, or empty for a null request or an empty block."""
     proof: CommitProof
 
 
 class ReadIndexReady(msgspec.Struct, frozen=True, gc=False):
-    """Answer to `ReadIndexRequest`: the read is linearizable once everything up to `position` has been executed."""
+    """The answer to a `ReadIndexRequest`.
+
+    The read is linearizable once everything up to `position` has been executed.
+    """
 
     token: int
     position: int
@@ -97,7 +109,7 @@ class FetchBatches(msgspec.Struct, frozen=True, gc=False):
     sources: tuple[ReplicaIndex, ...]
     """Members that may have the bodies, in the order in which to try them."""
     proposer: ReplicaIndex | None = None
-    """The member whose new proposal refers to the batches. A Byzantine fault-tolerant engine must set it.
+    """The member whose new proposal refers to the batches, which a Byzantine fault-tolerant engine must specify.
 
     The replica then responds only when fair scheduling admits the batches, and accepts only one version of each batch
     number per proposer.
@@ -133,9 +145,9 @@ class StartCatchUp(msgspec.Struct, frozen=True, gc=False):
 
 
 class Reject(msgspec.Struct, frozen=True, gc=False):
-    """A member sent something that a correct member would not send.
+    """Report that a member sent a message that no correct member would send.
 
-    The replica counts it and reports it to the operator.
+    The replica counts the violation and reports it to the operator.
     """
 
     sender: ReplicaIndex
@@ -144,7 +156,7 @@ class Reject(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReportEquivocation(msgspec.Struct, frozen=True, gc=False):
-    """A member signed two different statements for one slot; `evidence` proves it."""
+    """Report proof that a member signed two conflicting statements for the same slot."""
 
     evidence: Evidence
 
@@ -163,4 +175,4 @@ EngineOutput = (
     | Reject
     | ReportEquivocation
 )
-"""Every output of `ConsensusEngine.step`."""
+"""Union of all output types that `ConsensusEngine.step` returns."""

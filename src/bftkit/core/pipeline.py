@@ -1,4 +1,4 @@
-"""The worker pipeline: route items to shards, queue them in channels, and hand them to workers as jobs.
+"""The worker pipeline, which routes items to shards and hands them to workers as jobs.
 
 Each shard has one bounded `PriorityChannel` and one worker, which runs one job at a time::
 
@@ -24,7 +24,10 @@ class Ticket:
 
     def __init__(self) -> None:
         self.pending: int = 0
-        """Number of items that are queued or running. Items that were skipped or have timed out do not count."""
+        """Number of items that are queued or running.
+
+        Items that were skipped or have timed out do not count.
+        """
 
 
 class _Shard(Generic[T]):
@@ -32,7 +35,7 @@ class _Shard(Generic[T]):
         self.channel: PriorityChannel[tuple[Ticket, T]] = PriorityChannel(capacities, job_items)
         self.running: list[Ticket] = []
         self.deadline: int | None = None
-        """When the running job times out; None while the worker is idle."""
+        """When the running job times out, or None while the worker is idle."""
         self.timed_out = False
 
     def release(self) -> None:
@@ -43,7 +46,7 @@ class _Shard(Generic[T]):
 
 
 class WorkerPipeline(Generic[T]):
-    """The worker pipeline: distributes items over workers, with one bounded channel per worker.
+    """A pipeline that distributes items across workers, with one bounded channel per worker.
 
     Items with the same routing key go to the same worker. Delivery is best effort: the pipeline skips an item if its
     channel is full or its worker has timed out. Use it for work that the caller can also do itself.

@@ -1,4 +1,4 @@
-"""Fault thresholds. No other module computes any.
+"""The fault thresholds and quorum sizes that all other modules use.
 
 Byzantine faults: f = floor((n - 1) / 3) and q = floor((n + f) / 2) + 1, so that two quorums share at least f + 1
 members for every n, including those that are not 3f + 1 (PBFT §3). Crash faults: q is a majority (Raft §5).
@@ -10,7 +10,7 @@ import msgspec
 
 
 class FaultModel(StrEnum):
-    """What faulty members may do."""
+    """The assumption about how faulty members may behave."""
 
     CRASH = "crash"
     """Faulty members stop, and may restart with their durable state intact."""
@@ -19,20 +19,29 @@ class FaultModel(StrEnum):
 
 
 class Quorum(msgspec.Struct, frozen=True):
-    """A group's voting thresholds. Each member counts once, regardless of its weight."""
+    """A group's voting thresholds.
+
+    Each member counts once, regardless of its weight.
+    """
 
     members: int
-    """n: number of members."""
+    """The number of members, n."""
     faults: int
-    """f: number of members that may be faulty."""
+    """The number of members that may be faulty, f."""
     quorum: int
-    """q: number of matching votes needed for a decision. Any two sets of this size share a correct member."""
+    """The number of matching votes that a decision requires, q.
+
+    Any two sets of this size share a correct member.
+    """
     weak: int
     """Number of matching votes that guarantees at least one vote from a correct member."""
 
     @property
     def clocks(self) -> int:
-        """Number of clock readings needed to prove a time: f + 1 in both fault models, as any clock may be wrong."""
+        """Number of clock readings needed to prove a time.
+
+        The number is f + 1 in both fault models, because any clock may be wrong.
+        """
         return self.faults + 1
 
     @classmethod

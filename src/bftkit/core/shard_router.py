@@ -1,4 +1,4 @@
-"""The sharded message router: maps messages to worker shards, and application keys to consensus groups.
+"""The sharded message router, which maps messages to worker shards and application keys to consensus groups.
 
 Neither hash is keyed, so a client can choose keys that all map to one group, and a Byzantine member can choose proposal
 IDs that all map to one shard. This only reduces throughput, because all queues are bounded.
@@ -17,7 +17,10 @@ FNV_OFFSET_BASIS = 0x811C9DC5
 FNV_PRIME = 0x01000193
 
 CACHED_SHARDS = 8192
-"""Size of the routing cache. Votes repeat proposal IDs, and a cache hit takes 0.06 µs instead of 3 µs for hashing."""
+"""Size of the routing cache.
+
+Caching pays off because votes repeat proposal IDs, and a cache hit takes 0.06 µs whereas hashing takes 3 µs.
+"""
 
 
 def fnv1a_32(data: bytes) -> int:
@@ -38,7 +41,10 @@ def shard_of(proposal_id: bytes, shards: int) -> int:
 
 
 def group_of(key: object, groups: int) -> int:
-    """Implement `ShardRouter.group_of`. The mapping determines where rows are stored, so it must never change."""
+    """Map an application key to a consensus group, as described in `ShardRouter.group_of`.
+
+    The mapping must never change, because it determines where rows are stored.
+    """
     while isinstance(key, tuple):
         key = key[0] if key else b""
     if isinstance(key, str):
@@ -48,12 +54,14 @@ def group_of(key: object, groups: int) -> int:
     elif isinstance(key, UUID):
         key = key.bytes
     if not isinstance(key, bytes):
-        raise TypeError(f"a key must be str, bytes, int, UUID, or a tuple starting with one, not {type(key).__name__}")
+        raise TypeError(
+            f"a key must be str, bytes, int, UUID, or a tuple that starts with such a value, not {type(key).__name__}"
+        )
     return int.from_bytes(sha256(key).digest()[:8]) % groups
 
 
 class ShardRouter:
-    """The sharded message router: maps keys to a fixed number of shards, identically in every process.
+    """A router that maps keys to a fixed number of shards, identically in every process.
 
     The `WorkerPipeline` routes messages to workers with `shard_of`. A sharded cluster routes calls to consensus groups
     with `group_of`: ``ShardRouter(4).group_of("eve")``.
@@ -75,7 +83,9 @@ class ShardRouter:
         self._shard = lru_cache(maxsize=CACHED_SHARDS)(shard_of)
 
     def group_of(self, key: ShardKey) -> int:
-        """Map an application key to a consensus group. The mapping is stable across releases.
+        """Map an application key to a consensus group.
+
+        The mapping is stable across releases.
 
         The group is the first 8 bytes of the key's SHA-256, read as a big-endian integer, modulo `count`.
 

@@ -11,7 +11,11 @@ _INDICES = {word: index for index, word in _WORDS.items()}
 
 
 def parse_entry(text: str) -> tuple[int, int]:
-    """Parse a string such as "17/0" or "17/batch" into height and index; raise ValueError if it is malformed."""
+    """Parse a string such as "17/0" or "17/batch" into a height and an index.
+
+    Raises:
+        ValueError: If the string is malformed.
+    """
     height, _, index = text.partition("/")
     return int(height), _INDICES.get(index) or int(index)
 
@@ -22,7 +26,7 @@ def format_entry(height: int, index: int) -> str:
 
 
 def skip_advice(height: int, index: int) -> str:
-    """Return instructions for skipping an entry, to append to the error of a node that stops at it."""
+    """Return instructions for skipping a log entry that has stopped a node."""
     return (
         f'If every member stops there, add "{format_entry(height, index)}" to skip in the section [node] of every '
         "member's file, and start them again"

@@ -16,8 +16,10 @@ from bftkit.core.ids import ReplicaIndex, canonical
 _PREFIX = b"bftkit/statement\x00"
 
 VerifySignature = Callable[[bytes, bytes, bytes], bool]
-"""Return whether a signature is valid. Arguments: public key, signed bytes, signature. The verdict must be the same on
-every replica, because execution depends on it."""
+"""A function that checks a signature, given the public key, the signed bytes and the signature.
+
+The result must be the same on every replica, because execution depends on that result.
+"""
 
 
 SignedBytes = tuple[bytes, bytes, bytes]
@@ -50,17 +52,23 @@ class Statement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """
 
     kind: Name
-    """The type of vote, such as "prepare" or "checkpoint". It must be unique across the engine and the replica."""
+    """The type of vote, such as "prepare" or "checkpoint".
+
+    It must be unique across the engine and the replica.
+    """
     view: Number
-    """Term, view or round; 0 if the kind has none."""
+    """The term, view or round, or 0 if this kind of statement has none."""
     position: Number
-    """Position in the log; 0 if the kind has none."""
+    """The log position, or 0 if this kind of statement has none."""
     content: Digest
     """The 32-byte digest of the value that the member votes for."""
 
     @property
     def slot(self) -> tuple[str, int, int]:
-        """The kind, view and position. A correct member signs at most one statement per slot."""
+        """The kind, view and position.
+
+        A correct member signs at most one statement per slot.
+        """
         return (self.kind, self.view, self.position)
 
 
@@ -85,7 +93,9 @@ class SignedMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """
 
     def statement(self) -> Statement:
-        """Describe what the message's signature covers. Subclasses must override this method.
+        """Describe what the message's signature covers.
+
+        Subclasses must override this method.
 
         Returns:
             The statement that the sender signs.

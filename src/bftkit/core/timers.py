@@ -1,4 +1,7 @@
-"""The timer table that the bundled engines share. Each engine computes its own deadlines."""
+"""The timer table that the bundled engines share.
+
+Each engine computes its own deadlines.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -20,7 +23,10 @@ class TimerState:
     armed: dict[str, int] = field(default_factory=dict)
     """Expiry time of each running timer, in milliseconds, excluding jitter."""
     sealed: int | None = None
-    """Last position of the epoch, or None until the epoch ends. Timers are ignored after the epoch ends."""
+    """Last position of the epoch, or None until the epoch ends.
+
+    Timers are ignored after the epoch ends.
+    """
 
 
 def set_timer(state: TimerState, out: list[EngineOutput], timer: str, delay_ms: int, jitter_ms: int = 0) -> None:

@@ -9,7 +9,7 @@ from bftkit.core.statement import MemberSignature, Statement
 
 
 class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Two signed statements of one member for the same slot: proof of equivocation that every replica can verify."""
+    """Proof of equivocation, consisting of two statements that one member signed for the same slot."""
 
     signer: ReplicaIndex
     first: Statement
@@ -30,7 +30,10 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
     @property
     def proves_equivocation(self) -> bool:
-        """Return whether the statements contradict each other. The caller verifies their signatures separately."""
+        """Return whether the statements contradict each other.
+
+        The caller verifies their signatures separately.
+        """
         return self.first.slot == self.second.slot and self.first.content != self.second.content
 
 

@@ -321,5 +321,5 @@ async def test_a_port_refuses_the_run_key_of_a_node_that_has_restarted(cluster):
                     await victim.seen.until(lambda: victim.seen.ups)
                     connection.close("enough")
                 await connection.run()
-            assert "but run 2 has connected since" in await refused(victim)
+            assert "which run key 2 has superseded" in await refused(victim)
             assert len(victim.seen.ups) == 1

@@ -170,8 +170,15 @@ REFUSALS = [
         "window: n1 has 2, n0 has 9",
         id="genesis and what differs in it",
     ),
-    pytest.param({"protocols": (4, 5)}, "version 3, and its peer the newer 4 to 5: upgrade n1", "", id="newer"),
-    pytest.param({"protocols": (2, 2)}, "version 3, and its peer the older 2: no release speaks both", "", id="older"),
+    pytest.param(
+        {"protocols": (4, 5)}, "version 3, but its peer speaks the newer version 4 to 5: upgrade n1", "", id="newer"
+    ),
+    pytest.param(
+        {"protocols": (2, 2)},
+        "version 3, but its peer speaks the older version 2: no release speaks both",
+        "",
+        id="older",
+    ),
     pytest.param({"genesis": b""}, "another genesis: none", "", id="peer without genesis"),
     pytest.param({"role": "client"}, "role 'client' is not accepted", "role", id="client on the peer port"),
     pytest.param({"name": "n2"}, "the certificate of 'n0' cannot be used as 'n2'", "", id="another member's name"),
@@ -180,8 +187,8 @@ REFUSALS = [
         {"key": KEYS["n2"]}, "the key of 'n0' is not the registered one", WRONG_KEY, id="another member's key"
     ),
     pytest.param({"key": KEYS["n1"]}, "this side's own key", "", id="the receiver's key"),
-    pytest.param({"certificate_digest": b"x" * 32}, "not the certificate of the connection", "", id="certificate"),
-    pytest.param({"certificate_digest": b""}, "not the certificate of the connection", "", id="no certificate"),
+    pytest.param({"certificate_digest": b"x" * 32}, "does not match the TLS certificate", "", id="certificate"),
+    pytest.param({"certificate_digest": b""}, "does not match the TLS certificate", "", id="no certificate"),
     pytest.param(
         {"config": shown_settings(SETTINGS | {"window": b"9"})},
         "settings of epoch 3 differ",
@@ -342,7 +349,7 @@ def test_a_relay_with_its_own_certificate_is_detected():
     """n2 ends both TLS connections and relays the hellos of n0 and n1 unchanged."""
     initiator = side(identity("n0"), True, IMPERSONATED)
     responder = side(identity("n1"), False, IMPERSONATED)
-    assert_refused(initiator, responder, "not the certificate of the connection")
+    assert_refused(initiator, responder, "does not match the TLS certificate")
 
 
 @pytest.mark.parametrize("version", [b"\x00\x00", b"\x00\x02", b"\x00\x04", b"\xff\xff", b"\x00", b""])
@@ -449,7 +456,7 @@ def test_no_result_before_the_end():
 
 @pytest.mark.parametrize("changes", [{"nonce": b"short"}, {"name": ""}, {"epoch": -1}, {"genesis": bytes(33)}])
 def test_an_invalid_hello_of_this_side_is_a_configuration_error(changes):
-    with pytest.raises(ConfigurationError, match="own hello would be refused"):
+    with pytest.raises(ConfigurationError, match="not valid in a handshake"):
         side(identity("n0", **changes), True, channel("n1"))
 
 

@@ -120,7 +120,7 @@ def test_a_handshake_of_an_earlier_run_is_refused():
         (run_key_of(member, 1), ""),
         (forged, "not signed by its key"),
         (run_key_of(member, 2), ""),
-        (run_key_of(member, 1), "run 1, but run 2 has connected since"),
+        (run_key_of(member, 1), "run key 1, which run key 2 has superseded"),
         (run_key_of(member, 2), ""),
         (member, ""),
     ):

@@ -33,7 +33,7 @@ REQUEST_KIND = "requested"
 """Statement kind that members sign to confirm that the application requested a reconfiguration."""
 
 MIN_FALLBACK_MS = 1_000
-"""Minimum timeout before an epoch may be abandoned. A slow network alone could trigger a shorter timeout."""
+"""Minimum timeout before an epoch may be abandoned, chosen so that a slow network alone does not trigger it."""
 
 MAX_CHANGE_BYTES = 48 * 1024
 """Maximum size of a change including its certificates, so that the epoch transition fits in one message."""
@@ -54,7 +54,10 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     expires: Number
     """Height at which the change expires, unless the end of the epoch has been ordered by then."""
     at: Number = 0
-    """Height at which the epoch ends. If that height has passed when the members are ready, it ends immediately."""
+    """Height at which the epoch should end.
+
+    If that height has already passed when the members are ready, the epoch ends immediately.
+    """
     allow_missing: bool = False
     """Whether the change may proceed while up to f members are not ready."""
     allow_downgrade: bool = False
@@ -62,7 +65,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     not_before_ms: TimeMs = 0
     """Earliest batch time at which the end of the epoch may be ordered, as Unix time in milliseconds."""
     schema: Payload = b""
-    """The zlib-compressed schema that an application upgrade activates. Empty if the schema is unchanged."""
+    """The zlib-compressed schema that an application upgrade activates, or empty if the schema is unchanged."""
 
     def digest(self) -> bytes:
         """Compute the identifier of this change.
@@ -87,7 +90,10 @@ def short_schema_digest(encoded: bytes) -> str:
 
 
 def unpack_schema(packed: bytes) -> bytes:
-    """Decompress a change's schema, truncated to `MAX_SCHEMA_BYTES`. Return empty bytes if it is malformed."""
+    """Decompress a change's schema, truncated to `MAX_SCHEMA_BYTES`.
+
+    Malformed input yields empty bytes.
+    """
     try:
         return zlib.decompressobj().decompress(packed, MAX_SCHEMA_BYTES)
     except zlib.error:
@@ -95,7 +101,7 @@ def unpack_schema(packed: bytes) -> bytes:
 
 
 def cancel_statement(change: bytes) -> Statement:
-    """Return what operators sign to cancel the change with this digest."""
+    """Return the statement that operators sign to cancel the change with the given digest."""
     return Statement(CANCEL_KIND, 0, 0, change)
 
 
@@ -109,7 +115,10 @@ class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
     change: Change
     authority: QuorumCertificate
-    """The authorizing signatures. The bitmap indexes the `authority_keys` of the current configuration."""
+    """The authorizing signatures.
+
+    The bitmap indexes the `authority_keys` of the current configuration.
+    """
 
 
 def config_after(config: EpochConfig, spec: EngineSpec, options: Any, fallback: Fallback | None = None) -> EpochConfig:
@@ -131,7 +140,10 @@ def current_engine_fallback(config: EpochConfig, after_ms: int) -> Fallback:
 
 
 def authority_problem(config: EpochConfig, statement: Statement, authority: QuorumCertificate) -> str | None:
-    """Return why signatures do not authorize a statement, or None; the caller verifies them cryptographically."""
+    """Return why a certificate does not authorize a statement, or None if it does.
+
+    The caller must still verify the signatures.
+    """
     if authority.statement.kind == REQUEST_KIND:
         if not config.is_governed:
             return "the application may not govern this group"
@@ -148,7 +160,7 @@ def authority_problem(config: EpochConfig, statement: Statement, authority: Quor
 
 
 def authority_keys(config: EpochConfig, authority: QuorumCertificate) -> tuple[bytes, ...]:
-    """Return the keys that an authority's bitmap indexes.
+    """Return the public keys to which the signer bitmap in `authority` refers.
 
     These are the member keys for an application request, and the operator keys otherwise.
     """
@@ -158,7 +170,10 @@ def authority_keys(config: EpochConfig, authority: QuorumCertificate) -> tuple[b
 
 
 def change_problem(genesis: Genesis, change: Change) -> str | None:
-    """Return why a change is not allowed, or None. The result does not depend on the log or the state."""
+    """Return why a change is not allowed, or None.
+
+    The result does not depend on the log or the state.
+    """
     old, new = genesis.config, change.config
     # Epoch numbers must be consecutive, because `epoch_at` and others use them as indices into the chain.
     if new.epoch != old.epoch + 1:
@@ -195,7 +210,7 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
 
 
 def size_problem(old: EpochConfig, change: Change, requesters: int, most: int) -> str | None:
-    """Return a problem if a change with up to `requesters` authorizing signatures may exceed `most` bytes."""
+    """Return an error message if a change with up to `requesters` authorizing signatures may exceed `most` bytes."""
     # A transition contains the request and signatures from both epochs. Msgpack adds two bytes per signature.
     signatures = (requesters + len(old.members) + len(change.config.members)) * (SIGNATURE_BYTES + 2)
     size = len(canonical(change)) + signatures + _CHANGE_OVERHEAD_BYTES
@@ -250,7 +265,7 @@ def _state_problem(old: EpochConfig, new: EpochConfig) -> str | None:
 
 
 def _names_problem(config: EpochConfig) -> str | None:
-    """Refuse names that a node's configuration file would not accept."""
+    """Return an error message for the first invalid replica name, or None if all names are valid."""
     return next(filter(None, (name_problem(member.name) for member in config.members + config.learners)), None)
 
 

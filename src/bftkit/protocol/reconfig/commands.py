@@ -42,11 +42,17 @@ UNGUARDED_KINDS = (READY_KIND, REQUEST_KIND)
 """Statement kinds without equivocation protection, because a correct member may sign several of each."""
 
 MAX_CLOSED = 64
-"""Maximum number of closed changes recorded per epoch. Only operators can add entries that have not expired."""
+"""Maximum number of closed changes recorded per epoch.
+
+Only operators can add entries that have not expired.
+"""
 
 
 class ControlCommand(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base class for commands in control batches. A command takes effect only in the epoch that it names."""
+    """Base class for commands in control batches.
+
+    A command takes effect only in the epoch that it names.
+    """
 
     epoch: Number
 
@@ -115,14 +121,23 @@ def ready_statement(prepared_at: int, change: bytes) -> Statement:
 
 
 def ready_needed(old: EpochConfig, change: Change) -> int:
-    """Return how many of the next members must be ready: all that have the state, or n - f with `allow_missing`."""
+    """Return how many next-epoch members must be ready before the current epoch can end.
+
+    By default, all members that already have the state must be ready. With `allow_missing`, n - f members suffice.
+    """
     config = change.config
     after = Quorum.of(config.fault_model, len(config.members))
     return after.members - after.faults if change.allow_missing else len(retained_members(old, config))
 
 
 def unready_problem(old: EpochConfig, change: Change, ready: Collection[ReplicaIndex]) -> str | None:
-    """Return why the epoch cannot end yet, or None. `ready` holds the next-epoch indices of the ready members."""
+    """Return why too few members are ready for the epoch to end, or None if the epoch can end.
+
+    Args:
+        old: The current configuration.
+        change: The pending change.
+        ready: The ready members, by their indices in the next epoch.
+    """
     needed, membership = ready_needed(old, change), change.config.membership()
     if len(ready) < needed:
         return f"{len(ready)} members are ready, but {needed} are required"
@@ -133,7 +148,10 @@ def unready_problem(old: EpochConfig, change: Change, ready: Collection[ReplicaI
 
 
 def evidence_problem(evidence: Evidence, engine_kinds: Collection[str]) -> str | None:
-    """Return why a correct member might have signed both statements, or None. The caller verifies the signatures."""
+    """Return why evidence fails to prove equivocation, or None if the evidence is conclusive.
+
+    The caller must still verify the signatures.
+    """
     # The signing guard prevents double signing across restarts only for the engine's votes.
     kind = evidence.first.kind
     if kind not in engine_kinds or kind in (CHECKPOINT_KIND, *UNGUARDED_KINDS):
@@ -172,7 +190,7 @@ def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
 
 
 def control_claims(genesis: Genesis, command: AnyControl) -> Iterator[KeySignature]:
-    """Yield every signature to verify in a command that has no `control_problem`."""
+    """Yield the signatures to verify in a control command that has passed `control_problem`."""
     domain, operators = genesis.domain(), genesis.config.operators.keys
     match command:
         case ProposeChange(_, request):
@@ -188,7 +206,7 @@ def control_claims(genesis: Genesis, command: AnyControl) -> Iterator[KeySignatu
 
 
 class OpenChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A pending change."""
+    """A reconfiguration that has been proposed in the log but has not taken effect yet."""
 
     request: ChangeRequest
     prepared_at: Number
@@ -215,21 +233,24 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     Each entry holds the change's digest and its expiry height.
     """
     application_version: Number = 1
-    """Active application version, with which all replicas execute the next height. See `EpochConfig`."""
+    """Active application version, with which all replicas execute the next height (see `EpochConfig`)."""
     # None, so that the root of a restored state does not depend on the limits in the genesis file of its new cluster.
     limits: Limits | None = None
-    """The active limits, or None in the first epoch, which takes them from the genesis."""
+    """The active limits, or None in the first epoch, where the genesis defines the limits."""
     group: Names | Governance = ()
-    """The replica names, or a `Governance` that includes them. Only the executor keeps `Governance` up to date."""
+    """The replica names, or a `Governance` that includes them.
+
+    Only the executor keeps `Governance` up to date.
+    """
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Return the names of the replicas by index; empty in the first epoch, like `limits`."""
+        """Return the replica names by index, or an empty tuple in the first epoch."""
         return self.group.names if isinstance(self.group, Governance) else self.group
 
     @property
     def governance(self) -> Governance:
-        """Return the application's requests, and the members that are accused."""
+        """Return the application's reconfiguration requests and the members accused of equivocation."""
         return self.group if isinstance(self.group, Governance) else Governance(self.group)
 
     @classmethod
@@ -265,7 +286,11 @@ class ChangeStateMachine:
         return self.state.open
 
     def take(self, height: int, command: AnyControl | None) -> bool:
-        """Apply the next height and its control command, if any. Return whether the epoch ends at this height."""
+        """Apply the next height and its control command, if any.
+
+        Returns:
+            Whether the epoch ends at this height.
+        """
         # Nearly every height ends here, since reconfigurations are rare.
         if command is None and self.state.open is None:
             return False

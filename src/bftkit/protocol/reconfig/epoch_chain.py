@@ -1,4 +1,4 @@
-"""Signed transitions from epoch to epoch: a chain that anyone with the first genesis can verify.
+"""The chain of signed epoch transitions, which anyone with the first genesis can verify.
 
 Members sign the digest of the next epoch's genesis, which contains the configuration, the starting height and roots,
 and the digest of the previous genesis. Each link therefore identifies its predecessor, and the chain leads from a
@@ -33,21 +33,24 @@ from bftkit.protocol.reconfig.change import (
 )
 
 HANDOFF_KIND = "handoff"
-"""Statement kind that ends an epoch. A member signs at most one such statement per epoch."""
+"""Statement kind that ends an epoch.
+
+A member signs at most one such statement per epoch.
+"""
 
 
 def transition_statement(genesis: bytes) -> Statement:
-    """Return what members sign to begin the epoch with this genesis digest."""
+    """Return the statement that members sign to start the epoch with the given genesis digest."""
     # View and position are always 0, so each epoch has a single slot for this kind. The signing guard allows one
     # statement per slot, and two different signed statements prove equivocation.
     return Statement(HANDOFF_KIND, 0, 0, genesis)
 
 
 class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One link in the epoch chain: the certified end of an epoch and the starting point of the next."""
+    """The certified end of one epoch and the starting point of the next."""
 
     request: ChangeRequest
-    """The request of the operators or of the application, with the configuration of the next epoch.
+    """The reconfiguration request from the operators or the application, with the next epoch's configuration.
 
     After an abandoned epoch, this is the result of `fallback_request`, whose configuration names the fallback engine.
     """
@@ -58,7 +61,7 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     certificate: QuorumCertificate
     """Signatures of the outgoing epoch's members, in that epoch's signing domain."""
     successors: QuorumCertificate | None = None
-    """Signatures of the next epoch's members, in the outgoing domain. None if the membership is unchanged."""
+    """Signatures of the next epoch's members in the outgoing domain, or None if the membership is unchanged."""
     fell_back: bool = False
     """Whether the outgoing epoch was abandoned because it decided nothing."""
 
@@ -84,7 +87,10 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
 
 
 MAX_LINKS = 64
-"""Maximum number of epoch transitions in one message. Longer chains take several requests."""
+"""Maximum number of epoch transitions in one message.
+
+Longer chains take several requests.
+"""
 
 Links = Annotated[tuple[EpochTransition, ...], Meta(max_length=MAX_LINKS)]
 """Successive transitions in one message."""
@@ -93,18 +99,18 @@ MAX_EPOCHS = 1 << 20
 """Maximum number of transitions in a file."""
 
 WholeChain = Annotated[tuple[EpochTransition, ...], Meta(max_length=MAX_EPOCHS)]
-"""All transitions since the first epoch."""
+"""All epoch transitions since the first epoch."""
 
 
 def epoch_at(links: Sequence[EpochTransition], position: int) -> int:
-    """Return the epoch of a position, given all transitions from the first epoch on."""
+    """Return the epoch that contains a log position, given the complete epoch chain."""
     # A transition starts from the last position of the epoch that ended, so that position still belongs to the earlier
     # epoch.
     return sum(1 for link in links if link.start.position < position)
 
 
 def links_to(links: Sequence[EpochTransition], checkpoint: CheckpointCertificate) -> tuple[EpochTransition, ...]:
-    """Return the transitions up to the epoch of a checkpoint, given all of them from the first epoch on.
+    """Return the prefix of the complete epoch chain that leads to a checkpoint's epoch.
 
     A certified checkpoint belongs to the epoch whose members signed it. A checkpoint without a certificate belongs to
     the epoch that starts from it.
@@ -124,11 +130,15 @@ class Thresholds(NamedTuple):
     """How many members must sign an epoch transition."""
 
     predecessors: int
-    """Signatures required from the outgoing epoch: a quorum, so that no conflicting transition can be certified."""
-    successors: int
-    """Signatures required from the next epoch: n - f, so that enough of its members have the state.
+    """Number of signatures required from the outgoing epoch.
 
-    A member with a new key may have signed with its old one: see `count_rekeyed_signers`.
+    At least a quorum must sign, so that no conflicting transition can be certified.
+    """
+    successors: int
+    """Number of signatures required from the next epoch.
+
+    At least n - f members must sign, to show that enough members have the state. A member with a new key may have
+    signed with its old key (see `count_rekeyed_signers`).
     """
 
 
@@ -151,7 +161,7 @@ def fallback_request(abandoned: EpochConfig, certificate: QuorumCertificate) -> 
 
 
 def same_members(old: EpochConfig, new: EpochConfig) -> bool:
-    """Return whether two epochs have the same members with the same keys; weights may differ."""
+    """Return whether two epochs have the same members with the same keys, ignoring weights."""
     return keys_of(old.members) == keys_of(new.members)
 
 
@@ -182,7 +192,10 @@ def count_rekeyed_signers(old: EpochConfig, new: EpochConfig, signers: Iterable[
 
 
 def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
-    """Return why a link does not follow from a genesis, or None; `link_claims` has the signatures to verify."""
+    """Return why an epoch transition cannot follow `genesis`, or None if the transition is well-formed.
+
+    The caller must still verify the signatures from `link_claims`.
+    """
     change = link.request.change
     if link.parent != genesis.digest():
         return "the link does not follow the preceding epoch"
@@ -225,7 +238,7 @@ def _signers_problem(genesis: Genesis, link: EpochTransition) -> str | None:
 
 
 def link_claims(genesis: Genesis, link: EpochTransition) -> Iterator[KeySignature]:
-    """Yield every signature to verify in a link that has no `link_problem`."""
+    """Yield the signatures to verify in an epoch transition that has passed `link_problem`."""
     domain = genesis.domain()
     # The bitmap indexes members in name order, which may differ from the order in the configuration.
     members = genesis.config.membership().members
@@ -248,7 +261,10 @@ def certificate_claims(
 
 
 class BrokenChain(ValueError):
-    """Raised when an epoch chain is invalid. `epoch` is the target epoch of the first invalid link."""
+    """An epoch chain is invalid.
+
+    The `epoch` attribute is the target epoch of the first invalid transition.
+    """
 
     def __init__(self, epoch: int, reason: str) -> None:
         super().__init__(f"the transition to epoch {epoch}: {reason}")
@@ -259,10 +275,18 @@ class BrokenChain(ValueError):
 def verify_epoch_chain(
     genesis: Genesis, links: Sequence[EpochTransition], verify: Callable[[bytes, bytes, bytes], bool]
 ) -> Genesis:
-    """Verify a chain and return its last genesis. `verify` takes a public key, the signed bytes and a signature.
+    """Verify an epoch chain.
+
+    Args:
+        genesis: The trusted genesis from which the chain starts.
+        links: The subsequent epoch transitions.
+        verify: A function that checks a signature, given the public key, the signed bytes and the signature.
+
+    Returns:
+        The genesis of the last epoch.
 
     Raises:
-        BrokenChain: If a link is invalid.
+        BrokenChain: If a transition is invalid.
     """
     for link in links:
         problem = link_problem(genesis, link)
@@ -282,7 +306,7 @@ def weakest_fault_model(genesis: Genesis, links: Sequence[EpochTransition]) -> F
 
 
 def through_last_upgrade(links: Sequence[EpochTransition]) -> Sequence[EpochTransition]:
-    """Return the transitions up to the last one that changes the schema; none if it has never changed.
+    """Return the epoch transitions up to the last schema change, or no transitions if the schema never changed.
 
     A node builds its initial state with its own program's schema. A node that first starts after an upgrade cannot
     replay the earlier log with that schema, so it fetches a state from after the upgrade.

@@ -26,7 +26,10 @@ MAX_REQUESTS = 16
 
 
 class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An engine, its version and its options, for `change_engine`. Can be passed as a command argument."""
+    """An engine with its version and options, as passed to `change_engine`.
+
+    Instances can be used as command arguments.
+    """
 
     name: Name
     version: Name
@@ -53,7 +56,7 @@ class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         try:
             chosen = msgspec.convert(dict(options or {}), spec.options_type)
         except msgspec.ValidationError as error:
-            raise Rejected(f"invalid options of {spec.name}: {error}") from error
+            raise Rejected(f"invalid options for engine {spec.name}: {error}") from error
         return cls(spec.name, spec.version, spec.fault_model, canonical(chosen))
 
 
@@ -82,13 +85,13 @@ class Governance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The part of `ChangeState` that holds application requests and reported equivocation."""
 
     names: Names = ()
-    """The replica names by index. See `ChangeState.names`."""
+    """The replica names by index (see `ChangeState.names`)."""
     config: EpochConfig | None = None
-    """The current configuration of a governed group. None in the first epoch, which takes it from the genesis."""
+    """The current configuration of a governed group, or None in the first epoch, where the genesis applies."""
     requests: Annotated[tuple[RequestedChange, ...], Meta(max_length=MAX_REQUESTS)] = ()
-    """Pending requests, oldest first."""
+    """The application's pending reconfiguration requests, oldest first."""
     change: Change | None = None
-    """The next step of the oldest request: the only change that correct members sign."""
+    """The next step of the oldest reconfiguration request, which is the only change that correct members sign."""
     accused: Names = ()
     """Members against which evidence was ordered in this epoch."""
 
@@ -98,7 +101,7 @@ class Agenda(msgspec.Struct, frozen=True):
 
     epoch: int
     change: Change | None
-    """The change that the replica should sign, if any. See `Governance.change`."""
+    """The change that the replica should sign, if any (see `Governance.change`)."""
     accused: tuple[str, ...]
     takes_evidence: bool
     """Whether the application has a hook for evidence."""
@@ -123,7 +126,7 @@ def config_with(config: EpochConfig, request: RequestedChange) -> EpochConfig:
 
 
 def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Change:
-    """Return the next change needed to carry out a request.
+    """Return the next change needed to carry out an application's reconfiguration request.
 
     New members join as learners first. Otherwise they would count against the f members that may be missing, and a
     single silent member could veto the change.

@@ -38,7 +38,10 @@ class InclusionProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
     path: InclusionPath
     checkpoint: CheckpointCertificate
-    """The checkpoint that ends the path. The start of an epoch is certified by its transition instead of by votes."""
+    """The checkpoint that ends the path.
+
+    The start of an epoch is certified by its transition instead of by votes.
+    """
     header: EncodedHeader
     blob: Payload
     """The batch's payload, which contains the client requests."""
@@ -89,7 +92,7 @@ def inclusion_problem(
 def certification_problem(
     genesis: Genesis, checkpoint: CheckpointCertificate, verify: Callable[[bytes, bytes, bytes], bool]
 ) -> str | None:
-    """Return why a checkpoint is not certified, or None; the arguments are as for `inclusion_problem`."""
+    """Return why a checkpoint is not validly certified in the epoch of `genesis`, or None if it is."""
     certificate = checkpoint.certificate
     # The start is part of the genesis. The caller trusts that, or has verified the signed transition that leads to it.
     if certificate is None and checkpoint.checkpoint == genesis.start:

@@ -1,4 +1,4 @@
-"""The epoch lease: evidence that an epoch had not ended a short time ago (decision 0099).
+"""Epoch leases, which prove that an epoch was still current a short time ago (decision 0099).
 
 A member, an observer or a client sends a nonce to the members of its epoch. Each member confirms the nonce unless it
 has entered a later epoch. Confirmations from a quorum are a lease, which counts from the *sending* of the nonce, so an
@@ -14,13 +14,16 @@ from typing import Generic, TypeVar
 from bftkit.core.ids import DIGEST_BYTES, digest_of
 
 LEASE_MS = 30_000
-"""Duration of an epoch lease. An active holder renews its lease halfway through."""
+"""Duration of an epoch lease.
+
+An active holder renews its lease halfway through.
+"""
 
 RELAYED_PER_SECOND = 256
 """Maximum number of nonces that one `ConfirmationRelay` forwards in a second."""
 
 MAX_RELAYED = 4 * RELAYED_PER_SECOND
-"""Number of recent requests for which a relay returns confirmations."""
+"""Number of recently forwarded nonces for which a relay still returns epoch confirmations."""
 
 _TIMES = struct.Struct(">qq")
 _NEVER = -(2**62), -(2**62)
@@ -29,7 +32,9 @@ Requester = TypeVar("Requester")
 
 
 class EpochLease:
-    """The epoch lease of one member, observer or client. `now` arguments are monotonic times in milliseconds.
+    """The epoch lease of one member, observer or client.
+
+    `now` arguments are monotonic times in milliseconds.
 
     The lease must be recent on the wall clock too, because a monotonic clock may stop while a machine is suspended. A
     wrong wall clock can only cause an early renewal.
@@ -47,7 +52,7 @@ class EpochLease:
         self.enter_epoch(0, 1)
 
     def enter_epoch(self, epoch: int, quorum: int) -> None:
-        """Discard the lease. The next lease needs `quorum` confirmations of `epoch`."""
+        """Discard the current lease and start collecting `quorum` confirmations for `epoch`."""
         self._epoch, self._quorum = epoch, quorum
         self.confirmed: dict[int, tuple[int, int]] = {}
         """For each member, the monotonic time and the wall time of the newest nonce that it has confirmed."""
@@ -56,7 +61,10 @@ class EpochLease:
         """Monotonic time from which a renewal is due."""
 
     def nonce(self, now: int) -> bytes:
-        """Return a 32-byte nonce. It embeds an authenticated timestamp, so the lease does not need to store it."""
+        """Return a 32-byte nonce for the members to confirm.
+
+        The nonce does not need to be stored, because it embeds an authenticated timestamp.
+        """
         return self._authenticated(_TIMES.pack(now, self._read_clock()))
 
     def _authenticated(self, times: bytes) -> bytes:
@@ -67,7 +75,10 @@ class EpochLease:
         return nonce == self._authenticated(nonce[: _TIMES.size])
 
     def add(self, member: int, nonce: bytes) -> None:
-        """Count an authenticated confirmation of the current epoch. Nonces from other parties are ignored."""
+        """Count an authenticated confirmation of the current epoch.
+
+        Nonces from other parties are ignored.
+        """
         if self.is_own(nonce):
             self.confirmed[member] = max(self.confirmed.get(member, _NEVER), _TIMES.unpack_from(nonce))
             if len(self.confirmed) >= self._quorum:
@@ -81,20 +92,25 @@ class EpochLease:
 
 
 class ConfirmationRelay(Generic[Requester]):
-    """The nonces that a node has forwarded for parties that cannot reach a quorum themselves.
+    """Tracks the nonces that a node has forwarded for parties that cannot reach a quorum themselves.
 
-    Each nonce costs every member a signature, so the rate is limited. Half of it is reserved for the first nonce
-    of each sender in a second. Of the rest, a sender gets at most half of what the other senders leave unused.
+    Forwarding is rate-limited, because each nonce costs every member a signature. Half of the budget is reserved for
+    each sender's first nonce in a second. A sender may use at most half of what the other senders leave of the
+    remainder.
     """
 
     def __init__(self) -> None:
         self._requests: dict[tuple[bytes, Hashable], tuple[Requester, set[int]]] = {}
-        """By nonce and sender: where to return confirmations, and the members whose confirmations were returned."""
+        """The requester and the members whose confirmations were already returned, keyed by nonce and sender."""
         self._second = 0
         self._counts: Counter[Hashable] = Counter()
 
     def admit(self, nonce: bytes, sender: Hashable, requester: Requester, now: int) -> bool:
-        """Record a request and return whether to forward it. `sender` is the key for rate limiting."""
+        """Record a confirmation request unless it is a duplicate or `sender` has exceeded its rate limit.
+
+        Returns:
+            Whether to forward the nonce.
+        """
         if now // 1_000 != self._second:
             self._second, self._counts = now // 1_000, Counter()
         used, total = self._counts[sender], self._counts.total()
@@ -107,7 +123,7 @@ class ConfirmationRelay(Generic[Requester]):
         return True
 
     def take_requesters(self, nonce: bytes, member: int) -> list[Requester]:
-        """Return the requesters that lack a member's verified confirmation of a nonce; each is returned once."""
+        """Return the requesters that are still waiting for `member` to confirm `nonce`, and mark them as served."""
         waiting = [each for (known, _), each in self._requests.items() if known == nonce and member not in each[1]]
         for _, returned in waiting:
             returned.add(member)

@@ -20,7 +20,7 @@ class EngineProposal(msgspec.Struct, frozen=True, kw_only=True):
     allow_missing: bool = False
     """Whether the swap may proceed while up to f members are not ready."""
     fall_back_after_s: float = 0.0
-    """Seconds without a decision by the new engine before the group falls back to the current one. 0 disables this."""
+    """Seconds without a decision after which the group falls back to the current engine, or 0 to never fall back."""
     why: str
     """The reason for the proposal, used in log messages."""
 

@@ -21,7 +21,10 @@ from bftkit.protocol.reconfig.lease import LEASE_MS
 from bftkit.protocol.reconfig.trust import hostile_keys
 
 Sightings = Mapping[str, Sequence[tuple[int, int]]]
-"""For each replica by name: epochs that it has durably entered, each with a time by which it had done so."""
+"""The epochs that each replica is known to have durably entered, keyed by replica name.
+
+Each entry pairs an epoch with a time by which the replica had entered that epoch.
+"""
 
 
 class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -29,15 +32,15 @@ class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     epoch: Number
     target: Number
-    """Number of Byzantine members that this epoch's engine tolerates; 0 for a crash-tolerant engine."""
+    """Number of Byzantine members that this epoch's engine tolerates, or 0 for a crash-tolerant engine."""
     now: Number
     """Number of Byzantine members that the group currently tolerates."""
     waiting_for: Names = ()
-    """Members that are not known to have left an earlier epoch, which therefore is not closed."""
+    """Members that keep an earlier epoch open, because they are not known to have left that epoch."""
     remaining_ms: Number = 0
     """Time until the group is safe against `target` faults and removed keys, counted once `waiting_for` is empty."""
     anchor_epoch: Number = 0
-    """Clients, observers and verifiers need a trust anchor of at least this epoch; 0 if the genesis suffices."""
+    """Minimum trust anchor epoch that clients, observers and verifiers need, or 0 if the genesis suffices."""
 
     def sentences(self) -> list[str]:
         """Describe the current fault tolerance and what is needed to reach the target.
@@ -65,7 +68,10 @@ def _faults(count: int) -> str:
 
 
 def tolerance_of(configs: Sequence[EpochConfig], sightings: Sightings, now: int) -> Tolerance:
-    """Return the fault tolerance of the latest epoch. `now` and the sightings use monotonic milliseconds."""
+    """Return the fault tolerance of the latest epoch.
+
+    `now` and the sightings use monotonic milliseconds.
+    """
     *earlier, newest = configs
     # Of epochs with the same replicas and fault model, the last one closes last.
     distinct = {(each.members, each.learners, each.fault_model): each for each in earlier}.values()
@@ -100,7 +106,7 @@ def _wait(old: EpochConfig, new: EpochConfig, faults: int, sightings: Sightings,
 
 
 def with_signers(first: EpochConfig, links: Sequence[EpochTransition], sightings: Sightings, own: str) -> Sightings:
-    """Add the sightings that the chain implies: every signer of a transition had entered the outgoing epoch."""
+    """Extend `sightings` with the epochs that members must have entered in order to sign the epoch transitions."""
     signed = {
         names[signer]: config.epoch
         for config, link in zip((first, *(link.config for link in links)), links, strict=False)

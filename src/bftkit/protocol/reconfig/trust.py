@@ -45,7 +45,7 @@ def includes_correct_member(signers: Collection[ReplicaIndex], old: EpochConfig,
 
 
 def needs_certified_log(config: EpochConfig, later: Sequence[EpochTransition]) -> bool:
-    """Return whether only the handoff proves the log of an epoch, given the known transitions after that epoch.
+    """Return whether an epoch's log must be verified against its signed handoff, given the later transitions.
 
     A commit in a crash-tolerant epoch requires a lease, which an ended epoch does not grant. Commit proofs are also
     unreliable once too many keys may be hostile, because those keys can form a quorum with a correct member's vote from
@@ -68,7 +68,7 @@ def last_true_height(genesis: Genesis, stable: CheckpointCertificate, later: Seq
 
 
 def first_fork(one: Sequence[EpochTransition], other: Sequence[EpochTransition]) -> int | None:
-    """Return the first epoch at which two chains diverge, or None if one is a prefix of the other."""
+    """Return the first epoch at which two epoch chains diverge, or None if one chain is a prefix of the other."""
     pairs = ((a.genesis(), b.genesis()) for a, b in zip(one, other, strict=False) if a != b)
     return next((a.config.epoch for a, b in pairs if a.digest() != b.digest()), None)
 

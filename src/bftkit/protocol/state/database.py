@@ -39,7 +39,9 @@ class Database(Protocol):
         """
 
     def change_keys(self, changes: Mapping[bytes, bool]) -> None:
-        """Add and remove keys. Both operations are idempotent.
+        """Add and remove keys.
+
+        Both operations are idempotent.
 
         Args:
             changes: Maps each key to True to add it, or to False to remove it.
@@ -59,11 +61,17 @@ class Database(Protocol):
         """Make all commits durable."""
 
     def close(self) -> None:
-        """Roll back uncommitted changes and release the database. This method is idempotent."""
+        """Roll back uncommitted changes and release the database.
+
+        This method is idempotent.
+        """
 
 
 class MemoryDatabase:
-    """An in-memory `Database`. It keeps its committed content and remains usable after `close`."""
+    """An in-memory `Database`.
+
+    It keeps its committed content and remains usable after `close`.
+    """
 
     def __init__(self) -> None:
         self.blobs: dict[int, bytes] = {}
@@ -72,11 +80,11 @@ class MemoryDatabase:
         """For each key changed since the last commit, whether it existed at that commit."""
 
     def blob(self, number: int) -> bytes | None:
-        """Return a blob, or None."""
+        """Return the blob with the given number, or None if no such blob exists."""
         return self.blobs.get(number)
 
     def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
-        """Return up to `limit` keys of a range."""
+        """Return up to `limit` keys from `start` (inclusive) to `stop` (exclusive)."""
         keys = self.sorted_keys
         first, end = bisect_left(keys, start), bisect_left(keys, stop)
         return keys[max(first, end - limit) : end][::-1] if reverse else keys[first : min(end, first + limit)]
@@ -100,7 +108,7 @@ class MemoryDatabase:
         self._keys_at_commit = {}
 
     def sync(self) -> None:
-        """Do nothing: there is no disk."""
+        """Do nothing, because an in-memory database has no disk to sync."""
 
     def close(self) -> None:
         """Roll back the key changes since the last commit."""

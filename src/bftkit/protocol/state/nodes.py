@@ -31,7 +31,10 @@ from bftkit.protocol.state.database import Database
 
 FANOUT = 16
 LEAF_BYTES = 6_144
-"""Maximum size of a leaf with more than one record. It determines the tree's shape and is part of the format."""
+"""Maximum size of a leaf with more than one record.
+
+It determines the tree's shape and is part of the format.
+"""
 PIECE_BYTES = 32_768
 """Size of the pieces into which values are split so that every node fits in a message.
 
@@ -56,7 +59,7 @@ _READ_CHILD = [
     Struct(f">{digit * SLOT.size}x32sQ?{SLOTS_BYTES - (digit + 1) * SLOT.size + digit * NUMBER.size}xq").unpack_from
     for digit in range(FANOUT)
 ]
-"""For each digit, a function that reads its slot and its blob number in one step."""
+"""One function per child index that unpacks the child's slot and blob number from an inner node."""
 
 Ref = tuple[bytes, int, bool, int]
 """Reference to a subtree: (digest, total size excluding blob numbers, is a leaf, blob number).
@@ -77,21 +80,28 @@ def path_of(key: bytes, piece: int = 0) -> bytes:
 
 
 def digit_of(path: bytes, depth: int) -> int:
-    """Return the child slot that a path selects at this depth. The root has depth 0."""
+    """Return the child slot that a path selects at this depth.
+
+    The root has depth 0.
+    """
     byte = path[depth >> 1]
     return byte & 15 if depth & 1 else byte >> 4
 
 
 def make_record(path: bytes, key: bytes, piece: int, data: bytes) -> bytes:
-    """Return the record of one piece of a value."""
+    """Encode one piece of a row's value as a leaf record."""
     body = _PIECE.pack(piece, len(key)) + key + data
     return path + sha256(body).digest() + body
 
 
 def open_record(record: bytes) -> tuple[bytes, int, bytes]:
-    """Return a record's key, piece number and data. Raise `StateDamaged` if its checksum is wrong."""
+    """Return a record's key, piece number and data.
+
+    Raises:
+        StateDamaged: If the record does not match its checksum.
+    """
     if sha256(record[HASHED_BYTES:]).digest() != record[PATH_BYTES:HASHED_BYTES]:
-        raise StateDamaged("a row does not match its checksum")
+        raise StateDamaged(f"a row does not match its checksum (tree path {record[:8].hex()})")
     piece, length = _PIECE.unpack_from(record, HASHED_BYTES)
     return record[_KEY_AT : _KEY_AT + length], piece, record[_KEY_AT + length :]
 
@@ -107,21 +117,29 @@ def inner_digest(node: bytes | bytearray) -> bytes:
 
 
 def open_leaf(ref: Ref, data: bytes) -> list[bytes]:
-    """Decode the records of a leaf. Raise `StateDamaged` if the leaf does not match the digest in `ref`."""
+    """Decode the records in a leaf.
+
+    Raises:
+        StateDamaged: If the leaf does not match the digest in `ref`.
+    """
     try:
         records = _decode_leaf(data)
     except msgspec.DecodeError:
         records = []
     # A short record would shift the bytes that the digest covers into its neighbours.
     if not records or min(map(len, records)) < HASHED_BYTES or leaf_digest(records) != ref[0]:
-        raise StateDamaged("a Merkle tree leaf does not match its digest")
+        raise StateDamaged(f"a Merkle tree leaf does not match its digest {ref[0].hex()[:16]}")
     return records
 
 
 def check_inner(ref: Ref, data: bytes) -> bytes:
-    """Return an inner node unchanged. Raise `StateDamaged` if it does not match the digest in `ref`."""
+    """Verify an inner node and return it unchanged.
+
+    Raises:
+        StateDamaged: If the node does not match the digest in `ref`.
+    """
     if inner_digest(data) != ref[0]:
-        raise StateDamaged("an inner Merkle tree node does not match its digest")
+        raise StateDamaged(f"an inner Merkle tree node does not match its digest {ref[0].hex()[:16]}")
     return data
 
 
@@ -136,7 +154,7 @@ def children_of(node: bytes | bytearray) -> Iterator[Ref]:
 
 
 def set_child(node: bytearray, digit: int, ref: Ref) -> None:
-    """Put a subtree into a slot."""
+    """Store a subtree reference in one of an inner node's child slots."""
     SLOT.pack_into(node, digit * SLOT.size, ref[0], ref[1], ref[2])
     NUMBER.pack_into(node, SLOTS_BYTES + digit * NUMBER.size, ref[3])
 
@@ -147,7 +165,7 @@ def empty_inner() -> bytearray:
 
 
 class NodeStore:
-    """Reads and verifies nodes, and collects new and replaced ones for the next commit.
+    """Reads and verifies Merkle tree nodes, and tracks new and replaced nodes for the next commit.
 
     Nodes are immutable. Each new node gets a higher blob number than all earlier nodes.
     """
@@ -158,7 +176,10 @@ class NodeStore:
         self.new: dict[int, bytes] = {}
         """Nodes that the database does not have yet, by blob number."""
         self.replaced: list[int] = []
-        """Blob numbers of stored nodes that the current state no longer uses. Earlier versions may still need them."""
+        """Blob numbers of stored nodes that the current state no longer uses.
+
+        Earlier versions may still need them.
+        """
         # Key the caches by the full reference. No digest covers blob numbers, so a corrupt number alone could otherwise
         # return the wrong node unverified.
         self._inner: dict[Ref, bytes] = {}
@@ -172,15 +193,21 @@ class NodeStore:
         return data
 
     def read_inner(self, ref: Ref) -> bytes:
-        """Read an inner node, bypassing the cache. Thread-safe for committed versions."""
+        """Read an inner node, bypassing the cache.
+
+        This method is thread-safe for committed versions.
+        """
         return check_inner(ref, self._blob(ref, SLOTS_BYTES + FANOUT * NUMBER.size))
 
     def read_leaf(self, ref: Ref) -> list[bytes]:
-        """Read a leaf's records, bypassing the cache. Thread-safe for committed versions."""
+        """Read a leaf's records, bypassing the cache.
+
+        This method is thread-safe for committed versions.
+        """
         return open_leaf(ref, self._blob(ref, ref[1])) if ref[1] else []
 
     def inner(self, ref: Ref) -> bytes:
-        """Return an inner node."""
+        """Return an inner node, using the cache if possible."""
         node = self._inner.get(ref)
         if node is None:
             if len(self._inner) >= INNER_NODES_CACHED:
@@ -189,7 +216,10 @@ class NodeStore:
         return node
 
     def leaf(self, ref: Ref) -> list[bytes]:
-        """Return the records of a leaf; the caller must not change the list."""
+        """Return a leaf's records, using the cache if possible.
+
+        The caller must not modify the list, because it is shared with the cache.
+        """
         records = self._leaves.get(ref)
         if records is None:
             if self._leaf_bytes >= LEAF_BYTES_CACHED:
@@ -200,7 +230,7 @@ class NodeStore:
         return records
 
     def add_leaf(self, records: Sequence[bytes], data: bytes) -> Ref:
-        """Add a leaf; `data` is its encoding."""
+        """Add a leaf, given its records and their encoding, and return a reference to the leaf."""
         self.last_number = number = self.last_number + 1
         self.new[number] = data
         return leaf_digest(records), len(data), True, number

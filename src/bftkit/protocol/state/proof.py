@@ -30,11 +30,18 @@ from bftkit.protocol.state.stream import Trees
 from bftkit.protocol.state.tree import record_in
 
 ProofSteps = Annotated[tuple[Payload, ...], Meta(max_length=1 << 19)]
-"""The nodes in a proof. The longest row has 4,097 pieces, and the path to each has at most 65 nodes."""
+"""The nodes in a proof.
+
+The longest row has 4,097 pieces, and the path to each has at most 65 nodes.
+"""
 
 
 def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:
-    """Return the proof for an application key. Raise `StateDamaged` if a node is corrupt."""
+    """Build a Merkle proof for an application key.
+
+    Raises:
+        StateDamaged: If a tree node is corrupt.
+    """
     proof, piece = [trees.top], 0
     while True:
         path, ref, depth = path_of(key, piece), trees.application, 0

@@ -23,7 +23,9 @@ class StateFailure(BaseException):
 
 
 class Rows:
-    """A key-value store backed by two Merkle trees. It starts empty, with an in-memory database.
+    """A key-value store backed by two Merkle trees.
+
+    It starts empty, with an in-memory database.
 
     Changes are buffered until `flush` hashes them into the trees, and `bftkit.protocol.state.versions` commits them.
     The tree orders rows by key hash, so the database keeps a separate sorted key index for range scans.
@@ -33,15 +35,21 @@ class Rows:
         self.lock: RLock = RLock()
         """Lock held by every command, query and commit, since the host program may read from any thread."""
         self.failure: BftkitError | None = None
-        """The first database error, if any. Once it is set, the state must not be used."""
+        """The first database error, after which the state must not be used, or None if no error has occurred."""
         self.key_changes: int = 0
         """Counter that is incremented whenever the result of `keys` may have changed."""
         self.generation: int = 0
         """Counter that is incremented whenever the whole state is replaced."""
         self.read: set[bytes | None] | None = None
-        """If set, collects the key of every row that is read. A range scan adds None."""
+        """The keys of all rows that were read, or None if reads are not being tracked.
+
+        A range scan adds None to the set.
+        """
         self.written: deque[tuple[bytes, ...]] | None = None
-        """If set, collects the keys of every write. Another thread may consume them."""
+        """A queue with the keys of each write, or None if writes are not being tracked.
+
+        Another thread may consume the queue.
+        """
         self.clear()
 
     def fail(self, error: BftkitError) -> BftkitError:
@@ -56,7 +64,10 @@ class Rows:
         self.use(NodeStore(MemoryDatabase()), Trees())
 
     def use(self, nodes: NodeStore, trees: Trees) -> None:
-        """Switch to another state and drop all pending changes. Its key index must already be in its database."""
+        """Switch to another state and drop all pending changes.
+
+        The new state's database must already contain the key index.
+        """
         with self.lock:
             self.key_changes += 1
             self.generation += 1
@@ -64,7 +75,10 @@ class Rows:
             self.trees: Trees = trees
             """The state at the last `flush`."""
             self.changed: dict[bytes, bytes | None] = {}
-            """Application rows changed since the last `flush`. None marks a deletion."""
+            """Application rows changed since the last `flush`.
+
+            None marks a deletion.
+            """
             self.flushed: int = 0
             self.changed_bytes: int = 0
             """Total size of the values written since the last commit."""
@@ -74,7 +88,11 @@ class Rows:
             """The subset of `changed_keys` that has not been written to the database."""
 
     def restore(self, stream: Iterable[bytes | memoryview]) -> None:
-        """Replace the state by loading a stream into memory. Raise `StateDamaged` if the stream is malformed."""
+        """Replace the state by loading a stream into memory.
+
+        Raises:
+            StateDamaged: If the stream is malformed.
+        """
         self.use(*load(MemoryDatabase(), stream))
 
     def get(self, key: bytes) -> bytes | None:
@@ -86,7 +104,10 @@ class Rows:
         return tree.read(self.nodes, self.trees.application, key)
 
     def put(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Write application rows. The caller must also pass new and deleted keys to `index`."""
+        """Write application rows.
+
+        The caller must also pass new and deleted keys to `index`.
+        """
         self.changed.update(rows)
         if (written := self.written) is not None:
             written.append(tuple(rows))
@@ -98,14 +119,17 @@ class Rows:
         self.key_changes += 1
 
     def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
-        """Return a range of application keys, like `Database.keys`. The caller must check that their rows exist."""
+        """Return a range of application keys, like `Database.keys`.
+
+        The caller must check that their rows exist.
+        """
         if (read := self.read) is not None:
             read.add(None)
         self.write_keys()
         keys = self.nodes.database.keys(start, stop, limit, reverse)
         in_order = sorted(dict.fromkeys(keys), reverse=reverse)
         if keys != in_order or (keys and not start <= min(keys[0], keys[-1]) <= max(keys[0], keys[-1]) < stop):
-            raise StateDamaged("the key index is out of order")
+            raise StateDamaged("the key index is out of order, so the state database is corrupt")
         return keys
 
     def write_keys(self) -> None:
@@ -134,5 +158,8 @@ class Rows:
             return self.trees
 
     def stream(self) -> Iterator[bytes]:
-        """Stream the state as of the last `flush`. The state must not change until the stream is consumed."""
+        """Stream the state as of the last `flush`.
+
+        The state must not change until the stream is consumed.
+        """
         return whole_stream(self.nodes, self.trees)

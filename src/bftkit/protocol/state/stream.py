@@ -40,14 +40,17 @@ TOP_BYTES = 2 * SLOT.size
 LOADED_BYTES = 4 << 20
 """Total size of the nodes that `load` buffers per commit."""
 LOADED_KEY_BYTES = 24 << 20
-"""Memory that `load` uses to buffer keys. Keys arrive in random order, so each commit rewrites many index pages."""
+"""Number of bytes that `load` uses to buffer keys.
+
+The buffer is large because keys arrive in random order, so each commit rewrites many index pages.
+"""
 _KEY_OVERHEAD_BYTES = 100
 
 _NO_NUMBERS = bytes(FANOUT * NUMBER.size)
 
 
 class Trees(NamedTuple):
-    """The two trees of a state."""
+    """The library and application Merkle trees that make up a state."""
 
     library: Ref = EMPTY
     """The tree that holds the height, client sessions and pending reconfigurations."""
@@ -55,7 +58,11 @@ class Trees(NamedTuple):
 
     @classmethod
     def from_top(cls, top: bytes) -> "Trees":
-        """Parse a stream header into trees without blob numbers. Raise `StateDamaged` if its length is wrong."""
+        """Parse a stream header into trees without blob numbers.
+
+        Raises:
+            StateDamaged: If the header has the wrong length.
+        """
         if len(top) != TOP_BYTES:
             raise StateDamaged(f"the state header has the wrong length: {len(top)} bytes instead of {TOP_BYTES}")
         return cls(*((digest, size, is_leaf, 0) for digest, size, is_leaf in SLOT.iter_unpack(top)))
@@ -97,7 +104,10 @@ def certifies_bytes(checkpoint: Checkpoint, head: MerkleRoot) -> bool:
 def _walk(
     read: Callable[[Ref], bytes], refs: Iterable[Ref], at: int, start: int, stop: int
 ) -> Iterator[tuple[int, bytes]]:
-    """Yield offset and bytes of each node whose subtree overlaps a range of the stream; `refs` begin at `at`."""
+    """Yield the offset and bytes of each tree node whose subtree overlaps the stream range from `start` to `stop`.
+
+    The first subtree in `refs` begins at stream offset `at`.
+    """
     for ref in refs:
         if at >= stop:
             return
@@ -123,7 +133,11 @@ def _stored(nodes: NodeStore, trees: Trees, start: int, stop: int) -> Iterator[t
 
 
 def whole_stream(nodes: NodeStore, trees: Trees) -> Iterator[bytes]:
-    """Yield a state's stream node by node. Raise `StateDamaged` if a node is corrupt."""
+    """Serialize a state, yielding one tree node at a time.
+
+    Raises:
+        StateDamaged: If a tree node is corrupt.
+    """
     return (node for _, node in _stored(nodes, trees, 0, trees.size))
 
 
@@ -162,7 +176,10 @@ def verify_chunk(checkpoint: Checkpoint, head: MerkleRoot, number: int, chunk: b
 
 
 class StreamReader:
-    """Reads and verifies nodes from an arbitrarily chunked stream. Methods raise `StateDamaged` on invalid data."""
+    """Reads and verifies nodes from an arbitrarily chunked stream.
+
+    Methods raise `StateDamaged` on invalid data.
+    """
 
     def __init__(self, stream: Iterable[bytes | memoryview]) -> None:
         self._stream = iter(stream)
@@ -172,7 +189,9 @@ class StreamReader:
         while len(self._buffer) < length:
             piece = next(self._stream, None)
             if piece is None:
-                raise StateDamaged("the state stream is truncated")
+                raise StateDamaged(
+                    f"the state stream is truncated: expected {length} more bytes, got {len(self._buffer)}"
+                )
             self._buffer += piece
         taken = bytes(self._buffer[:length])
         del self._buffer[:length]
@@ -187,11 +206,14 @@ class StreamReader:
         return trees
 
     def node(self, ref: Ref) -> bytes:
-        """Read the next node and verify it against `ref`. The blob numbers of an inner node are set to 0."""
+        """Read the next node and verify it against `ref`.
+
+        The blob numbers of an inner node are set to 0.
+        """
         return self.leaf(ref)[0] if ref[2] else check_inner(ref, self._take(SLOTS_BYTES)) + _NO_NUMBERS
 
     def leaf(self, ref: Ref) -> tuple[bytes, list[bytes], list[bytes]]:
-        """Read a leaf; return its bytes, its records and their keys."""
+        """Read the next leaf, and return its encoding, records and keys."""
         data = self._take(ref[1])
         records = open_leaf(ref, data)
         keys = [open_record(record)[0] for record in records]
@@ -206,7 +228,11 @@ class StreamReader:
 
 
 def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
-    """Raise StateDamaged unless this is the whole stream of a checkpoint."""
+    """Verify that a stream contains exactly the state at a checkpoint.
+
+    Raises:
+        StateDamaged: If the stream is corrupt, is incomplete, or contains a different state.
+    """
     reader = StreamReader(stream)
     trees = reader.top(checkpoint)
     for _ in _walk(reader.node, trees, TOP_BYTES, 0, trees.size):
@@ -215,7 +241,9 @@ def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
 
 
 def row_in_stream(stream: Iterable[bytes], key: bytes) -> bytes | None:
-    """Look up an application row in a stream using bounded memory. Return None if the row is absent.
+    """Return an application row from a state stream, or None if the row is absent.
+
+    Memory use is bounded regardless of the stream's length.
 
     Raises:
         StateDamaged: If the stream is corrupt.
@@ -244,7 +272,10 @@ class Loader:
         self._node_bytes = self._key_bytes = 0
 
     def tree(self, ref: Ref, *, is_indexed: bool) -> Ref:
-        """Load the next subtree, and return it with its blob number. With `is_indexed`, its keys are stored too."""
+        """Load the next subtree, and return a reference that includes its blob number.
+
+        If `is_indexed` is true, the subtree's keys are also added to the key index.
+        """
         if not ref[1]:
             return EMPTY
         if not ref[2]:
@@ -262,7 +293,7 @@ class Loader:
         return self.nodes.add_leaf(records, data)
 
     def commit(self, *, with_keys: bool = True) -> None:
-        """Write what was loaded so far."""
+        """Commit the buffered tree nodes, and also the buffered keys if `with_keys` is true."""
         database = self.nodes.database
         if with_keys:
             database.change_keys(self._keys)
@@ -272,7 +303,11 @@ class Loader:
 
 
 def load(database: Database, stream: Iterable[bytes | memoryview]) -> tuple[NodeStore, Trees]:
-    """Load a stream into an empty database. Raise `StateDamaged` if its content does not match its header."""
+    """Load a state stream into an empty database.
+
+    Raises:
+        StateDamaged: If the stream's content does not match its header.
+    """
     reader = StreamReader(stream)
     library, application = reader.top()
     loader = Loader(database, reader)

@@ -59,7 +59,10 @@ def read(nodes: NodeStore, root: Ref, key: bytes) -> bytes | None:
 
 
 def write(nodes: NodeStore, root: Ref, rows: Mapping[bytes, bytes | None]) -> Ref:
-    """Write rows and return the new root. A value of None deletes the row."""
+    """Write rows and return the new root.
+
+    A value of None deletes the row.
+    """
     # A change is a record, or a path alone for a deletion.
     changes: list[bytes] = []
     for key, value in rows.items():

@@ -29,7 +29,10 @@ from bftkit.protocol.state.stream import Trees
 T = TypeVar("T")
 
 MIN_GC_NODES = 512
-"""Minimum garbage collection budget per commit, in nodes. The budget grows with the number of replaced nodes."""
+"""Minimum garbage collection budget per commit, in nodes.
+
+The budget grows with the number of replaced nodes.
+"""
 
 _CATALOGUE = 0
 
@@ -55,7 +58,7 @@ class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
     """Dead lists awaiting garbage collection, as (the version's last blob number, the list's first blob)."""
     last_list: int = 0
     expected: tuple[Version, ...] = ()
-    """See `StateVersions.expected`."""
+    """Rolled-back versions that replaying the log must reproduce."""
 
 
 class _ListPart(msgspec.Struct, frozen=True, array_like=True):
@@ -77,15 +80,25 @@ def _unsealed(database: Database, number: int, kind: type[T]) -> T:
 
 
 def stored_versions(database: Database) -> tuple[Version, ...]:
-    """Return the versions retained in a database. Raise `StateDamaged` if the catalogue is corrupt."""
+    """Return the versions retained in a database.
+
+    Raises:
+        StateDamaged: If the version catalogue is corrupt.
+    """
     return _unsealed(database, _CATALOGUE, _Catalogue).kept
 
 
 class StateVersions:
-    """The committed versions of one state. All methods propagate database errors."""
+    """The committed versions of one state.
+
+    All methods propagate database errors.
+    """
 
     def __init__(self, rows: Rows, catalogue: _Catalogue) -> None:
-        """Wrap an existing catalogue. Call `open` instead of using this constructor directly."""
+        """Wrap an existing catalogue.
+
+        Call `open` instead of using this constructor directly.
+        """
         self._rows = rows
         self._catalogue = catalogue
         self._scanned = b""
@@ -108,12 +121,15 @@ class StateVersions:
 
     @property
     def head(self) -> Version:
-        """Return the state of the last commit."""
+        """Return the most recently committed version."""
         return self._catalogue.head
 
     @property
     def kept(self) -> tuple[Version, ...]:
-        """Return the retained checkpoint versions, oldest first. Thread-safe."""
+        """Return the retained checkpoint versions, oldest first.
+
+        This property is thread-safe.
+        """
         return self._catalogue.kept
 
     @property
@@ -127,13 +143,19 @@ class StateVersions:
         return bool(self._catalogue.released)
 
     def at(self, position: int) -> Version | None:
-        """Return the version of a checkpoint, or None if it is not kept."""
+        """Return the state version for the checkpoint at `position`, or None if that version is not retained."""
         return next((version for version in self.kept if version.position == position), None)
 
     def commit(self, height: int, needed: Container[int], position: int | None = None) -> None:
-        """Commit the state at the last `Rows.flush`; with a position, keep it as the version of that checkpoint.
+        """Commit the state as of the last `Rows.flush`.
 
-        Versions whose positions are not in `needed` are released. If `StorageFull` is raised, nothing has changed.
+        Args:
+            height: The state's block height.
+            needed: The checkpoint positions whose versions must be retained. All other versions are released.
+            position: If given, the state is also retained as the version for the checkpoint at this position.
+
+        Raises:
+            StorageFull: If the disk is full, in which case nothing has changed.
         """
         rows, nodes, old = self._rows, self._rows.nodes, self._catalogue
         with rows.lock:
@@ -163,7 +185,10 @@ class StateVersions:
         self._catalogue = catalogue
 
     def return_to(self, version: Version, expected: tuple[Version, ...] = ()) -> None:
-        """Durably roll back to a retained version, dropping all later ones. Requires that all changes are committed."""
+        """Durably roll back to a retained version, dropping all later versions.
+
+        There must be no uncommitted changes.
+        """
         rows, old = self._rows, self._catalogue
         nodes, place = rows.nodes, old.kept.index(version)
         for key, is_present in tree.differing_keys(nodes, old.head.trees.application, version.trees.application):
@@ -197,7 +222,7 @@ class StateVersions:
                     continue
                 for key, _, _ in map(open_record, records):
                     if rows.keys(key, LAST_KEY, 1) != [key]:
-                        raise StateDamaged("the key index lacks a row")
+                        raise StateDamaged("the key index lacks a row that is in the Merkle tree")
                 self._scanned = records[-1][:PATH_BYTES]
                 most_bytes -= sum(map(len, records))
                 if most_bytes <= 0:
@@ -207,7 +232,7 @@ class StateVersions:
 
 
 class _Change:
-    """The next catalogue, and the blobs that are written and removed with it."""
+    """A pending update to the version catalogue, with the blobs to write and remove in the same commit."""
 
     def __init__(self, database: Database, old: _Catalogue) -> None:
         self._database = database

@@ -34,7 +34,9 @@ lib.sodium_init()
 
 
 class SigningKey:
-    """A private Ed25519 key. It cannot be pickled, and its repr and errors never contain the secret.
+    """A private Ed25519 key.
+
+    To protect the secret, the key cannot be pickled, and the seed never appears in its repr or in errors.
 
     Args:
         seed: The 32-byte secret seed.
@@ -47,13 +49,13 @@ class SigningKey:
 
     def __init__(self, seed: bytes) -> None:
         if len(seed) != SEED_BYTES:
-            raise ConfigurationError(f"a signing key's seed has {SEED_BYTES} bytes, not {len(seed)}")
+            raise ConfigurationError(f"a signing key's seed must be {SEED_BYTES} bytes, not {len(seed)}")
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
         self.public_key: bytes = self._key.public_key().public_bytes_raw()
         """The 32 bytes of the public key."""
         # The method of the library itself, which saves a call for each signature.
         self.sign: Callable[[bytes], bytes] = self._key.sign
-        """Return the 64-byte signature of some bytes (40 microseconds)."""
+        """Return the 64-byte signature for a message, which takes about 40 microseconds."""
 
     @classmethod
     def generate(cls) -> "SigningKey":
@@ -76,11 +78,13 @@ class SigningKey:
         return f"<SigningKey of {self.public_key.hex()[:16]}>"
 
     def __reduce__(self) -> NoReturn:
-        raise ConfigurationError("a signing key cannot be pickled or copied")
+        raise ConfigurationError("a signing key cannot be pickled or copied; call `seed()` to export the key")
 
 
 def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
-    """Return whether a signature is valid. Takes about 60 microseconds, and never raises for malformed input.
+    """Return whether an Ed25519 signature is valid.
+
+    Verification takes about 60 microseconds, and never raises an exception for malformed input.
 
     For the few statements that a member's run key may sign, a signature by that run key is also valid.
     """
@@ -94,7 +98,7 @@ def verify(public_key: bytes, statement: bytes, signature: bytes) -> bool:
 
 
 def check_signature_rules() -> None:
-    """Check that the installed libsodium handles the edge cases of Ed25519 like that of every other node.
+    """Check that the installed libsodium handles Ed25519 edge cases as the protocol requires.
 
     Raises:
         ConfigurationError: The verdict on a test vector is wrong, so this process must not run a node or a signer.
@@ -125,11 +129,14 @@ class SignatureVerifier:
         self._old: set[SignedBytes] = set()
         self._young_limit = max(1, capacity // 2)
         self.hits: int = 0
-        """Number of claims found in the cache."""
+        """Number of signatures found in the cache."""
         self.misses: int = 0
-        """Number of claims that had to be verified."""
+        """Number of signatures that were not in the cache and had to be verified."""
         self.average_us: float = 50.0
-        """Moving average of the time per successful verification, in microseconds. It grows under CPU contention."""
+        """Moving average of the time per successful verification, in microseconds.
+
+        It grows under CPU contention.
+        """
 
     def __len__(self) -> int:
         return len(self._young) + len(self._old)

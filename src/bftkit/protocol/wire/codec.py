@@ -30,7 +30,7 @@ class Codec(Generic[M]):
 
     def __init__(self, union_type: Any) -> None:
         if unbounded := unbounded_fields(union_type):
-            raise ConfigurationError(f"{union_type} cannot be a message: {'; '.join(unbounded)}")
+            raise ConfigurationError(f"{union_type} cannot be used as a message type: {'; '.join(unbounded)}")
         self.encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order="deterministic").encode
         """Return the canonical encoding of a message."""
         self._decode = msgspec.msgpack.Decoder(union_type).decode
@@ -53,7 +53,10 @@ class Codec(Generic[M]):
 
 
 def same_bytes(encoded: bytes, data: Buffer) -> bool:
-    """Return whether two buffers are equal. This is about 100 times faster than `==` on a memoryview."""
+    """Return whether two buffers are equal.
+
+    This is about 100 times faster than `==` on a memoryview.
+    """
     return len(encoded) == len(data) and encoded.startswith(data)
 
 

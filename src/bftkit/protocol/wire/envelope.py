@@ -1,4 +1,4 @@
-"""Route a message without decoding it: the envelope names its group, epoch and shard.
+"""Envelopes, which allow a message to be routed by group, epoch and shard without being decoded.
 
 The message itself stays encoded until a worker has made the cheap checks. Batch bodies have a layout of their own, with
 the blob at the end, so that the blob is never copied between the socket and the disk.
@@ -20,14 +20,20 @@ ROUTING_KEY_BYTES: Final = 32
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The routing header of a message between replicas. The sender is known from the authenticated connection."""
+    """The routing header of a message between replicas.
+
+    The sender is known from the authenticated connection.
+    """
 
     group: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
     """Number of the replicated log that the message belongs to."""
     epoch: Number
     """The epoch that the message belongs to."""
     routing_key: Annotated[bytes, msgspec.Meta(max_length=ROUTING_KEY_BYTES)]
-    """Id of the message's subject, such as a proposal; messages with equal keys are verified in one shard."""
+    """Id of the message's subject, such as a proposal.
+
+    Messages with equal keys are verified in the same shard.
+    """
     kind: Annotated[int, msgspec.Meta(ge=0, le=255)]
     """Identifier of the codec that decodes the body."""
     body: msgspec.Raw
@@ -41,7 +47,7 @@ _U16 = Layout(">H")
 
 
 def encode_envelope(group: int, epoch: int, routing_key: bytes, kind: int, body: bytes) -> bytes:
-    """Return the payload of a frame; `body` is an encoded message."""
+    """Wrap an encoded message in an envelope, and return the resulting frame payload."""
     return _encode(Envelope(group, epoch, routing_key, kind, msgspec.Raw(body)))
 
 
@@ -55,24 +61,31 @@ def decode_envelope(payload: Buffer) -> Envelope:
         envelope = _decode(payload)
         canonical = same_bytes(_encode(envelope), payload)
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
-        raise MalformedMessage(f"not an envelope: {type(error).__name__}") from None
+        raise MalformedMessage(f"the frame payload is not a valid envelope ({type(error).__name__})") from None
     if not canonical:
         raise MalformedMessage("the envelope is not in its canonical encoding")
     return envelope
 
 
 def encode_body(header: bytes, blob: Buffer) -> list[Buffer]:
-    """Return the payload of a BODY or REQUEST frame as buffers: u16 header length, header, blob (not copied)."""
+    """Return the payload of a BODY or REQUEST frame as a list of buffers, without copying the blob.
+
+    The payload consists of a 16-bit header length, the header and the blob.
+    """
     if len(header) > MAX_HEADER_BYTES:
         raise MalformedMessage(f"a body header of {len(header)} bytes exceeds the limit of {MAX_HEADER_BYTES}")
     return [_U16.pack(len(header)) + header, blob]
 
 
 def decode_body(payload: Buffer) -> tuple[bytes, memoryview]:
-    """Return the header and a view of the blob; raises `MalformedMessage` if the payload is too short."""
+    """Split a BODY or REQUEST payload into the header and a view of the blob.
+
+    Raises:
+        MalformedMessage: If the payload is truncated or the header is too long.
+    """
     view = memoryview(payload)
     if len(view) < _U16.size:
-        raise MalformedMessage("the body is too short to contain a header")
+        raise MalformedMessage(f"a body of {len(view)} bytes is too short to contain a header")
     (length,) = _U16.unpack_from(view)
     end = _U16.size + length
     if length > MAX_HEADER_BYTES or end > len(view):

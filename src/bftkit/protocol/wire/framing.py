@@ -20,7 +20,7 @@ Buffer = bytes | bytearray | memoryview
 MAGIC: Final = b"bk"
 """The first two bytes of every frame."""
 FRAME_VERSION: Final = 1
-"""The version of the frame layout, the third byte."""
+"""The frame format version, stored in the third byte of the header."""
 HEADER_BYTES: Final = 8
 """The length of a frame's header."""
 TYPE_OFFSET: Final = 3
@@ -43,11 +43,11 @@ class FrameType(IntEnum):
     """The type of a frame, which determines its size limit and its queue."""
 
     HELLO = 1
-    """The first message of each side in the handshake."""
+    """The first message that each side sends in the handshake."""
     PROOF = 2
-    """The signature over both hellos."""
+    """The handshake message that carries the sender's signature over both hellos."""
     REFUSE = 3
-    """The reason why the sender closes the connection."""
+    """A message that explains why the sender is closing the connection."""
     PING = 4
     """A keepalive probe."""
     PONG = 5
@@ -55,7 +55,7 @@ class FrameType(IntEnum):
     ADDRESSES = 6
     """The address records known to the sending replica."""
     CONTROL = 16
-    """Checkpoint votes, status, requests for synchronisation."""
+    """Checkpoint votes, status reports and synchronisation requests."""
     VOTE = 17
     """Small engine messages, such as votes."""
     PROPOSAL = 18
@@ -63,9 +63,9 @@ class FrameType(IntEnum):
     BODY = 19
     """The body of a batch: a short header and the blob."""
     BULK = 20
-    """State transfer: chunks of snapshots and logs."""
+    """Snapshot and log chunks for state transfer."""
     TRACE = 21
-    """The context of a sampled call, from a client or a member; see `bftkit.protocol.wire.trace_note`."""
+    """The trace context of a sampled call, sent by a client or a member (see `bftkit.protocol.wire.trace_note`)."""
     GOSSIP = 22
     """A message between an observer and its neighbour, which is a member or another observer."""
     REQUEST = 32
@@ -77,7 +77,7 @@ class FrameType(IntEnum):
     ADMIN_REPLY = 35
     """An `AdminResponse` to an ADMIN frame."""
     PIECE = 36
-    """A non-final fragment of a REPLY, ADMIN_REPLY or GOSSIP message. See `bftkit.protocol.wire.pieces`."""
+    """A non-final fragment of a REPLY, ADMIN_REPLY or GOSSIP message (see `bftkit.protocol.wire.pieces`)."""
 
 
 CAPS: Final[dict[FrameType, int]] = {
@@ -106,7 +106,10 @@ CAPS: Final[dict[FrameType, int]] = {
 HANDSHAKE_FRAMES: Final = frozenset({FrameType.HELLO, FrameType.PROOF, FrameType.REFUSE})
 """Frame types that an unauthenticated peer may send."""
 ALL_FRAMES: Final = frozenset(FrameType)
-"""All frame types. A connection accepts only the types allowed for the peer's role."""
+"""All frame types.
+
+A connection accepts only the types allowed for the peer's role.
+"""
 _ALWAYS = frozenset({FrameType.REFUSE, FrameType.PING, FrameType.PONG})
 PEER_FRAMES: Final = _ALWAYS | {
     FrameType.ADDRESSES,
@@ -132,7 +135,7 @@ _read_header = _HEADER.unpack_from
 
 
 def _first_word(frame_type: FrameType) -> int:
-    """Return magic, version and type as one integer: the first half of a header."""
+    """Return the first four header bytes (magic, version and frame type) as one integer."""
     return int.from_bytes(MAGIC + bytes((FRAME_VERSION, frame_type)))
 
 
@@ -151,11 +154,18 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
     type: FrameType
     """The type from the frame's header."""
     payload: bytes | memoryview
-    """The payload; a read-only view if it was long and arrived in several chunks."""
+    """The frame's payload.
+
+    A large payload that arrived in several chunks is a read-only view, to avoid a copy.
+    """
 
 
 def frame_header(frame_type: FrameType, payload_bytes: int) -> bytes:
-    """Return a frame header. Raise `FrameTooLarge` if the payload exceeds the limit for its type."""
+    """Encode a frame header.
+
+    Raises:
+        FrameTooLarge: If the payload exceeds the limit for the frame type.
+    """
     # The receiver would close the connection, so report the error to the sender instead.
     if payload_bytes > CAPS[frame_type]:
         raise _too_large(frame_type, payload_bytes, CAPS[frame_type])
@@ -168,7 +178,7 @@ def message_header(frame_type: FrameType, payload_bytes: int) -> bytes:
 
 
 def encode_frame(frame_type: FrameType, *buffers: Buffer) -> list[Buffer]:
-    """Return the buffers of one frame, header first; the payload is not copied."""
+    """Return a frame as a list of buffers, header first, without copying the payload."""
     return [frame_header(frame_type, sum(map(len, buffers))), *buffers]
 
 
@@ -201,7 +211,7 @@ class FrameDecoder:
 
     @property
     def in_frame(self) -> bool:
-        """Return whether a frame is partially received; the caller enforces a deadline for it."""
+        """Return whether a frame has been partially received, so that the caller can enforce a deadline."""
         return self._buffer is not None or bool(self._rest)
 
     @property
@@ -270,7 +280,10 @@ class FrameDecoder:
         self._scan(data, start, frames)
 
     def _scan(self, data: bytes, start: int, frames: list[Frame]) -> None:
-        """Slice complete frames out of the chunk. This is the hot loop."""
+        """Slice complete frames out of the chunk.
+
+        This is the hot loop.
+        """
         # Local names are faster than attributes, and this loop runs for every message of every peer.
         kinds, pause, append, read, frame = self._kinds, self._pause, frames.append, _read_header, Frame
         size = len(data)
@@ -299,7 +312,7 @@ class FrameDecoder:
         self._rest = data[start:]
 
     def _resume(self, data: Buffer, frames: list[Frame]) -> int:
-        """Continue the partial frame of the last chunk; return where the next frame starts in this one."""
+        """Continue the previous chunk's partial frame, and return the offset of the next frame in `data`."""
         start = 0
         if self._rest:
             start = HEADER_BYTES - len(self._rest)
@@ -329,7 +342,7 @@ class FrameDecoder:
         self._filled = 0
 
     def _gather(self, data: memoryview, start: int) -> int:
-        """Copy payload bytes from the chunk to the buffer; return where the rest of the chunk starts."""
+        """Copy payload bytes from the chunk into the buffer, and return the offset of the first unconsumed byte."""
         buffer = self._buffer
         if buffer is None:
             return start

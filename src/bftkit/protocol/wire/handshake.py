@@ -1,4 +1,4 @@
-"""The mutual handshake, sans-I/O: each side proves its identity, and is matched to a member of the cluster.
+"""The sans-I/O handshake, in which each side proves its identity and is matched to a cluster member.
 
 It runs over an established channel: mutual TLS, or a plain socket in tests and with an explicit insecure setting. TLS
 proves possession of a certificate. The handshake binds the consensus key to that channel, as each side signs both
@@ -44,7 +44,7 @@ from bftkit.protocol.wire.shared_settings import (
 )
 
 NONCE_BYTES: Final = 32
-"""The length of a nonce; each handshake needs a fresh one."""
+"""Size of a handshake nonce in bytes."""
 MAX_CONFIG_KEYS: Final = 128
 """Maximum number of settings in a hello."""
 # Two strings of this length fit in a 4 KiB REFUSE frame, even at four bytes per character.
@@ -62,7 +62,7 @@ CERTIFICATE_ROLES: Final[Mapping[str, CertificateRole]] = {
     "client": "client",
     "admin": "admin",
 }
-"""The certificate role that each role requires."""
+"""The TLS certificate role required for each connection role."""
 _REPLICAS: Final = frozenset({"peer"})
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
@@ -101,18 +101,18 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     protocol: int = PROTOCOL_VERSION
     """The negotiated protocol version, which is the highest that both sides support."""
     certificate_digest: bytes = b""
-    """SHA-256 of the signed part of the peer's certificate; empty on an insecure channel."""
+    """SHA-256 of the signed part of the peer's certificate, or empty on an insecure channel."""
     is_reader: bool = False
     """Whether the peer's certificate grants the right to read blocks and proofs."""
 
 
 class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The first message of each side."""
+    """The first message that each side sends in the handshake."""
 
     cluster: _Name
     """The cluster that the sender belongs to."""
     genesis: _OptionalDigest
-    """Digest of the cluster's first epoch; empty if a client does not know it."""
+    """Digest of the cluster's first epoch, or empty if a client does not know it."""
     role: Role
     """The role in which the sender connects."""
     name: _Name
@@ -126,25 +126,25 @@ class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
     nonce: _Digest
     """Random bytes, new for each handshake."""
     certificate_digest: _OptionalDigest
-    """SHA-256 of the sender's certificate's signed part; empty on an insecure channel."""
+    """SHA-256 of the signed part of the sender's certificate, or empty bytes on an insecure channel."""
     public_key: _Digest
     """The key that signs the sender's proof."""
 
 
 class ProofMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The signature over both hellos."""
+    """The handshake message that carries the sender's signature over both hellos."""
 
     signature: Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES, max_length=RUN_SIGNATURE_BYTES)]
     """Signature by the key in the sender's hello, or by a run key that this key has certified."""
 
 
 class RefuseMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The reason why the sender closes the connection."""
+    """A message that explains why the sender is closing the connection."""
 
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS)]
     """A human-readable explanation."""
     key: Annotated[str, msgspec.Meta(max_length=REASON_CHARACTERS)] = ""
-    """A refusal code, or the settings that differ with both sides' values; may be empty."""
+    """An optional machine-readable refusal code, or a description of the settings that differ."""
 
 
 class LocalIdentity(msgspec.Struct, frozen=True):
@@ -161,7 +161,7 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     nonce: bytes
     """`NONCE_BYTES` random bytes, new for each handshake."""
     genesis: bytes = b""
-    """Digest of the cluster's first epoch; empty if a client does not know it."""
+    """Digest of the cluster's first epoch, or empty if a client does not know it."""
     epoch: int = 0
     """This side's current epoch."""
     config_digest: bytes = b""
@@ -169,11 +169,14 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     config: tuple[tuple[str, bytes], ...] = ()
     """The consensus-critical settings, as returned by `shown_settings`."""
     certificate_digest: bytes = b""
-    """SHA-256 of the signed part of this side's certificate; empty on an insecure channel."""
+    """SHA-256 of the signed part of this side's certificate, or empty on an insecure channel."""
     protocols: tuple[int, int] = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION)
     """The oldest and newest supported protocol versions."""
     newer_keys: tuple[PrivateKey, ...] = ()
-    """Keys that later epochs may list for this member, newest first. A handshake uses only `key`."""
+    """Keys that later epochs may list for this member, newest first.
+
+    A handshake uses only `key`.
+    """
     revoked: tuple[Revocation, ...] = ()
     """Revoked client and observer certificates, which this side refuses."""
 
@@ -197,7 +200,10 @@ WRONG_KEY: Final = "public_key"
 
 
 def revocation_problem(local: LocalIdentity, name: str, certificate_digest: bytes) -> str | None:
-    """Return a reason if a client's certificate is revoked, or None. Without TLS, match on the claimed name."""
+    """Return a refusal reason if a client's certificate is revoked, or None otherwise.
+
+    On a connection without TLS, the claimed name is compared instead of the certificate.
+    """
     for each in local.revoked:
         if each.certificate == certificate_digest or (not certificate_digest and each.name == name):
             return f"the operators have revoked the certificate of {name!r} in epoch {each.epoch}"
@@ -205,7 +211,7 @@ def revocation_problem(local: LocalIdentity, name: str, certificate_digest: byte
 
 
 def refuse_frame(reason: str, key: str = "") -> bytes:
-    """Return the frame that tells the other side why this side closes the connection."""
+    """Return a frame that tells the other side why this side is closing the connection."""
     return _frame(FrameType.REFUSE, _REFUSE.encode(RefuseMessage(reason[:REASON_CHARACTERS], key[:REASON_CHARACTERS])))
 
 
@@ -271,15 +277,19 @@ class Handshake:
 
     @property
     def result(self) -> PeerIdentity:
-        """The authenticated identity of the other side; raises the reason if the handshake failed."""
+        """The authenticated identity of the other side.
+
+        Raises:
+            WireError: If the handshake has failed or has not finished.
+        """
         if self.failure is not None:
             raise self.failure
         if self._result is None:
-            raise WireError("the handshake has not finished")
+            raise WireError("the handshake has not finished; wait until `finished` is true")
         return self._result
 
     def start(self) -> list[bytes]:
-        """Return the frames to send first; only the initiator has one."""
+        """Return the opening HELLO frame for the initiator, or no frames for the responder."""
         return [_frame(FrameType.HELLO, self._own_hello)] if self._initiator else []
 
     def receive(self, frame: Frame) -> list[bytes]:
@@ -342,15 +352,15 @@ class Handshake:
         return [self._proof()] if self._initiator else []
 
     def _check_run(self, remote: HelloMessage, signature: bytes) -> None:
-        """Refuse a run key that a newer run has superseded, because the old key may have been stolen."""
+        """Refuse a member's superseded run key, because an old key may have been stolen."""
         certificate = certificate_in(remote.public_key, signature)
         if certificate is None or self._members.get(remote.name) != remote.public_key:
             return
         newest = self._newest_runs.get(remote.public_key, 0)
         if certificate.number < newest:
             raise HandshakeRefused(
-                f"{remote.name!r} has the key of run {certificate.number}, but run {newest} has connected since: "
-                "stop any other node of this member, and restart this one"
+                f"{remote.name!r} uses run key {certificate.number}, which run key {newest} has superseded: "
+                "stop any other node that runs as this member, and restart the refused node"
             )
         self._newest_runs[remote.public_key] = certificate.number
 
@@ -359,7 +369,10 @@ class Handshake:
         return _frame(FrameType.PROOF, _PROOF.encode(ProofMessage(signature)))
 
     def _statement(self, *, initiator: bool) -> bytes:
-        """Return what a side signs; it includes the side, so that a proof cannot be replayed to its author."""
+        """Return the bytes that the initiator or the responder signs.
+
+        The bytes name the signing side, so that a proof cannot be reflected back to its author.
+        """
         side = b"initiator" if initiator else b"responder"
         # Length prefixes make the encoding unambiguous. The domain separates this signature from votes, which are
         # signed with the same key.
@@ -380,13 +393,17 @@ class Handshake:
         ):
             raise HandshakeRefused(problem, REVOKED)
         if self._expected_name is not None and remote.name != self._expected_name:
-            raise HandshakeRefused(f"{remote.name!r} answers at the address of {self._expected_name!r}")
+            raise HandshakeRefused(
+                f"{remote.name!r} answers at the address of {self._expected_name!r}; check the configured addresses"
+            )
         problem = public_key_problem(remote.public_key)
         if problem is not None:
             raise HandshakeRefused(problem)
         # The replica has connected to itself, or two nodes were started with one key.
         if remote.public_key == local.key.public_key:
-            raise HandshakeRefused("the other side uses this side's own key")
+            raise HandshakeRefused(
+                "the other side uses this side's own key; check the address, and give each party a separate key"
+            )
         # An observer needs no entry in `members`. But one that uses a member's name must have that member's key.
         if remote.role == "peer" or (remote.role == "observer" and remote.name in self._members):
             self._check_member(remote)
@@ -407,16 +424,20 @@ class Handshake:
             )
 
     def _check_channel(self, remote: HelloMessage) -> None:
-        """Match the hello to the TLS certificate: its digest, the role and the name must be the same."""
+        """Check that a hello's certificate digest, role and name match the connection's TLS certificate."""
         channel = self._channel
         if channel is None:
             # The other side presented a certificate that never arrived here: a proxy between the two may end the TLS
             # connection.
             if remote.certificate_digest:
-                raise HandshakeRefused("a certificate is claimed on a connection without TLS")
+                raise HandshakeRefused(
+                    f"{remote.name!r} claims a certificate on a connection without TLS; check for a TLS proxy"
+                )
             return
         if remote.certificate_digest != channel.certificate_digest:
-            raise HandshakeRefused("the certificate in the hello is not the certificate of the connection")
+            raise HandshakeRefused(
+                f"the hello from {remote.name!r} does not match the TLS certificate; check for a TLS proxy"
+            )
         if channel.role != CERTIFICATE_ROLES[remote.role]:
             raise HandshakeRefused(f"a certificate for role {channel.role!r} cannot be used as {remote.role!r}")
         if channel.name != remote.name:
@@ -433,7 +454,11 @@ class Handshake:
             raise HandshakeRefused(f"the key of {remote.name!r} is not the registered one: {shown}", WRONG_KEY)
 
     def _check_config(self, remote: HelloMessage) -> None:
-        """Compare the settings if both sides are in the same epoch; a side that is behind gets them from the log."""
+        """Refuse a peer whose consensus-critical settings differ from the local settings.
+
+        If the peer is in a different epoch, only `node.skip` is compared, because the lagging side learns the other
+        settings from the log.
+        """
         local = self._local
         # A replica in an earlier epoch must be let in: it needs this connection to catch up.
         ours, theirs = dict(local.config), dict(remote.config)
@@ -478,7 +503,7 @@ def _encode_hello(local: LocalIdentity) -> bytes:
         # refusal by each peer instead of an error at the start.
         _decode_hello(payload)
     except MalformedMessage as error:
-        raise ConfigurationError(f"this side's own hello would be refused: {error}") from error
+        raise ConfigurationError(f"the local name or settings are not valid in a handshake: {error}") from error
     return payload
 
 
@@ -487,7 +512,11 @@ def _decode_hello(payload: bytes) -> HelloMessage:
 
 
 def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
-    """Return the highest common protocol version. Raise `HandshakeRefused` if there is none."""
+    """Return the highest protocol version that both sides support.
+
+    Raises:
+        HandshakeRefused: If the two sides have no version in common.
+    """
     oldest, newest = (int.from_bytes(hello[start : start + _VERSION_BYTES]) for start in (0, _VERSION_BYTES))
     newest = max(oldest, newest)
     common = min(newest, local.protocols[1])
@@ -498,7 +527,7 @@ def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
     if common < _FIRST_UPGRADABLE:
         advice = "no release speaks both; use the same release on both sides (the newer release needs a new cluster)"
     raise HandshakeRefused(
-        f"{local.name} speaks protocol version {_span(*local.protocols)}, and its peer the {age} "
+        f"{local.name} speaks protocol version {_span(*local.protocols)}, but its peer speaks the {age} version "
         f"{_span(oldest, newest)}: {advice}"
     )
 

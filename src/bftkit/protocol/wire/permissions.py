@@ -1,4 +1,6 @@
-"""Which role may send which request to a node. A request that the table does not list is denied to every role.
+"""The permission table, which defines the requests that each role may send to a node.
+
+A request that the table does not list is denied to every role.
 
 A node consults the table as soon as it has decoded a request, before it validates the request or does any work for it.
 Requests are listed by name, because their types belong to layers above this one.
@@ -9,7 +11,10 @@ from typing import NamedTuple
 
 
 class SenderRole(StrEnum):
-    """The authenticated role of a connection's remote end. Each connection has exactly one role."""
+    """The authenticated role of a connection's remote end.
+
+    Each connection has exactly one role.
+    """
 
     CLIENT = "client"
     READER = "reader"
@@ -24,7 +29,10 @@ class Permission(NamedTuple):
     """A group of related requests and the roles that may send them."""
 
     purpose: str
-    """A verb phrase that describes the requests. It follows "may not" in error messages."""
+    """A verb phrase that describes the requests.
+
+    It follows "may not" in error messages.
+    """
     roles: tuple[SenderRole, ...]
     requests: tuple[str, ...]
     condition: str = ""
@@ -85,7 +93,10 @@ PERMISSIONS = (
         "the signatures in them",
     ),
 )
-"""The permission table. Any request that is not listed is denied."""
+"""The permission table.
+
+Any request that is not listed is denied.
+"""
 
 ALLOWED = frozenset((role, request) for row in PERMISSIONS for role in row.roles for request in row.requests)
 """All permitted (role, request name) pairs."""

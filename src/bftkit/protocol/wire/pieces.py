@@ -13,7 +13,10 @@ PIECE_PAYLOAD_BYTES = 256 * 1024
 
 
 def pieces_of(message: bytes | memoryview) -> Iterator[tuple[bytes, memoryview]]:
-    """Yield header and payload of each frame for a message that begins with a `message_header`; nothing is copied."""
+    """Split a message into frames without copying, and yield each frame's header and payload.
+
+    The message must begin with a `message_header`.
+    """
     payload = memoryview(message)[HEADER_BYTES:]
     while len(payload) > PIECE_PAYLOAD_BYTES:
         yield frame_header(FrameType.PIECE, PIECE_PAYLOAD_BYTES), payload[:PIECE_PAYLOAD_BYTES]
@@ -29,7 +32,11 @@ class PieceJoiner:
         """The fragments received so far, or None if no message is incomplete."""
 
     def join(self, frames: list[Frame], longest: int) -> list[Frame]:
-        """Return the messages that these frames complete; raise FrameTooLarge if one has more than `longest` bytes."""
+        """Return the messages that these frames complete.
+
+        Raises:
+            FrameTooLarge: If a fragmented message exceeds `longest` bytes.
+        """
         messages = []
         for frame in frames:
             if self.received is None and frame.type is not FrameType.PIECE:

@@ -32,14 +32,14 @@ _PURPOSES: Final = re.compile(
 
 
 class RunCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A member's statement that a run key signs for it, in all its groups and epochs."""
+    """A certificate that authorizes a temporary run key to sign for a member, in all groups and epochs."""
 
     member_key: PublicKey
     """The member's public key, as listed in the configuration."""
     run_key: PublicKey
-    """The public key that the node generated for this run."""
+    """The temporary public key that the node generated at startup."""
     number: Number
-    """Run number, which increases with each certificate. It is chosen by the signer, never by the node."""
+    """The certificate's sequence number, which the external signer increases with each certificate."""
     signature: Signature = b""
     """The member's signature of `statement`."""
 
@@ -56,9 +56,13 @@ class RunKey:
     """A `PrivateKey` that signs on behalf of a member, for everything except votes."""
 
     def __init__(self, key: PrivateKey, certificate: RunCertificate) -> None:
-        """Combine a key with its verified certificate. Raise `ValueError` if the certificate is for another key."""
+        """Combine a run key with its verified certificate.
+
+        Raises:
+            ValueError: If the certificate was issued for a different key.
+        """
         if certificate.run_key != key.public_key:
-            raise ValueError("the certificate was issued for another run key")
+            raise ValueError("the certificate was issued for another run key; request a certificate for this key")
         self.certificate: RunCertificate = certificate
         self.public_key: bytes = certificate.member_key
         """The member's key, with which others verify the signatures."""
@@ -66,14 +70,18 @@ class RunKey:
         self._head = _CERTIFICATE.pack(certificate.run_key, certificate.number, certificate.signature)
 
     def sign(self, statement: bytes, /) -> bytes:
-        """Sign a statement with the run key. Raise `ValueError` if the statement requires the member's own key."""
+        """Sign a statement with the run key.
+
+        Raises:
+            ValueError: If the statement requires the member's own key.
+        """
         if not _PURPOSES.match(statement):
             raise ValueError("a run key cannot sign this statement; it requires the member's own key")
         return self._head + self._key.sign(_covered(self._head, statement))
 
 
 def is_signed_by_run_key(verify: VerifySignature, member_key: bytes, statement: bytes, signature: bytes) -> bool:
-    """Return whether a certified run key signed this statement and was allowed to.
+    """Return whether a statement is one that run keys may sign, and was signed by a certified run key.
 
     `verify` is called for both the certificate and the statement.
     """
@@ -85,7 +93,7 @@ def is_signed_by_run_key(verify: VerifySignature, member_key: bytes, statement: 
 
 
 def certificate_in(member_key: bytes, signature: bytes) -> RunCertificate | None:
-    """Return the certificate in a run key's signature, without verifying it; None for any other signature."""
+    """Return the unverified certificate in a run key's signature, or None for any other kind of signature."""
     if len(signature) != RUN_SIGNATURE_BYTES:
         return None
     return RunCertificate(member_key, *_CERTIFICATE.unpack_from(signature))

@@ -7,14 +7,19 @@ from typing import Final
 from bftkit.protocol.wire.sanitize import printable
 
 SHOWN_VALUE_BYTES: Final = 80
-"""Maximum size of a setting's value in a hello. Longer values are replaced by a digest.
+"""Maximum size of a setting's value in a hello.
+
+Longer values are replaced by a digest.
 
 The values only help to diagnose misconfiguration. Security relies on `config_digest`.
 """
 PROGRAM_SETTING: Final = "application.schema"
 """Name of the setting that identifies the application class and the commands of its active version."""
 SKIP_SETTING: Final = "node.skip"
-"""Name of the setting that lists skipped commands. It must match even between peers in different epochs."""
+"""Name of the setting that lists skipped commands.
+
+It must match even between peers in different epochs.
+"""
 _KEYS_NAMED: Final = 4
 
 

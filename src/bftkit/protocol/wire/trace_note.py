@@ -1,4 +1,4 @@
-"""The payload of a TRACE frame: the W3C context of one sampled call, and the request or batch that holds the call.
+"""Trace notes, which associate a sampled call's W3C trace context with the call's request or batch.
 
 Trace notes are not covered by any signature or digest, and consensus does not depend on them. Any client or member can
 write a note, so a malformed note is ignored without closing the connection or failing the command.
@@ -35,17 +35,17 @@ class TraceNote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """Associates a request or batch with the trace context of a sampled call."""
 
     subject: Digest
-    """From a client, the SHA-256 of an encoded request; from a member, the digest of a batch."""
+    """The digest of the traced request in a client's note, or of the traced batch in a member's note."""
     context: TraceContext
     client: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    """The caller's public key. Set only in notes sent by members."""
+    """The caller's public key, which is set only in notes sent by members."""
 
 
 _decode = msgspec.msgpack.Decoder(TraceNote).decode
 
 
 def encode_note(note: TraceNote) -> bytes:
-    """Return the payload of a TRACE frame."""
+    """Encode a trace note as the payload of a TRACE frame."""
     return msgspec.msgpack.encode(note)
 
 
@@ -55,7 +55,10 @@ def note_frame(payload: bytes) -> bytes:
 
 
 def decode_note(payload: Buffer) -> TraceNote | None:
-    """Decode a note, or return None if it is malformed or not sampled. An invalid `tracestate` is dropped."""
+    """Decode a note, or return None if it is malformed or not sampled.
+
+    An invalid `tracestate` is dropped.
+    """
     try:
         note = _decode(payload)
     except DECODE_ERRORS:
