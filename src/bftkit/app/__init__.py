@@ -1,4 +1,4 @@
-"""Run the user's application: execute committed batches, and turn typed classes into state machines.
+"""The application layer, which executes committed batches and turns typed classes into state machines.
 
 Start with `typed/replicated.py` for what users write, and with `execution/executor.py` for how a batch is executed.
 """

@@ -1,4 +1,4 @@
-"""A counter: the smallest typed state machine."""
+"""A replicated counter, which is the smallest example of a typed state machine."""
 
 from bftkit import Replicated, command, query
 

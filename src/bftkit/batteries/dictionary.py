@@ -22,7 +22,10 @@ class Expiring(msgspec.Struct, frozen=True):
 
 
 class Dict(Replicated):
-    """A replicated mapping from strings to strings. Expired keys are treated as absent."""
+    """A replicated mapping from strings to strings.
+
+    Expired keys are treated as absent.
+    """
 
     entries: Table[str, str | Expiring]
 
@@ -141,7 +144,9 @@ class Dict(Replicated):
 
 
 async def scan(client: TypedCalls, prefix: str = "", limit: int = 100, after: str | None = None) -> dict[str, str]:
-    """Run `Dict.scan` on all groups and merge the results. See `query_all` for the errors.
+    """Run `Dict.scan` on all groups and merge the results.
+
+    See `query_all` for the errors.
 
     Args:
         client: A client, node or cluster.

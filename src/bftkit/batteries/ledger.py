@@ -7,7 +7,10 @@ from bftkit.core.public_key import public_key_problem
 from bftkit.protocol.wire.auth import verify
 
 MAX_OWNERS = 16
-"""Maximum number of owners per account. This bounds the signature verification work per transfer."""
+"""Maximum number of owners per account.
+
+This bounds the signature verification work per transfer.
+"""
 MAX_SUPPLY = 1 << 53
 """Maximum money supply, chosen so that every balance is exactly representable as a JSON number."""
 
@@ -16,11 +19,14 @@ class Account(msgspec.Struct):
     """A balance that can be spent with the signatures of `threshold` owners."""
 
     owners: list[bytes]
-    """Public keys: 32 bytes each, raw Ed25519."""
+    """The owners' raw Ed25519 public keys, 32 bytes each."""
     threshold: int
     balance: int = 0
     nonce: int = 0
-    """Number of transfers made from this account. Each order includes the nonce to prevent replays."""
+    """Number of transfers made from this account.
+
+    Each order includes the nonce to prevent replays.
+    """
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -53,9 +59,12 @@ class Ledger(Replicated):
 
     accounts: Table[str, Account]
     issuer: bytes = b""
-    """The client that may create money."""
+    """The public key of the client that may create money."""
     total: int = 0
-    """The sum of all balances. Only `issue` changes it."""
+    """The sum of all balances.
+
+    Only `issue` changes it.
+    """
 
     @genesis
     def name_issuer(self, issuer: bytes = b"") -> None:

@@ -1,4 +1,4 @@
-"""`Lock`: run a block of code on one machine at a time, under a lease of `Locks`."""
+"""A distributed lock that uses a `Locks` lease to run a block of code on one machine at a time."""
 
 import logging
 import secrets
@@ -17,7 +17,10 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
 MAX_EXPIRY_WAIT_S = 8.0
 """Maximum time to wait for an unusably short lease to expire before releasing it, in seconds."""
 RELEASE_S = 2.0
-"""Timeout for releasing a lock, in seconds. If the release fails, the lease expires on its own."""
+"""Timeout for releasing a lock, in seconds.
+
+If the release fails, the lease expires on its own.
+"""
 
 _TRANSIENT_ERRORS = (NotReady, OutcomeUnknown, Overloaded)
 _log = logging.getLogger("bftkit")
@@ -28,7 +31,9 @@ class LockLost(BftkitError):
 
 
 class Lock:
-    """Holds a lock around a block of code. The application must be `Locks`, or have it as a part.
+    """Holds a lock around a block of code.
+
+    The application must be `Locks`, or have it as a part.
 
     ::
 
@@ -60,7 +65,10 @@ class Lock:
             ValueError: `ttl` is out of range or less than twice `margin`, or `margin` is negative.
         """
         if not (0 < ttl <= MAX_TTL_S and 0 <= 2 * margin <= ttl):
-            raise ValueError(f"a lock needs a positive ttl of at least twice its margin, not {ttl} and {margin}")
+            raise ValueError(
+                f"invalid ttl={ttl} or margin={margin}: a lock needs a positive ttl of at least twice its margin and at"
+                f" most {MAX_TTL_S:,} s, and the margin must not be negative"
+            )
         self._client = client
         self._name = name
         self._ttl = ttl
@@ -69,9 +77,11 @@ class Lock:
         self._entered: AbstractAsyncContextManager[Lease] | None = None
 
     async def __aenter__(self) -> Lease:
-        """Wait for the lock; return the lease as it was granted.
+        """Wait for the lock and return the initial lease.
 
-        Raises Rejected if the application has no `Locks` or no agreed time, and NotReady if the client is closed.
+        Raises:
+            Rejected: The application does not include `Locks`, or the cluster has no agreed time.
+            NotReady: The client is closed.
         """
         if self._entered is not None:
             raise RuntimeError("this Lock is in use: create a new one for each `async with`")
@@ -85,7 +95,11 @@ class Lock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        """Release the lock; raise LockLost if the block has outlasted the lease."""
+        """Release the lock.
+
+        Raises:
+            LockLost: The lease was lost before the protected block finished.
+        """
         entered, self._entered = self._entered, None
         return None if entered is None else await entered.__aexit__(kind, error, traceback)
 
@@ -112,7 +126,7 @@ class Lock:
             raise LockLost(f"the lease {lease.token} of the lock {self._name!r} could not be renewed in time")
 
     async def _acquire(self) -> tuple[Lease, float]:
-        """Return a lease that is long enough to be renewed, and its deadline."""
+        """Acquire a lease that lasts long enough to be renewed, and return it with its deadline."""
         # A new holder gets a new token, so a release that is still in flight cannot end its lease.
         holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
         level, timeout = logging.WARNING, LONGEST_PAUSE_S
@@ -152,7 +166,10 @@ class Lock:
         await anyio.sleep(timeout)
 
     async def _look(self, holder: str) -> Lease | None:
-        """Return the current lease. If the client supports watches, first wait until no other holder has the lock."""
+        """Return the current lease.
+
+        If the client supports watches, first wait until no other holder has the lock.
+        """
         if not isinstance(self._client, Subscriptions):
             return await self._client.call(Locks.lease, self._name)
         async with aclosing(self._client.watch(Locks.lease, self._name)) as leases:
@@ -161,7 +178,10 @@ class Lock:
         return lease
 
     async def _renew(self, token: int, block: anyio.CancelScope) -> None:
-        """Renew the lease after each third of its remaining time, and cancel `block` if the lease is lost."""
+        """Keep renewing the lease, and cancel `block` if the lease is lost.
+
+        Each renewal starts after a third of the remaining lease time has passed.
+        """
         while True:
             await anyio.sleep(max(FIRST_PAUSE_S, (block.deadline - anyio.current_time()) / 3))
             if block.cancel_called:
@@ -178,7 +198,10 @@ class Lock:
                 block.deadline = self._deadline(lease, sent)
 
     def _deadline(self, lease: Lease, sent: float) -> float:
-        """Return the event loop time until which a lease is safe to use. `sent` is when it was requested."""
+        """Return the event loop time until which a lease is safe to use.
+
+        `sent` is when it was requested.
+        """
         # The agreed time may lag behind real time, so a lease may already have expired when it arrives.
         by_date = anyio.current_time() + (lease.until - self._clock.wall_time()).total_seconds()
         # A slow local clock must not extend the lease either.

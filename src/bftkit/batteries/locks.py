@@ -1,4 +1,7 @@
-"""Locks with leases and fencing tokens. `bftkit.batteries.lock` holds one around a block of code."""
+"""Locks with leases and fencing tokens.
+
+Use `bftkit.batteries.lock` to hold a lock around a block of code.
+"""
 
 from datetime import datetime
 
@@ -13,7 +16,10 @@ class Lease(msgspec.Struct, frozen=True):
 
     holder: str
     token: int
-    """The fencing token: higher than that of every earlier lease of its lock. A renewal keeps it."""
+    """The fencing token, which is higher than that of any earlier lease on the same lock.
+
+    Renewing a lease does not change its token.
+    """
     until: datetime
     """The expiry, in agreed time.
 
@@ -22,7 +28,10 @@ class Lease(msgspec.Struct, frozen=True):
 
 
 class Locks(Replicated):
-    """Named locks for clients that trust each other: any client may renew or release any lease."""
+    """Named locks for clients that trust each other.
+
+    Any client may renew or release any lease.
+    """
 
     leases: Table[str, Lease]
     timers: Table[str, int]
@@ -90,7 +99,9 @@ class Locks(Replicated):
 
     @command(internal=True, shard_by="name")
     def expire_lease(self, name: str) -> None:
-        """Remove a lock's lease. In an idle cluster, this timer also advances the time that queries see.
+        """Remove a lock's lease.
+
+        In an idle cluster, this timer also advances the time that queries see.
 
         Args:
             name: The lock name.

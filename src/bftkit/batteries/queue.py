@@ -1,4 +1,7 @@
-"""Job queues with at-least-once delivery: a job is redelivered until a worker acknowledges it."""
+"""Job queues with at-least-once delivery.
+
+A job is redelivered until a worker acknowledges it.
+"""
 
 import logging
 from contextlib import aclosing
@@ -35,7 +38,10 @@ class Job(msgspec.Struct, frozen=True):
     """A unit of work that has not been acknowledged yet."""
 
     number: int
-    """The job's identifier, unique across all queues. Workers can use it to detect duplicate deliveries."""
+    """The job's identifier, unique across all queues.
+
+    Workers can use it to detect duplicate deliveries.
+    """
     queue: str
     payload: str
     due: datetime
@@ -44,11 +50,17 @@ class Job(msgspec.Struct, frozen=True):
 
 
 class Queue(Replicated):
-    """Named job queues. Each queue delivers the job that has been due the longest."""
+    """Named job queues.
+
+    Each queue delivers the job that has been due the longest.
+    """
 
     jobs: Table[int, Job]
     order: Table[tuple[str, int, int], int]
-    """Index of job numbers by (queue, due time, number). The time is 0 until the first delivery."""
+    """Index of job numbers by (queue, due time, number).
+
+    The due time is 0 until the first delivery.
+    """
     timers: Table[int, int]
     """The timer for each taken job's visibility timeout, by job number."""
     last_number: int = 0
@@ -108,7 +120,9 @@ class Queue(Replicated):
 
     @command(internal=True, shard_by="number")
     def expire_job(self, number: int) -> None:
-        """End a job's visibility timeout. In an idle cluster, this timer advances the time that `due_job` sees.
+        """End a job's visibility timeout.
+
+        In an idle cluster, this timer advances the time that `due_job` sees.
 
         Args:
             number: The job number.
@@ -165,7 +179,9 @@ class Queue(Replicated):
 
 
 async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str, *, ttl: float) -> Job:
-    """Wait indefinitely for a due job and take it. No commands are submitted while waiting.
+    """Wait indefinitely for a due job and take it.
+
+    No commands are submitted while waiting.
 
     If the call is cancelled while taking a job, the job is redelivered after `ttl` seconds.
 

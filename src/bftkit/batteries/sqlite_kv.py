@@ -23,7 +23,9 @@ CREATE TABLE IF NOT EXISTS notes (name TEXT PRIMARY KEY, note BLOB NOT NULL);
 
 
 class SqliteKeyValue:
-    """The command ``alice 5`` adds 5 to the value of ``alice`` and returns the sum; the query ``alice`` reads it.
+    """Named counters stored in an SQLite database.
+
+    The command ``alice 5`` adds 5 to the counter ``alice`` and returns the sum. The query ``alice`` reads the counter.
 
     Args:
         path: The database file. Defaults to an in-memory database.

@@ -6,7 +6,10 @@ from bftkit.batteries.queue import Queue
 
 
 class Store(Dict):
-    """A `Dict` with `Locks` and `Queue` as its parts. Call it with the methods of those three classes."""
+    """A `Dict` with `Locks` and `Queue` as its parts.
+
+    Call it with the methods of those three classes.
+    """
 
     locks: Locks
     queue: Queue

@@ -14,9 +14,9 @@ from bftkit.core.shard_router import ShardKey
 
 
 class BlockingClient(LoopThread[Client]):
-    """A client of a cluster; any number of threads may use it at the same time.
+    """A thread-safe, blocking client for a cluster.
 
-    All methods raise `NotReady` after `close`, and in a forked child: open another client there.
+    All methods raise `NotReady` after `close` or in a forked child process. A child process must open its own client.
     """
 
     @classmethod
@@ -38,7 +38,7 @@ class BlockingClient(LoopThread[Client]):
 
     @property
     def public_key(self) -> bytes:
-        """Return the key that `caller()` returns in the commands of this client."""
+        """The public key that `caller()` returns in this client's commands."""
         return self._opened.public_key
 
     @property
@@ -92,7 +92,9 @@ class BlockingClient(LoopThread[Client]):
         return self._call(lambda: self._opened.submit(command, timeout=timeout))
 
     def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
-        """Submit several commands in order. This is much faster than calling `submit` for each.
+        """Submit several commands in order.
+
+        This is much faster than calling `submit` for each.
 
         If any command fails, the first failure is raised once all commands have an outcome.
 
@@ -112,7 +114,9 @@ class BlockingClient(LoopThread[Client]):
         return self._call(lambda: self._opened.submit_many(commands, timeout=timeout))
 
     def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
-        """Continue to wait for a command that timed out; it is still executed at most once.
+        """Resume waiting for a command that timed out.
+
+        The command is still executed at most once.
 
         This can raise the same errors as `submit`.
 
@@ -129,7 +133,7 @@ class BlockingClient(LoopThread[Client]):
         return self._call(lambda: self._opened.resubmit(command_id, timeout=timeout))
 
     def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
-        """Query the state machine; the answer reflects every command acknowledged before the call (linearizable).
+        """Run a linearizable query, whose answer reflects every command acknowledged before the call.
 
         Args:
             request: The encoded query.

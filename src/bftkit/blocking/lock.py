@@ -18,7 +18,9 @@ from bftkit.host.clock import Clock
 
 
 class BlockingLock:
-    """Holds a lock around a block of code, as `bftkit.batteries.lock.Lock` does. Create one per thread.
+    """Holds a lock around a block of code, as `bftkit.batteries.lock.Lock` does.
+
+    Create one per thread.
 
     ::
 
@@ -57,10 +59,13 @@ class BlockingLock:
         self._lock = Lock(client._opened, name, ttl=ttl, margin=margin, clock=clock)
         self._held: tuple[Future[None], anyio.Event] | None = None
         self.lost: threading.Event = threading.Event()
-        """Set when the block must stop: its lease could not be renewed, or its client was closed."""
+        """An event that is set when the protected block must stop, because renewal failed or the client was closed."""
 
     def __enter__(self) -> Lease:
-        """Wait for the lock and return its lease. Ctrl-C cancels the wait. See the async `Lock` for the errors."""
+        """Wait for the lock and return its lease.
+
+        Ctrl-C cancels the wait. See the async `Lock` for the errors.
+        """
         if self._held is not None:
             raise RuntimeError("this Lock is in use: create a new one for each `with`")
         self.lost.clear()
@@ -81,7 +86,11 @@ class BlockingLock:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Release the lock; raise LockLost if it was lost, unless the block has raised an exception of its own."""
+        """Release the lock.
+
+        Raises:
+            LockLost: The lease was lost, and the protected block did not raise an exception of its own.
+        """
         held, self._held = self._held, None
         if held is None or not self._client._home.is_this_process:
             return
@@ -96,7 +105,11 @@ class BlockingLock:
                 raise
 
     def _leave(self, left: anyio.Event) -> bool:
-        """Signal the lock task that the block has ended; return False if the client is already closed."""
+        """Signal the lock task that the block has ended.
+
+        Returns:
+            False if the client is already closed.
+        """
 
         async def tell() -> None:
             left.set()

@@ -33,17 +33,23 @@ K = TypeVar("K")
 class LoopThread(Generic[T]):
     """An open client or node whose event loop runs in a background thread.
 
-    It closes at the end of a ``with`` block, by `close`, or else at the end of the program.
+    The object is closed when its ``with`` block ends, when `close` is called, or when the program exits.
     """
 
     def __init__(self, name: str, make: Callable[[], AbstractAsyncContextManager[T]]) -> None:
-        """Start the event loop and enter the context returned by `make`. `name` identifies the object in errors."""
+        """Start the event loop and enter the context returned by `make`.
+
+        `name` identifies the object in errors.
+        """
         self._home = Home(name)
         self._closed = f"{name} is closed"
         self._closing = threading.Event()
         self._lock = threading.Lock()
         self._set_at_close: set[anyio.Event] = set()
-        """Events to set on close, so that long-running tasks end and the loop can stop. Used only on the loop."""
+        """Events to set on close, so that long-running tasks end and the loop can stop.
+
+        Only the event loop thread may access this set.
+        """
 
         async def create() -> AbstractAsyncContextManager[T]:
             # Async, because a portal awaits what a plain function returns, and nodes and clients open when awaited.
@@ -96,7 +102,9 @@ class LoopThread(Generic[T]):
         return self._call(lambda: self._opened.call(method, *args, **kwargs))
 
     def query_all(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
-        """Query all groups. See `bftkit.Client.query_all` for details and errors.
+        """Query all groups.
+
+        See `bftkit.Client.query_all` for details and errors.
 
         Args:
             method: A query without `shard_by`.
@@ -109,7 +117,9 @@ class LoopThread(Generic[T]):
         return self._call(lambda: self._opened.query_all(method, *args, **kwargs))
 
     def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
-        """Fetch a proof of a row's value or absence. See `bftkit.Client.prove` for details and errors.
+        """Fetch a proof of a row's value or absence.
+
+        See `bftkit.Client.prove` for details and errors.
 
         Args:
             table: The table, such as `Bank.accounts`.
@@ -122,7 +132,9 @@ class LoopThread(Generic[T]):
         return self._call(lambda: self._opened.prove(table, key, timeout=timeout))
 
     def newest_height(self, *, timeout: float = 5.0) -> int:
-        """Fetch the current height. See `bftkit.Client.newest_height` for details and errors.
+        """Fetch the current height.
+
+        See `bftkit.Client.newest_height` for details and errors.
 
         Args:
             timeout: Maximum time to wait, in seconds.
@@ -133,7 +145,9 @@ class LoopThread(Generic[T]):
         return self._call(lambda: self._opened.newest_height(timeout=timeout))
 
     def block_at(self, height: int, *, timeout: float = 5.0) -> "Block":
-        """Fetch one block. See `bftkit.Client.block_at` for details and errors.
+        """Fetch one block.
+
+        See `bftkit.Client.block_at` for details and errors.
 
         Args:
             height: The block's height.
@@ -145,7 +159,9 @@ class LoopThread(Generic[T]):
         return self._call(lambda: self._opened.block_at(height, timeout=timeout))
 
     def blocks(self, *, after: int = 0) -> "Iterator[Block]":
-        """Follow the chain of blocks. See `bftkit.Client.blocks` for details and errors.
+        """Follow the chain of blocks.
+
+        See `bftkit.Client.blocks` for details and errors.
 
         Args:
             after: The height after which to start.
@@ -156,7 +172,9 @@ class LoopThread(Generic[T]):
         return self._iterate(self._opened.blocks(after=after))
 
     def emitted(self, kind: type[R], *, after: int = 0) -> Iterator[R]:
-        """Follow the events of one class. See `bftkit.Client.emitted` for details and errors.
+        """Follow the events of one class.
+
+        See `bftkit.Client.emitted` for details and errors.
 
         Args:
             kind: The event class, or `bytes`.
@@ -168,7 +186,9 @@ class LoopThread(Generic[T]):
         return self._iterate(self._opened.emitted(kind, after=after))
 
     def watch(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
-        """Watch a query for changes. See `bftkit.Client.watch` for details and errors.
+        """Watch a query for changes.
+
+        See `bftkit.Client.watch` for details and errors.
 
         Args:
             method: The query to watch.
@@ -210,7 +230,11 @@ class LoopThread(Generic[T]):
         return CallsWithin(self, seconds)
 
     def _begin_closing(self) -> bool:
-        """Start refusing new calls; return False if closing had already begun."""
+        """Start refusing new calls.
+
+        Returns:
+            False if closing had already begun.
+        """
         with self._lock:
             is_first = not self._closing.is_set()
             self._closing.set()
@@ -222,7 +246,11 @@ class LoopThread(Generic[T]):
             event.set()
 
     def _start(self, function: Callable[[], Awaitable[R]]) -> Future[R]:
-        """Start an async function in the event loop; raise NotReady after `close`, and in a forked child."""
+        """Start an async function in the event loop.
+
+        Raises:
+            NotReady: The client or node is closed, or the caller is in a forked child process.
+        """
         self._home.require_process()
         with self._lock:  # A call submitted while the event loop shuts down would never start.
             if self._closing.is_set():
@@ -230,7 +258,10 @@ class LoopThread(Generic[T]):
             return self._portal.start_task_soon(function)
 
     def _call(self, function: Callable[[], Awaitable[R]]) -> R:
-        """Run an async function with `_start` and wait for its result. Ctrl-C cancels the function."""
+        """Run an async function with `_start` and wait for its result.
+
+        Ctrl-C cancels the function.
+        """
         future = self._start(function)
         try:
             return future.result()

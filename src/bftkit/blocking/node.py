@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class BlockingNode(LoopThread[Node]):
-    """A running member of a group; any number of threads may use it at the same time.
+    """A thread-safe, blocking interface to a running group member.
 
     All methods raise `NotReady` after `close`, and in a forked child.
     """
@@ -90,7 +90,9 @@ class BlockingNode(LoopThread[Node]):
         return self._call(lambda: self._opened.submit_many(commands, timeout=timeout))
 
     def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
-        """Continue to wait for a command that timed out; it is still executed at most once.
+        """Resume waiting for a command that timed out.
+
+        The command is still executed at most once.
 
         This can raise the same errors as `submit`.
 
@@ -107,7 +109,7 @@ class BlockingNode(LoopThread[Node]):
         return self._call(lambda: self._opened.resubmit(command_id, timeout=timeout))
 
     def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
-        """Query the state machine; the answer reflects every command acknowledged before the call (linearizable).
+        """Run a linearizable query, whose answer reflects every command acknowledged before the call.
 
         Args:
             request: The encoded query.
@@ -151,7 +153,7 @@ class BlockingNode(LoopThread[Node]):
         return self._call(self._opened.status)
 
     def export_metrics(self, registry: "CollectorRegistry | None" = None) -> None:
-        """Export this node's metrics through `prometheus_client`; see `bftkit.Node.export_metrics`.
+        """Export this node's metrics through `prometheus_client` (see `bftkit.Node.export_metrics`).
 
         Args:
             registry: The registry to use. Defaults to the global registry.
@@ -163,5 +165,8 @@ class BlockingNode(LoopThread[Node]):
         self._call(export)
 
     def run_until_stopped(self) -> None:
-        """Wait until the node stops, and raise its error if it failed. Ctrl-C cancels the wait."""
+        """Wait until the node stops, and raise its error if it failed.
+
+        Ctrl-C cancels the wait.
+        """
         self._call(self._opened.run_until_stopped)

@@ -6,7 +6,9 @@ from bftkit.blocking.node import BlockingNode
 
 
 def pop(client: BlockingClient | BlockingNode, queue: str, *, ttl: float) -> jobs.Job:
-    """Wait for a due job and take it, like `bftkit.batteries.queue.pop`. Ctrl-C cancels the wait.
+    """Wait for a due job and take it, like `bftkit.batteries.queue.pop`.
+
+    Ctrl-C cancels the wait.
 
     Args:
         client: A blocking client or node.

@@ -273,7 +273,7 @@ class ClientAdmin:
     async def _ask_some(
         self, names: Collection[str], operation: AdminOperation, timeout: float
     ) -> dict[str, AdminResponse]:
-        """Ask these replicas once, and return the responses that arrive."""
+        """Send an admin request once to each replica in `names`, and return the responses that arrive in time."""
         self._require_open()
         asked: dict[int, str] = {}
 
@@ -335,7 +335,11 @@ def explanations(answers: Mapping[str, AdminResponse]) -> dict[str, list[str]]:
 
 
 def read_answer(answer: AdminResponse, kind: type[T]) -> tuple[T | None, str]:
-    """Decode a JSON response. Return the value (None on failure) and the error to report if it is unusable."""
+    """Decode a JSON response.
+
+    Returns:
+        The value (None on failure), and the error message to report if the value is unusable.
+    """
     if answer.refusal is not None:
         return None, answer.refusal.text
     try:

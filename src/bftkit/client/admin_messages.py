@@ -37,15 +37,17 @@ NOTIFICATION = 0
 """Response id of the unsolicited `EpochHistory` that a node sends when it enters a new epoch."""
 
 AVAILABILITY = -1
-"""Response id of availability notifications; `refusal` is set if clients should send commands elsewhere.
+"""Response id of availability notifications.
 
-A node sends one on each new connection and whenever its availability changes.
+A node sends a notification on each new connection and whenever its availability changes. If `refusal` is set, clients
+should send their commands to another node.
 """
 
 LEADERSHIP = -2
-"""Response id of leadership notifications in crash-tolerant epochs; `refusal` is set unless the node is the leader.
+"""Response id of leadership notifications in crash-tolerant epochs.
 
-A node sends one whenever its role changes, and repeats the latest on each new connection.
+A node sends a notification whenever its role changes, and repeats the latest notification on each new connection.
+`refusal` is set unless the node is the leader.
 """
 
 
@@ -68,27 +70,30 @@ class _Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class GetStatus(_Operation, frozen=True, tag=0):
-    """Return the `NodeStatus`, as JSON."""
+    """A request for the node's `NodeStatus`, as JSON."""
 
 
 class GetMachine(_Operation, frozen=True, tag=1):
-    """Return a `MachineReport`, as JSON."""
+    """A request for the node's `MachineReport`, as JSON."""
 
 
 class GetExplanation(_Operation, frozen=True, tag=2):
-    """Return what the node waits for, as a JSON list of sentences."""
+    """A request to explain what the node is waiting for, as a JSON list of sentences."""
 
 
 class GetEpochs(_Operation, frozen=True, tag=3):
-    """Return the `EpochHistory` after an epoch."""
+    """A request for the `EpochHistory` since the epoch `after`."""
 
     after: Number
     nonce: OptionalDigest = b""
-    """Echoed by a member to confirm its epoch. The connection is authenticated, so no signature is needed."""
+    """A nonce that a member echoes to confirm its epoch.
+
+    The connection is authenticated, so no signature is needed.
+    """
 
 
 class GetConfirmations(_Operation, frozen=True, tag=17):
-    """Relay an `EpochConfirmation` from each member, for a client that does not reach a quorum itself."""
+    """A request to relay each member's `EpochConfirmation` to a client that cannot reach a quorum itself."""
 
     nonce: Digest
 
@@ -100,65 +105,76 @@ class StaleQuery(_Operation, frozen=True, tag=4):
 
 
 class LinearizableQuery(_Operation, frozen=True, tag=5):
-    """Query the application once its state has reached the read index; see `member.reads`."""
+    """Query the application once its state has reached the read index (see `member.reads`)."""
 
     query: Payload
     epoch: Number
-    """The client's epoch. A node in a different epoch refuses, because the client would misinterpret its answer."""
+    """The client's epoch.
+
+    A node in a different epoch refuses, because the client would misinterpret its answer.
+    """
 
 
 class ProveBatch(_Operation, frozen=True, tag=6):
-    """Return the batch at a height, with an `InclusionProof`."""
+    """A request for the batch at `height`, with an `InclusionProof`."""
 
     height: Number
 
 
 class ProveRow(_Operation, frozen=True, tag=7):
-    """Return a row at a certified checkpoint, as a `RowAnswer`."""
+    """A request for a `RowAnswer` that proves a row at a certified checkpoint."""
 
     row: Payload
-    """The encoded row key; see `bftkit.app.typed.keys`."""
+    """The encoded row key (see `bftkit.app.typed.keys`)."""
     height: Number
     """Minimum height of the checkpoint."""
 
 
 class SubmitChange(_Operation, frozen=True, tag=8):
-    """Submit an operator command for ordering. This is the only admin operation that goes through the log."""
+    """Submit an operator command for ordering.
+
+    This is the only admin operation that goes through the log.
+    """
 
     command: OperatorsCommand
 
 
 class TryChange(_Operation, frozen=True, tag=9):
-    """Return the result of a change without making it: a `DryRun`, as JSON."""
+    """A request for a dry run of a reconfiguration, answered with a `DryRun` as JSON."""
 
     change: Change
 
 
 class IsChangeClosed(_Operation, frozen=True, tag=10):
-    """Return whether the change with this digest can no longer begin, as JSON."""
+    """A request to check whether the reconfiguration with this digest can no longer start."""
 
     digest: Digest
 
 
 class GetSnapshot(_Operation, frozen=True, tag=11):
-    """Return the `SnapshotList` of the node, or one chunk of a snapshot; for operators only."""
+    """An operator's request for the node's `SnapshotList` or for one snapshot chunk."""
 
     operator: Annotated[bytes, Meta(max_length=PUBLIC_KEY_BYTES)]
-    """Public key of the operator who signs."""
+    """Public key of the operator who signed the request."""
     signature: Signature
     height: Number = 0
-    """With `chunk`, the snapshot's height. Otherwise a minimum height; the node takes a new snapshot if necessary."""
+    """The snapshot's exact height if `chunk` is set, and its minimum height otherwise.
+
+    The node takes a new snapshot if it has none at or above the minimum height.
+    """
     chunk: Number | None = None
 
 
 class Listen(_Operation, frozen=True, tag=12):
-    """Restrict this connection to the replies that its client is waiting for. The node does not respond.
+    """Restrict this connection to the replies that its client is waiting for.
+
+    The node does not respond.
 
     By default, every member sends a connection all replies addressed to the client's key.
     """
 
     tag: Annotated[bytes, msgspec.Meta(min_length=TAG_BYTES, max_length=TAG_BYTES)] | None
-    """The suffix shared by this client's nonces; None if it also uses other clients' sessions."""
+    """The suffix shared by this client's nonces, or None if the client also uses other clients' sessions."""
     one_suffices: bool
     """Whether the client accepts a single reply.
 
@@ -167,13 +183,16 @@ class Listen(_Operation, frozen=True, tag=12):
 
 
 class GetBlocks(_Operation, frozen=True, tag=13):
-    """Return a `BlockList` of the blocks after a height, as soon as the node has executed one."""
+    """A request for a `BlockList` of the blocks above height `after`.
+
+    The node responds as soon as it has executed such a block.
+    """
 
     after: Number
 
 
 class GetBodies(_Operation, frozen=True, tag=14):
-    """Return a byte range of the concatenated block bodies, starting with the block at height `first`."""
+    """A request for a byte range of the concatenated block bodies, starting with the block at height `first`."""
 
     first: Number
     offset: Number
@@ -189,11 +208,14 @@ class AwaitChange(_Operation, frozen=True, tag=15):
 
 
 class OfferEpochs(_Operation, frozen=True, tag=20):
-    """Send a group's epochs and addresses to a machine, which returns its failure domain; for operators only."""
+    """An operator's request that passes a group's epochs and addresses to a machine.
+
+    The machine responds with its failure domain.
+    """
 
     genesis: Genesis
     links: Links
-    """The next part of the chain."""
+    """The next segment of the epoch transition chain."""
     is_last: bool
     addresses: AddressHints
     """Member address hints, in the same form as in a chain file."""
@@ -201,11 +223,17 @@ class OfferEpochs(_Operation, frozen=True, tag=20):
 
 
 class GetChangedHeight(_Operation, frozen=True, tag=16):
-    """Return the last height at which an observer's state may have changed, like a barrier; see `ReadRequest`."""
+    """A request for the last height at which an observer's state may have changed.
+
+    This is the observer's equivalent of a barrier (see `ReadRequest`).
+    """
 
 
 Subscription = GetBlocks | AwaitChange
-"""Long-polling operations. The node eventually times them out as unavailable, and the client retries."""
+"""Long-polling operations.
+
+The node eventually times them out as unavailable, and the client retries.
+"""
 
 NodeOperation = (
     GetStatus
@@ -225,7 +253,10 @@ NodeOperation = (
 """The operations that do not query the application."""
 
 AnyQuery = StaleQuery | LinearizableQuery
-"""The operations that query the application. `STILL_READING` responses may precede the answer."""
+"""The operations that query the application.
+
+`STILL_READING` responses may precede the answer.
+"""
 
 AdminOperation = NodeOperation | AnyQuery | Subscription | Listen | GetConfirmations
 """Any operation that a client can request outside a session."""
@@ -257,7 +288,7 @@ class AdminResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     height: Number = 0
     """Height up to which the application had executed the log."""
     refusal: Reason | None = None
-    """Why the node refused the request; None on success."""
+    """Why the node refused the request, or None on success."""
 
     @property
     def is_final(self) -> bool:
@@ -266,16 +297,19 @@ class AdminResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 class ChangeStep(IntEnum):
-    """A replica's progress through a reconfiguration. The values are part of the client protocol."""
+    """A replica's progress through a reconfiguration.
+
+    The values are part of the client protocol.
+    """
 
     PREPARING = 0
-    """Members are getting ready."""
+    """Members are preparing for the next epoch."""
     NOT_READY = 1
     """This replica cannot join the next epoch."""
     WAITS_FOR_TIME = 2
     """Enough members are ready, but the scheduled time has not arrived."""
     END_ORDERED = 3
-    """The last height of the epoch is ordered."""
+    """The last height of the epoch has been ordered."""
     SEALED = 4
     """The epoch has ended."""
     CERTIFYING = 5
@@ -302,11 +336,14 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     phase: ChangePhase | None
     """Progress of the pending reconfiguration, if any."""
     change: OptionalDigest
-    """Digest of the pending reconfiguration; empty if there is none."""
+    """Digest of the pending reconfiguration, or empty if there is none."""
     ends_at: Number
-    """Last height of the epoch; 0 until the end of the epoch has been ordered."""
+    """Last height of the epoch, or 0 until the end of the epoch has been ordered."""
     links: Links
-    """The transitions after the requested epoch. If they do not all fit, the client requests the rest separately."""
+    """The transitions after the requested epoch.
+
+    If they do not all fit, the client requests the rest separately.
+    """
     pauses_ms: Annotated[tuple[tuple[Number, Integer, Integer], ...], Meta(max_length=MAX_EPOCHS)] = ()
     """Tuples of (epoch, pause, handover), with durations in milliseconds.
 
@@ -331,7 +368,7 @@ class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     oldest: Number
     """The lowest height after the requested one that the node has or will have."""
     blocks: Annotated[tuple[BlockSummary, ...], msgspec.Meta(max_length=MAX_SUMMARIES)]
-    """Consecutive blocks; empty unless the node has the block directly after the requested height."""
+    """Consecutive blocks, or empty unless the node has the block directly after the requested height."""
 
 
 BLOCK_LISTS: Codec[BlockList] = Codec(BlockList)

@@ -22,7 +22,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.host.clock import SystemClock
 
 RETRY_S = 0.05
-"""Pause before replicas that could not answer are queried again."""
+"""Seconds to wait before retrying replicas that could not answer."""
 
 NEXT_REPLICA_S = 0.5
 """Seconds to wait for a replica before also querying the next one."""
@@ -34,7 +34,7 @@ MAX_RETRY_S = 1.0
 """Maximum delay before retrying a subscription at a replica that is unreachable or temporarily refuses it."""
 
 SendQuery = Callable[[int, AdminRequest], bool]
-"""Sends a request to one replica; returns False if the replica is unreachable."""
+"""A function that sends an admin request to one replica and returns False if the replica is unreachable."""
 
 
 class _PendingQuery:
@@ -43,7 +43,7 @@ class _PendingQuery:
     def __init__(self, operation: AdminOperation) -> None:
         self.needs_lease = type(operation) not in WITHOUT_LEASE
         self.missing: set[int] = set()
-        """Replicas that have the request and have not responded."""
+        """Replicas that were sent the request and have not responded yet."""
         self.responses: dict[int, AdminResponse] = {}
         self.changed = anyio.Event()
         self.timeout_scope: anyio.CancelScope | None = None
@@ -56,7 +56,7 @@ class _PendingQuery:
             self.timeout_scope.deadline = anyio.current_time() + NEXT_REPLICA_S
 
     def notify(self) -> None:
-        """Wake the task that waits for responses."""
+        """Wake the task that is waiting for responses."""
         self.changed.set()
         self.changed = anyio.Event()
 
@@ -71,7 +71,10 @@ class AdminQueries:
         unavailable: set[int] | None = None,
         connected: set[int] | None = None,
     ) -> None:
-        """The client keeps `unavailable` and `connected` up to date. Queries try available replicas first."""
+        """Create an empty table of pending admin requests.
+
+        The client must keep `unavailable` and `connected` up to date, because queries try available replicas first.
+        """
         self._unavailable = set() if unavailable is None else unavailable
         self.quorum = quorum
         """The reply thresholds, which the client updates after a reconfiguration."""
@@ -91,7 +94,10 @@ class AdminQueries:
         self._trials = ContactTrials(self._replicas)
 
     def needs_lease(self, answer: AdminResponse) -> bool:
-        """Return whether a response must pass the client's `EpochGate`. A temporary refusal only causes a retry."""
+        """Return whether a response must pass the client's `EpochGate`.
+
+        Temporary refusals are exempt, because they only cause a retry.
+        """
         return answer.id in self._pending and self._pending[answer.id].needs_lease and answer.is_final
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
@@ -127,7 +133,10 @@ class AdminQueries:
             query.responses.pop(replica, None)
 
     def close(self) -> None:
-        """End all pending requests; their callers get `NotReady` or incomplete responses."""
+        """Abort all pending admin requests.
+
+        Their callers receive `NotReady` or an incomplete set of responses.
+        """
         self._closed = True
         for query in self._pending.values():
             query.missing.clear()
@@ -175,7 +184,7 @@ class AdminQueries:
         require_open: Callable[[], object],
         wait_s: Callable[[dict[int, AdminResponse]], float],
     ) -> dict[int, AdminResponse]:
-        """Keep a request open at all replicas, and return their final responses.
+        """Send a request to all replicas, retrying after temporary refusals, and return the final responses.
 
         `wait_s` maps the responses so far to the number of seconds to wait for more. `require_open` raises to abort.
         """

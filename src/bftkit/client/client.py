@@ -1,4 +1,6 @@
-"""The client: submit commands from outside the cluster, each executed at most once, and query the state machine.
+"""The public client API for submitting commands and queries from outside the cluster.
+
+Each command is executed at most once.
 
 ::
 
@@ -45,7 +47,9 @@ if TYPE_CHECKING:
 
 
 class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
-    """A client that submits commands and queries to a cluster. Create one with `Client.open`.
+    """A client that submits commands and queries to a cluster.
+
+    Create a client with `Client.open`.
 
     Any task may enter or exit the client's context, but all calls must come from the event loop that entered it. Calls
     from another loop, or while the client is not open, raise `NotReady`.
@@ -62,7 +66,9 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         connector: Connector,
         settings: ClientSettings | None = None,
     ) -> None:
-        """Create a client from its components. `Client.open` loads them from files.
+        """Create a client from its components.
+
+        `Client.open` loads them from files.
 
         Args:
             key: The key that signs commands.
@@ -72,7 +78,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             settings: The client settings, or None for the defaults.
         """
         self.public_key: bytes = key.public_key
-        """The key that `caller()` returns in the commands of this client."""
+        """The key that `caller()` returns in this client's commands."""
         self.directory: Path | None = None
         """The directory passed to `Client.open`."""
         self.is_operator: bool = False
@@ -97,7 +103,10 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     @cached_property
     def _runtime(self) -> ClientRuntime:
-        """Reject single-group operations on a routing client. Other clients shadow this with an instance attribute."""
+        """Reject single-group operations on a routing client.
+
+        Other clients shadow this with an instance attribute.
+        """
         raise ConfigurationError(self._needs_group())
 
     @classmethod
@@ -200,7 +209,9 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Close all sessions and connections. This takes at most a second and is shielded from cancellation.
+        """Close all sessions and connections.
+
+        This takes at most a second and is shielded from cancellation.
 
         Pending calls raise `OutcomeUnknown` or `NotReady`. If the client has failed, its exception is raised here.
         """
@@ -268,7 +279,9 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             return await self._runtime.commands.submit_many(commands, timeout, trace)
 
     async def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
-        """Resume waiting for a command that timed out. The command is still executed at most once.
+        """Resume waiting for a command that timed out.
+
+        The command is still executed at most once.
 
         Args:
             command_id: The id from the `OutcomeUnknown` exception.

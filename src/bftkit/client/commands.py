@@ -21,10 +21,13 @@ from bftkit.host.clock import SystemClock
 from bftkit.protocol.wire.trace_note import TraceContext
 
 TICK_S = 0.02
-"""Interval at which deadlines and retransmissions are checked while requests are open."""
+"""Seconds between checks for deadlines and retransmissions while requests are pending."""
 
 TRACES_IN_RUN = 100
-"""Maximum number of trace contexts per envelope. A member accepts no more than this per client per second."""
+"""Maximum number of trace contexts per envelope.
+
+A member accepts no more than this per client per second.
+"""
 
 
 class ClientCommands:
@@ -33,17 +36,20 @@ class ClientCommands:
     def __init__(
         self, sessions: SessionPool, settings: ClientSettings, memory: ClientMemory, on_submitted: Callable[[], None]
     ) -> None:
-        """`on_submitted` must schedule a call to `SessionPool.flush`."""
+        """Create the command interface for a session pool.
+
+        The `on_submitted` callback must schedule a call to `SessionPool.flush`.
+        """
         self._sessions = sessions
         self._settings = settings
         self._memory = memory
         self._clock = SystemClock()
         self._on_submitted = on_submitted
         self._closed = ""
-        """Why the client was closed; empty until then."""
+        """Why the client was closed, or an empty string if it has not been closed."""
 
     async def submit(self, command: bytes, timeout: float, trace: TraceContext | None = None) -> Receipt:
-        """Submit a command and wait for its result; see `Client.submit`."""
+        """Submit a command and wait for its result (see `Client.submit`)."""
         check_command(command, self._sessions.limits)
         deadline = self._deadline(timeout)
         run, offset = self._session_for(len(command) + ITEM_BYTES).submit_one(command)
@@ -55,7 +61,7 @@ class ClientCommands:
     async def submit_many(
         self, commands: Sequence[bytes], timeout: float, trace: TraceContext | None = None
     ) -> list[Receipt]:
-        """Submit commands and wait for all results; see `Client.submit_many`."""
+        """Submit commands and wait for all results (see `Client.submit_many`)."""
         if not isinstance(commands, list | tuple):
             raise Rejected(f"commands must be a list of bytes, not {type(commands).__name__}")
         if not commands:
@@ -89,7 +95,7 @@ class ClientCommands:
         return receipts
 
     async def resubmit(self, command_id: CommandId, timeout: float) -> Receipt:
-        """Resume waiting for a command that timed out; see `Client.resubmit`."""
+        """Resume waiting for a command that timed out (see `Client.resubmit`)."""
         known = self._memory.find(command_id)
         if known is None:
             await anyio.sleep(TICK_S)  # A caller that retries in a loop must not block the event loop.
@@ -101,7 +107,7 @@ class ClientCommands:
     async def repeat(
         self, command_id: CommandId, command: bytes, timeout: float, trace: TraceContext | None = None
     ) -> Receipt:
-        """Submit a command under the id that it had before a restore; see `RepeatedCommand.submit`."""
+        """Submit a command under the id that it had before a restore (see `RepeatedCommand.submit`)."""
         check_command(command, self._sessions.limits)
         require_session_in_backup(self._settings.genesis, command_id)
         size = len(command) + ITEM_BYTES
@@ -128,7 +134,7 @@ class ClientCommands:
         return self._clock.now_ms() + max(1, timeout * 1000)
 
     async def _outcome(self, run: CommandRun, deadline: float) -> Any:
-        """Wait for the outcome of a run; return None if there is none by the deadline."""
+        """Wait for the outcome of a command run, or return None once the deadline passes."""
         while run.outcome is None:
             if self._closed or self._clock.now_ms() >= deadline:
                 return None
@@ -141,7 +147,10 @@ class ClientCommands:
         return run.outcome
 
     async def _receipt(self, run: CommandRun, offset: int, deadline: float) -> Receipt:
-        """Wait for the outcome of one command; return its receipt, or raise as `Client.submit` does."""
+        """Wait for the outcome of one command and return its receipt.
+
+        See `Client.submit` for the errors.
+        """
         outcome = await self._outcome(run, deadline)
         while isinstance(outcome, Split):
             run, offset = outcome.locate(offset)
@@ -174,7 +183,7 @@ class ClientCommands:
     # -- what the client's runtime calls -----------------------------------------------------------
 
     def finish(self, runs: Iterable[CommandRun]) -> None:
-        """Release the memory of finished runs and wake the tasks waiting for them."""
+        """Release the memory of finished command runs and wake the tasks waiting for them."""
         for run in runs:
             # The parts of a split run hold the same commands, and finish by themselves.
             if not isinstance(run.outcome, Split):
@@ -203,7 +212,7 @@ def _add_trace(run: CommandRun, trace: TraceContext) -> None:
 
 
 def _wake(run: CommandRun) -> None:
-    """Wake all tasks that wait for a run; each checks the outcome and its deadline, and may wait again."""
+    """Wake all tasks that are waiting for a command run, so that they recheck its outcome and their deadlines."""
     waiter, run.waiter = run.waiter, None
     if waiter is not None:
         waiter.set()

@@ -1,4 +1,4 @@
-"""The settings of a client, and the files that they are read from.
+"""Client settings and configuration files.
 
 ::
 
@@ -59,21 +59,31 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     names: tuple[str, ...] = ()
     """Member names by index, used in error messages."""
     holder: bytes = b""
-    """The name in this client's certificate. The client's sessions count against that name's quota."""
+    """The name in this client's certificate.
+
+    The client's sessions count against that name's quota.
+    """
     policy: SessionPolicy = SessionPolicy()
     sessions: int = 1
-    """Number of sessions. Each prefers a different replica, which spreads the load of building batches.
+    """Number of sessions that the client opens.
+
+    Each session prefers a different replica, which spreads the load of building batches.
 
     A client with 0 sessions can send only admin requests and stale queries, but it can open even if the cluster has no
     quorum. In that case, opening waits until every replica has been tried.
     """
     contact: int = 0
-    """Index of the replica that the first session prefers. With Raft, a single session prefers the leader instead.
+    """Index of the replica that the first session prefers.
+
+    With Raft, a single session prefers the leader instead.
 
     A session switches to another replica while its preferred one is much slower.
     """
     limits: Limits = Limits()
-    """The limits of the cluster's first epoch. A client with a genesis follows those of later epochs."""
+    """The limits of the cluster's first epoch.
+
+    If `genesis` is set, the client adopts the limits of later epochs.
+    """
     max_pending_bytes: int = 64 * 1024 * 1024
     """Memory limit in bytes for pending commands, pending queries, and results kept for `resubmit`.
 
@@ -81,11 +91,17 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     copies of in-flight commands are not counted, and take about the same amount of memory again.
     """
     genesis: Genesis | None = None
-    """Genesis of the first epoch; without it, the client does not follow later epochs and their members."""
+    """The genesis of the first epoch.
+
+    If this is None, the client does not follow later epochs or membership changes.
+    """
     links: tuple[EpochTransition, ...] = ()
-    """The epoch transitions that are known when the client opens; it fetches later ones itself."""
+    """The epoch transitions that are known when the client opens.
+
+    The client fetches later transitions from the members.
+    """
     chain_file: Path | None = None
-    """The file in which the client saves verified epochs; None disables saving."""
+    """The file in which the client saves verified epochs, or None to disable saving."""
     group: int | None = None
     """The client's group number in a sharded cluster."""
     open_timeout_s: float = 15.0
@@ -138,7 +154,10 @@ SIGNING_KEY_FILE = "signing.key"
 
 
 class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The contents of `client.toml`. Paths are relative to that file."""
+    """The contents of `client.toml`.
+
+    Paths are relative to that file.
+    """
 
     name: str
     """The client's name, which should match its certificate if it has one."""
@@ -147,9 +166,12 @@ class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     keys: str = "keys"
     """Directory containing the signing key and the TLS files."""
     insecure: bool = False
-    """Connect without TLS; for tests on one machine only."""
+    """Whether to connect without TLS, which is intended only for tests on a single machine."""
     peers: dict[str, str] = {}
-    """Addresses to try first, as "host:port" by member name. One reachable member is enough to discover the rest."""
+    """Addresses to try first, as "host:port" by member name.
+
+    One reachable member is enough to discover the rest.
+    """
 
     def __post_init__(self) -> None:
         for name, address in self.peers.items():
@@ -159,7 +181,11 @@ class ClientFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 @reading_files()
 def find_client_file(where: Path) -> Path:
-    """Locate `client.toml` in a client or testnet directory; raise `ConfigurationError` if it is missing."""
+    """Locate `client.toml` in a client or testnet directory.
+
+    Raises:
+        ConfigurationError: The file is missing.
+    """
     for path in (where, where / CLIENT_FILE, where / CLIENT_DIR / CLIENT_FILE):
         if path.is_file():
             return path
@@ -170,7 +196,11 @@ def find_client_file(where: Path) -> Path:
 
 
 def read_client_file(path: Path) -> ClientFile:
-    """Read a `client.toml`; raises `ConfigurationError` if it is missing or malformed."""
+    """Read a `client.toml`.
+
+    Raises:
+        ConfigurationError: The file is missing or malformed.
+    """
     try:
         content = tomllib.loads(path.read_text(encoding="utf-8"))
         if problem := toml_format_problem(content):
@@ -203,10 +233,12 @@ def client_parts(
 
     `address`, `as_operator` and `group` are as in `Client.open`. In a sharded cluster, `address` is the machine's base
     address, which is that of group 0. `cluster` is the result of `cluster_of`, if the caller already has it.
-    Raises `ConfigurationError` if a file is missing or invalid, or if the address is malformed.
+
+    Raises:
+        ConfigurationError: A file is missing or invalid, or if the address is malformed.
     """
     if (problem := optional_address_rule(address)) is not None:
-        raise ConfigurationError(f"{address!r}: {problem}")
+        raise ConfigurationError(f"invalid address {address!r}: {problem}")
     path = find_client_file(where)
     file = read_client_file(path)
     engines = load_engines()
@@ -214,7 +246,7 @@ def client_parts(
     shift = genesis.cluster.group if isinstance(genesis, GroupGenesis) else 0
     address = group_address(address, shift)
     if (problem := optional_address_rule(address)) is not None:
-        raise ConfigurationError(f"group {shift} would be at {address!r}: {problem}")
+        raise ConfigurationError(f"group {shift} would be at {address!r}, which is not a valid address: {problem}")
     peers = {name: group_address(peer, shift) for name, peer in file.peers.items()}
     first = first_genesis(genesis, engines[genesis.cluster.engine])
     chain_file = group_dir(path.parent, genesis) / CHAIN_FILE
@@ -306,7 +338,11 @@ class _ObserverDialer(_Dialer, frozen=True):
 
 
 def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
-    """Adapt client arguments to trust a single observer; raise ConfigurationError for a bad address."""
+    """Adapt the `Client` constructor arguments so that the client trusts a single observer.
+
+    Raises:
+        ConfigurationError: The observer's address is malformed.
+    """
     if (problem := address_rule(observer.rpartition("@")[2])) is not None:
         raise ConfigurationError(f"invalid observer address {observer!r}: {problem}")
     first, links = parts["connector"].dial, parts["settings"].links
@@ -351,7 +387,10 @@ def _dial_semaphore(member: Member, credentials: CredentialFiles | None) -> anyi
 async def _dial(
     book: AddressBook, identity: LocalIdentity, credentials: CredentialFiles | None, member: Member
 ) -> FramedConnection:
-    """Connect to a member at one of its known addresses. Errors from `MemberSearch.run` propagate."""
+    """Connect to a member at one of its known addresses.
+
+    Errors from `MemberSearch.run` propagate.
+    """
     async with _dial_semaphore(member, credentials):
         endpoint = Authenticator(lambda: identity, {member.name: member.public_key}, credentials=credentials)
         connection = await MemberSearch(

@@ -41,7 +41,10 @@ NO_ANSWER = Reason(RefusalCode.NO_ANSWER, "no answer in time")
 
 
 class ClientSink(Protocol):
-    """The callbacks through which a connector notifies its client. None of them may block."""
+    """The callbacks through which a connector notifies its client.
+
+    None of them may block.
+    """
 
     limits: Limits
     """The limits of the latest known epoch."""
@@ -59,7 +62,11 @@ class ClientSink(Protocol):
         ...
 
     def on_replies(self, replica: int, payloads: Sequence[bytes | memoryview]) -> None:
-        """Handle encoded `AnyReply`s; raises `MalformedMessage` if one cannot be decoded."""
+        """Handle encoded `AnyReply`s.
+
+        Raises:
+            MalformedMessage: A reply cannot be decoded.
+        """
         ...
 
     def on_piece(self, replica: int) -> None:
@@ -72,17 +79,23 @@ class ClientSink(Protocol):
 
 
 class Connector(Protocol):
-    """Carries requests to replicas, named by index, and passes their replies to the sink."""
+    """The transport that sends requests to replicas by index and passes their replies to a `ClientSink`."""
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Connect, and stay connected until cancelled; `started()` may come before any replica is reachable.
+        """Connect to the replicas and stay connected until cancelled.
 
-        Raises NotReady before `started()` if the cluster cannot be reached at all.
+        `task_status.started()` may be called before any replica is reachable.
+
+        Raises:
+            NotReady: The cluster cannot be reached at all. This is raised only before `started()`.
         """
         ...
 
     def send(self, replica: int, requests: Sequence[bytes]) -> None:
-        """Send encoded `AnyRequest`s without waiting; drop them if the replica is unreachable, as sessions retry."""
+        """Send encoded `AnyRequest`s to a replica without waiting.
+
+        If the replica is unreachable, the requests are dropped, because sessions retransmit them.
+        """
         ...
 
     def send_notes(self, replica: int, notes: Sequence[bytes]) -> None:
@@ -90,11 +103,20 @@ class Connector(Protocol):
         ...
 
     def ask(self, replica: int, question: bytes) -> bool:
-        """Send an encoded `AdminRequest`; return False if the replica is unreachable."""
+        """Send an encoded `AdminRequest`.
+
+        Returns:
+            False if the replica is unreachable.
+        """
         ...
 
     def follow(self, members: Sequence[Member], changed: Sequence[int]) -> None:
-        """Connect to the members of another epoch; `changed` are the indices whose member or key differs."""
+        """Connect to the members of a new epoch.
+
+        Args:
+            members: The new epoch's members, by index.
+            changed: The indices whose member or key has changed.
+        """
         ...
 
 
@@ -105,7 +127,7 @@ class Reachability:
         self.names: tuple[str, ...] = tuple(names)
         """Names of the replicas, by index."""
         self.connected: set[int] = set()
-        """The replicas that are connected now."""
+        """The replicas that are currently connected."""
         self._failures: dict[int, Reason] = {}
 
     def on_up(self, replica: int) -> None:
@@ -131,24 +153,27 @@ class Reachability:
         return len(self.connected) + len(self._failures) == len(self.names)
 
     def problem_of(self, replica: int) -> Reason:
-        """Return why a replica has sent no answer."""
+        """Return the reason why a replica has not answered."""
         return self._failures.get(replica, NO_ANSWER)
 
     def revocations(self) -> list[str]:
-        """Return the reasons of the replicas that refuse the client's certificate as revoked."""
+        """Return the refusal messages from replicas that report the client's certificate as revoked."""
         return [reason.text for reason in self._failures.values() if reason.code is RefusalCode.REVOKED]
 
     def problems(self) -> list[str]:
-        """Return the reason for each replica that cannot be reached."""
+        """Return an error message for each unreachable replica."""
         return [f"{self.names[replica]}: {reason.text}" for replica, reason in sorted(self._failures.items())]
 
 
 Dial = Callable[[Member], Awaitable[FramedConnection]]
-"""Returns an authenticated connection to one replica; raises `BftkitError` or `OSError` if that fails."""
+"""A function that opens an authenticated connection to a replica, raising `BftkitError` or `OSError` on failure."""
 
 
 class _Link:
-    """The connection to the replica at one index. It is replaced when the index is reassigned."""
+    """The connection to the replica at one index.
+
+    A new object is created when the index is reassigned.
+    """
 
     def __init__(self, replica: int, member: Member) -> None:
         self.replica = replica
@@ -168,17 +193,21 @@ class RemoteConnector:
         learners: Sequence[Member],
         introduce: Callable[[ClientSink], Awaitable[None]] | None = None,
     ) -> None:
-        """`dial` looks up addresses in `book`, which this connector updates with the records that replicas send.
+        """Create the connector without connecting.
 
-        `learners` are the learners of the latest known epoch, which may have been promoted since. `introduce` runs
-        before any member is dialled; see `introduction`.
+        Args:
+            members: The members to connect to, by index.
+            dial: Connects to a member at the addresses in `book`.
+            book: The address book, which this connector updates with the records that replicas send.
+            learners: The learners of the latest known epoch, which may have been promoted since.
+            introduce: Runs seed discovery before any member is dialled (see `introduction`).
         """
         self.book = book
         """The known member addresses."""
         self._seed_learners = [learner for learner in learners if learner.name in book.peers]
         self._untried = {member.name for member in (*members, *self._seed_learners)}
         self._informed: anyio.Event | None = None
-        """Set once a replica has sent its address records, or none is expected to do so soon."""
+        """An event that is set once address records arrive from a replica, or are no longer expected soon."""
         self.dial: Dial = dial
         self._introduce = introduce
         self._members = tuple(members)
@@ -187,7 +216,10 @@ class RemoteConnector:
         self._tasks: TaskGroup | None = None
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Maintain all connections until cancelled. If the introduction fails, a second call skips it."""
+        """Maintain all connections until cancelled.
+
+        If seed discovery fails, the next call skips that step.
+        """
         introduce, self._introduce = self._introduce, None
         if introduce is not None:
             await introduce(sink)
@@ -199,7 +231,7 @@ class RemoteConnector:
             task_status.started()
 
     def follow(self, members: Sequence[Member], changed: Sequence[int]) -> None:
-        """Close the connections at the changed indices, and dial the members that have these indices now."""
+        """Replace the connections at the `changed` indices with connections to the new members."""
         self._members = tuple(members)
         # `run` will connect to the members that are stored now.
         if self._tasks is None or self._sink is None:
@@ -230,7 +262,10 @@ class RemoteConnector:
             )
 
     async def _connect(self, member: Member) -> FramedConnection:
-        """Dial a member. While the client is opening, retry once if another member supplies a newer address."""
+        """Dial a member.
+
+        While the client is opening, retry once if another member supplies a newer address.
+        """
         if self._informed is None or self._informed.is_set():
             return await self.dial(member)
         known = self.book.candidates(member.name, member.public_key)
@@ -316,13 +351,17 @@ class RemoteConnector:
             connection.send(buffers)
 
     def send_notes(self, replica: int, notes: Sequence[bytes]) -> None:
-        """Send encoded notes in one write."""
+        """Send encoded trace notes in one write."""
         connection = self._connection(replica)
         if connection is not None:
             connection.send([note_frame(note) for note in notes])
 
     def ask(self, replica: int, question: bytes) -> bool:
-        """Send an encoded `AdminRequest`; return False if the replica is unreachable."""
+        """Send an encoded `AdminRequest`.
+
+        Returns:
+            False if the replica is unreachable.
+        """
         connection = self._connection(replica)
         return connection is not None and connection.send((frame_header(FrameType.ADMIN, len(question)), question))
 

@@ -1,8 +1,10 @@
-"""Decide whether to accept the members' answers to a read, keep waiting, or order the read. Sans-I/O.
+"""Decide whether to accept the members' answers to a read, keep waiting, or order the read.
 
 In a Byzantine fault-tolerant group, a linearizable read needs matching answers from a quorum. For every completed
 command, that quorum includes a correct member that voted for the command and executed it before answering (decision
 0017).
+
+This module performs no I/O.
 """
 
 from collections.abc import Mapping
@@ -20,10 +22,19 @@ DIFFERING_MS = 10
 
 
 class EqualAnswers:
-    """Tallies the responses to a read that was sent to all members at `now`. Times are in milliseconds."""
+    """Tallies the responses to a read that was sent to all members at `now`.
+
+    Times are in milliseconds.
+    """
 
     def __init__(self, needed: int, weak: int, now: int) -> None:
-        """`needed` is the number of matching answers required. Any `weak` members include a correct one."""
+        """Start an empty tally.
+
+        Args:
+            needed: The number of matching answers required.
+            weak: The smallest number of members that must include a correct member.
+            now: The time at which the read was sent, in milliseconds.
+        """
         self._needed, self._weak, self._sent_at = needed, weak, now
         self._correct_at: int | None = None
         """The time by which a correct member must have responded, used to estimate the query's latency."""
@@ -34,12 +45,15 @@ class EqualAnswers:
         self.differ: bool = False
         """Whether members have given different answers."""
         self.is_overloaded: bool = False
-        """Whether a correct member is overloaded and no answers differ, so that ordering would only add load."""
+        """Whether a correct member is overloaded while all answers match.
+
+        In that case, ordering the read would only add load.
+        """
         self.gives_up_at: int | None = None
-        """When to stop waiting for more responses; None while a correct member is certain to send one."""
+        """The time at which to stop waiting, or None while a correct member is still certain to respond."""
 
     def update(self, responses: Mapping[int, AdminResponse], missing: int, now: int) -> None:
-        """Tally the responses so far, keyed by member; `missing` is the number still outstanding."""
+        """Tally the responses received so far, given that `missing` responses are still outstanding."""
         groups: list[list[AdminResponse]] = []
         # Ignore temporary refusals. Heights are not compared, because most commands do not affect the answer.
         for response in (response for response in responses.values() if response.is_final):

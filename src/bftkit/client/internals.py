@@ -1,4 +1,7 @@
-"""The interface of a `Client` for other packages of bftkit. It is not part of the public API."""
+"""Internal access to a `Client` for other bftkit packages.
+
+This module is not part of the public API.
+"""
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -29,11 +32,19 @@ class ClientInternals:
         return self._client._runtime.has_ready_observer
 
     def feed(self) -> Feed:
-        """Return the source of blocks and change notifications; raise NotReady unless the client is open."""
+        """Return the source of blocks and change notifications.
+
+        Raises:
+            NotReady: The client is not open.
+        """
         return self._client._feed()
 
     async def prove_row(self, row: bytes, timeout: float) -> RowEvidence:
-        """Return verified evidence for an encoded row key; raise NotReady after `timeout` seconds."""
+        """Return verified evidence for an encoded row key.
+
+        Raises:
+            NotReady: No proof arrived within `timeout` seconds.
+        """
         return await self._client._prove_row(row, timeout)
 
     async def end_sessions(self) -> None:

@@ -41,10 +41,14 @@ _responses: Codec[AdminResponse] = Codec(AdminResponse)
 async def introduce(
     endpoint: Authenticator, addresses: Sequence[str], book: AddressBook, epoch: int, sink: ClientSink
 ) -> None:
-    """Pass the epochs after `epoch` to the sink, and add the members' addresses to the book.
+    """Fetch the epochs after `epoch` and the members' addresses from a seed replica.
 
-    All `addresses` belong to one replica, and the last is the one that the user supplied. Raise NotReady if no replica
-    of this cluster answers there: falling back to stored addresses could reach a cluster that the user did not intend.
+    The epochs are passed to `sink`, and the addresses are added to `book`. All `addresses` belong to the seed replica,
+    with the user-supplied address last.
+
+    Raises:
+        NotReady: No replica of this cluster answers at `addresses`. Stored addresses are not tried, because they could
+            lead to a cluster that the user did not intend.
     """
     try:
         connection = await connect_to_first(endpoint, addresses)
@@ -58,7 +62,10 @@ async def introduce(
 
 
 async def connect_to_first(endpoint: Authenticator, addresses: Sequence[str]) -> FramedConnection:
-    """Connect to the first address that works; if all fail, raise the last error."""
+    """Connect to the first address that works.
+
+    If all addresses fail, the last error is raised.
+    """
     address, *others = addresses
     try:
         return await _dial_with_retry(endpoint, address)
@@ -86,7 +93,10 @@ async def _dial_with_retry(endpoint: Authenticator, address: str) -> FramedConne
 
 
 async def _listen(connection: FramedConnection, book: AddressBook, epoch: int, sink: ClientSink) -> WireError | None:
-    """Fetch the replica's epochs and address records, then close the connection. Return the error, if any."""
+    """Fetch the replica's epochs and address records, then close the connection.
+
+    Return the error, if any.
+    """
     failure = None
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(connection.run, None, partial(book.offer, connection.peer.name))
@@ -100,7 +110,10 @@ async def _listen(connection: FramedConnection, book: AddressBook, epoch: int, s
 
 
 async def _fetch_epochs(connection: FramedConnection, epoch: int, sink: ClientSink) -> None:
-    """Request epochs until there is no later one. A replica sends its address records before any answer."""
+    """Request epochs until the client has caught up with the replica.
+
+    Address records need no request, because a replica sends them before its first response.
+    """
     while True:
         request = ADMIN_REQUESTS.encode(AdminRequest(NOTIFICATION, GetEpochs(epoch)))
         connection.send((frame_header(FrameType.ADMIN, len(request)), request))

@@ -21,7 +21,7 @@ class ClientMemory:
         """Bytes currently reserved."""
         self._limit = limit
         self._timed_out: dict[CommandId, tuple[CommandRun, int]] = {}
-        """The run and offset of each timed-out command."""
+        """The command run and offset of each timed-out command."""
         self._outcomes: dict[CommandId, int] = {}
         """The size in bytes of each retained outcome, oldest first."""
 
@@ -66,7 +66,7 @@ class ClientMemory:
         return command_id
 
     def find(self, command_id: CommandId) -> tuple[CommandRun, int] | None:
-        """Return the run of a command that timed out, and its offset there; None if it is unknown or deleted."""
+        """Return the `CommandRun` and offset of a timed-out command, or None if the command is not retained."""
         return self._timed_out.get(command_id)
 
     def forget(self, command_id: CommandId) -> None:
@@ -75,7 +75,7 @@ class ClientMemory:
         self.used -= self._outcomes.pop(command_id, 0)
 
     def keep_outcomes(self, run: CommandRun) -> None:
-        """Retain the outcomes of a finished run's timed-out commands, and release the rest of the run."""
+        """Retain the outcomes of a finished command run's timed-out commands, and release the rest of the run."""
         for offset, command_id in run.timed_out.items():
             outcome, size = run.outcome, ITEM_BYTES
             if isinstance(outcome, Split):

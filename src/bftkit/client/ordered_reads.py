@@ -21,7 +21,10 @@ from bftkit.errors import NotReady, Rejected
 from bftkit.host.clock import SystemClock
 
 RETRY_MS = 500
-"""Delay before a read without a reply is sent to all replicas; doubled each time."""
+"""Initial delay before an unanswered read is resent to all replicas, in milliseconds.
+
+The delay doubles with each retry.
+"""
 
 LONGEST_RETRY_MS = 4_000
 """Maximum delay between retransmissions of a read."""
@@ -33,7 +36,7 @@ class QueryResult(msgspec.Struct, frozen=True):
     answer: bytes
     """The bytes that the state machine returned."""
     height: int | None
-    """The executed height that the answer reflects; None for a stale read, whose height is unknown."""
+    """The executed height that the answer reflects, or None for a stale read, whose height is unknown."""
     ordered: bool = False
     """Whether the read went through the log."""
 
@@ -43,17 +46,20 @@ class OrderedRead(RequestInFlight, eq=False):
 
     nonce: bytes
     done: Callable[[], None]
-    """Called once, when the read ends."""
+    """A callback that is invoked once, when the read finishes."""
     outcome: ReadReply | Busy | None = None
-    """The reply or refusal on which enough replicas agree; None if the read must be restarted."""
+    """The reply or refusal on which enough replicas agree, or None if the read must be restarted."""
     refusal: str = ""
-    """Reason of the latest refusal."""
+    """The reason for the latest refusal."""
     heights: dict[int, int] = msgspec.field(default_factory=dict)
-    """Height in the reply of each replica."""
+    """The height that each replica reported in its reply."""
 
 
 class OrderedReads(RequestSender[OrderedRead]):
-    """A client's pending ordered reads. Sans-I/O: methods take the time in milliseconds and return messages to send."""
+    """A client's pending ordered reads.
+
+    This class performs no I/O. Its methods take the time in milliseconds and return messages to send.
+    """
 
     def __init__(
         self,
@@ -72,7 +78,7 @@ class OrderedReads(RequestSender[OrderedRead]):
 
     @property
     def pending(self) -> bool:
-        """Return whether `on_tick` has anything to do."""
+        """Whether any reads are pending, so that `on_tick` must be called."""
         return bool(self._open)
 
     def start(
@@ -94,7 +100,7 @@ class OrderedReads(RequestSender[OrderedRead]):
         self._open.pop(read.nonce, None)
 
     def close(self) -> None:
-        """End all open reads without an outcome."""
+        """Abort all pending reads without an outcome."""
         for read in list(self._open.values()):
             self._conclude(read, None)
 
@@ -104,7 +110,10 @@ class OrderedReads(RequestSender[OrderedRead]):
         return self._open.values()
 
     def on_tick(self, now: int) -> list[Transmit]:
-        """Retransmit overdue reads to all replicas; call it every few milliseconds."""
+        """Retransmit overdue reads to all replicas.
+
+        Call this method every few milliseconds.
+        """
         due = [read for read in self._open.values() if read.retry_at <= now and self.replicas.reachable]
         if due:
             # The contact may be faulty and drop reads, so the next ones start at another replica.
@@ -125,7 +134,10 @@ class OrderedReads(RequestSender[OrderedRead]):
     # -- replies ----------------------------------------------------------------------------------
 
     def on_reply(self, replica: int, reply: ReadReply, payload: bytes | memoryview) -> None:
-        """Handle a replica's reply. Replies are compared by their encoded `payload`."""
+        """Handle a replica's reply.
+
+        Replies are compared by their encoded `payload`.
+        """
         read = self._open.get(reply.nonce)
         if read is not None:
             read.heights[replica] = reply.height
@@ -133,7 +145,7 @@ class OrderedReads(RequestSender[OrderedRead]):
                 self._conclude(read, reply)
 
     def on_busy(self, replica: int, busy: Busy, now: int) -> list[Transmit]:
-        """Handle a replica's refusal: send the read to another replica, or retry after a pause."""
+        """Handle a refusal by sending the read to another replica or scheduling a retry."""
         read = self._open.get(busy.nonce)
         if read is None:
             return []
@@ -171,12 +183,14 @@ class ClientReads:
         self._closed = False
 
     def close(self) -> None:
-        """Raise `NotReady` in every task that waits for a read."""
+        """Raise `NotReady` in every task that is waiting for a read."""
         self._closed = True
         self.ordered.close()
 
     async def read(self, request: bytes | None, timeout: float, took_s: float = 0) -> QueryResult:
-        """Order a read and return its result within `timeout` seconds. See `Client.query` for errors.
+        """Order a read and return its result within `timeout` seconds.
+
+        See `Client.query` for errors.
 
         `took_s` is the duration of the previous attempt at this query.
         """

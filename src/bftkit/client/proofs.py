@@ -1,4 +1,7 @@
-"""Fetch proofs of commands and of rows. One member suffices as the source, as the client verifies each proof."""
+"""Fetch command proofs and row proofs.
+
+Any single member can supply a proof, because the client verifies it.
+"""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -30,27 +33,33 @@ from bftkit.protocol.wire.auth import verify
 T = TypeVar("T")
 
 ANSWER_S = 2.0
-"""How long one member may take to respond before the next one is queried."""
+"""Seconds to wait for a member's proof before asking the next member."""
 
 ROUND_S = 0.2
-"""Pause after all members were queried; the checkpoint that covers the height may still be missing."""
+"""Seconds to wait before asking all members for a proof again.
+
+Retries are needed because no checkpoint may cover the height yet.
+"""
 
 
 class ClientProofs:
-    """Fetches and verifies the proofs of one client."""
+    """Fetches and verifies proofs for one client."""
 
     def __init__(self, client: bytes, epochs: EpochTracker, queries: AdminQueries, send: SendQuery) -> None:
-        """`client` is the public key of the client that signed the commands."""
+        """Create a proof fetcher for the client whose public key is `client`."""
         self._client = client
         self._epochs = epochs
         self._queries = queries
         self._send = send
 
     async def fetch(self, command: Receipt | tuple[int, bytes], timeout: float) -> CommandProof:
-        """Fetch the proof of a command signed by this client. See `ClientAdmin.prove` for errors."""
+        """Fetch the proof of a command signed by this client.
+
+        See `ClientAdmin.prove` for errors.
+        """
         height, genesis = command.height if isinstance(command, Receipt) else command[0], self._genesis()
         if not 0 <= height < LARGEST_NUMBER:
-            raise Rejected(f"height {height} is out of range")
+            raise Rejected(f"height {height} is out of range: expected 0 to {LARGEST_NUMBER - 1:,}")
 
         def verified(data: bytes) -> InclusionProof:
             batch = PROOFS.decode(data)
@@ -66,7 +75,10 @@ class ClientProofs:
         return self._command_proof(genesis, await self._first_valid(ProveBatch(height), verified, timeout), command)
 
     async def fetch_row(self, row: bytes, height: int, timeout: float) -> RowEvidence:
-        """Fetch the evidence for a row at `height` or later. See `Client.prove` for errors."""
+        """Fetch the evidence for a row at `height` or later.
+
+        See `Client.prove` for errors.
+        """
         genesis = self._genesis()
 
         def verified(data: bytes) -> RowEvidence:
@@ -126,7 +138,11 @@ class ClientProofs:
     def _command_proof(
         self, genesis: Genesis, batch: InclusionProof, wanted: Receipt | tuple[int, bytes]
     ) -> CommandProof:
-        """Build a command's proof from a verified batch; raise `Rejected` if the batch does not contain the command."""
+        """Build a command's proof from a verified batch.
+
+        Raises:
+            Rejected: The batch does not contain the command.
+        """
         try:
             signed = commands_signed_by(self._client, batch, client_domain(genesis), verify)
         except NotProved as error:

@@ -1,4 +1,4 @@
-"""The result of an executed command, with the certificate of its height."""
+"""Receipts for executed commands, and the quorum certificates that nodes attach to them."""
 
 from collections import OrderedDict
 from typing import Any
@@ -39,7 +39,10 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
     result: bytes
     """The bytes that the state machine returned."""
     certificate: Any
-    """The height's quorum certificate, in receipts from a node. None for a remote client, which counts replies."""
+    """The quorum certificate for the command's height, if the receipt comes from a node.
+
+    This is None for a remote client, which counts matching replies instead.
+    """
     command_id: CommandId
     """The permanent id of the command."""
 
@@ -59,7 +62,7 @@ class HeightProofs:
         self._kept: OrderedDict[int, QuorumCertificate] = OrderedDict()
 
     def note(self, job: Execute) -> None:
-        """Store the certificate of an executed position, if its engine provides one."""
+        """Store the certificate for an executed log position, if the engine provides certificates."""
         if job.certificate is not None:
             # One position may hold several batches, each with a height of its own, under one certificate.
             self._kept.update(dict.fromkeys(range(job.first_height, job.first_height + len(job.refs)), job.certificate))

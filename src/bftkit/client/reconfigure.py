@@ -1,6 +1,7 @@
 """Build and sign reconfiguration requests, and describe the resulting epochs.
 
-`bftkit.admin.operator` uses this from outside the group, `bftkit.node.reconfig.reconfigure` inside a member.
+`bftkit.admin.operator` uses this module from outside the group, and `bftkit.node.reconfig.reconfigure` uses it inside a
+member.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -26,11 +27,14 @@ from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 EXPIRES_AFTER = 100_000
-"""Default number of heights after which a request expires, unless the end of the epoch has been ordered."""
+"""Default number of heights after which a reconfiguration request expires, unless the epoch's end is ordered."""
 MAX_HEIGHTS_PER_SECOND = 2_000
-"""Assumed peak rate of heights, used to extend the expiry of a change that is scheduled for a future time."""
+"""Assumed peak block rate, used to extend the expiry of a change that is scheduled for a future time."""
 LAST_HEIGHT = 10**15
-"""Maximum height in a request. Genesis files have the same limit."""
+"""Maximum height in a reconfiguration request.
+
+Genesis files have the same limit.
+"""
 LONGEST_WAIT_S = 365 * 86_400
 """Maximum value of `SwapRequest.fall_back_after_s`."""
 
@@ -42,9 +46,15 @@ class ChangeConditions(msgspec.Struct, frozen=True, kw_only=True):
     """When a reconfiguration takes effect, and which safeguards it waives."""
 
     at: int | datetime = 0
-    """The current epoch's last height, or its earliest end as an aware datetime; 0 means once members are ready."""
+    """When the current epoch ends, given as its last height or as the earliest time (an aware datetime).
+
+    If 0, the epoch ends as soon as the members are ready.
+    """
     after: int = 0
-    """Number of heights from now until the epoch ends. Used only if `at` is 0."""
+    """Number of heights from now until the epoch ends.
+
+    This option is used only if `at` is 0.
+    """
     allow_downgrade: bool = False
     """Whether a crash-tolerant engine may replace a Byzantine fault-tolerant one."""
     allow_missing: bool = False
@@ -59,7 +69,7 @@ class SwapRequest(ChangeConditions, frozen=True, kw_only=True):
     engine: str
     options: Mapping[str, Any] = {}
     fall_back_after_s: float = 0.0
-    """Revert to the current engine if the new one decides nothing for this many seconds; 0 disables the fallback."""
+    """Seconds without a decision after which the group reverts to the previous engine, or 0 to disable the fallback."""
 
 
 NextConfig = Callable[[EpochConfig], EpochConfig]
@@ -67,11 +77,11 @@ NextConfig = Callable[[EpochConfig], EpochConfig]
 
 
 class ChangePending(Rejected):
-    """The reconfiguration has not taken effect yet, but still may."""
+    """Raised when a reconfiguration has not taken effect yet but may still do so."""
 
 
 class AlreadyDone(Rejected):
-    """The group has already made this change."""
+    """Raised when the group has already made the requested change."""
 
 
 def with_engine(
@@ -79,7 +89,8 @@ def with_engine(
 ) -> EpochConfig:
     """Return the next epoch's configuration with a different engine or different engine options.
 
-    Raises Rejected if the options are invalid or the fallback timeout is out of range.
+    Raises:
+        Rejected: The options are invalid or the fallback timeout is out of range.
     """
     if not 0 <= fall_back_after_s <= LONGEST_WAIT_S:
         raise Rejected(f"the fallback timeout must be between 0 and {LONGEST_WAIT_S:,} s, not {fall_back_after_s}")
@@ -93,9 +104,10 @@ def with_engine(
 
 
 def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
-    """Return the configuration of the next epoch with a later version of the application.
+    """Return the next epoch's configuration with a newer application version.
 
-    Raises Rejected if the group runs that version already.
+    Raises:
+        Rejected: The group already runs `version` or a later version.
     """
     if version <= config.application_version:
         kind = AlreadyDone if version == config.application_version else Rejected
@@ -105,7 +117,11 @@ def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
 
 
 def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
-    """Return the next epoch's configuration with updated limits; raise Rejected for invalid or unchanged limits."""
+    """Return the next epoch's configuration with updated limits.
+
+    Raises:
+        Rejected: A limit is invalid, or no limit would change.
+    """
     known = config.limits.__struct_fields__
     for name, value in limits.items():
         if name not in known:
@@ -138,9 +154,13 @@ def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, no
 
 
 def milliseconds(time: datetime) -> int:
-    """Convert a datetime to Unix milliseconds; raise Rejected if it has no time zone."""
+    """Convert a datetime to Unix milliseconds.
+
+    Raises:
+        Rejected: `time` has no time zone.
+    """
     if time.tzinfo is None:
-        raise Rejected(f"{time.isoformat()} has no time zone")
+        raise Rejected(f"{time.isoformat()} has no time zone: add a UTC offset, such as +00:00")
     return round(time.timestamp() * 1_000)
 
 
@@ -153,7 +173,11 @@ def date_of(time_ms: int) -> datetime:
 
 
 def operator_signatures(genesis: Genesis, statement: Statement, keys: Sequence[PrivateKey]) -> dict[bytes, bytes]:
-    """Sign a statement and return the signatures by public key; raise Rejected if a key is not an operator key."""
+    """Sign a statement and return the signatures by public key.
+
+    Raises:
+        Rejected: A key is not an operator key.
+    """
     content = statement_bytes(genesis.domain(), statement)
     for key in keys:
         if key.public_key not in genesis.config.operators.keys:
@@ -169,17 +193,21 @@ def certificate_of(genesis: Genesis, statement: Statement, signatures: Mapping[b
 
 
 def signed_by(genesis: Genesis, statement: Statement, keys: Sequence[PrivateKey]) -> QuorumCertificate:
-    """Return a certificate signed with `keys`; raise Rejected if a key is not an operator key."""
+    """Return a certificate signed with `keys`.
+
+    Raises:
+        Rejected: A key is not an operator key.
+    """
     return certificate_of(genesis, statement, operator_signatures(genesis, statement, keys))
 
 
 def prepare(genesis: Genesis, change: Change, keys: Sequence[PrivateKey]) -> ProposeChange:
-    """Return the signed command that begins a change."""
+    """Return the signed command that proposes a reconfiguration."""
     return ProposeChange(genesis.config.epoch, ChangeRequest(change, signed_by(genesis, change.statement(), keys)))
 
 
 def cancel(genesis: Genesis, change: bytes, keys: Sequence[PrivateKey]) -> CancelChange:
-    """Return the signed command that cancels the change with this digest."""
+    """Return the signed command that cancels the reconfiguration whose digest is `change`."""
     return CancelChange(genesis.config.epoch, change, signed_by(genesis, cancel_statement(change), keys))
 
 
@@ -194,17 +222,23 @@ class EpochRecord(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     fault_model: str
     application_version: int = 1
-    """Version of the application with which the replicas execute commands in this epoch."""
+    """The application version under which commands are executed in this epoch."""
     sealed_at: int
-    """Last height of the previous epoch; 0 for the first epoch."""
+    """Last height of the previous epoch, or 0 for the first epoch."""
     pause_ms: int | None = None
-    """How long the transition delayed callers, as the median across replicas; None if no measurement is available."""
+    """How long the epoch transition delayed callers (median across replicas), or None if it was not measured."""
     handover_ms: int | None = None
     """The part of `pause_ms` spent signing and persisting the transition, before the epoch began."""
     live: bool = True
-    """Whether the epoch has begun; if not, `sealed_at` is still ahead."""
+    """Whether the epoch has begun.
+
+    If false, the group has not reached the height `sealed_at` yet.
+    """
     from_time: datetime | None = None
-    """The start time of an epoch that is scheduled by time. `sealed_at` is unknown until then."""
+    """The start time of an epoch that is scheduled by time.
+
+    `sealed_at` is unknown until then.
+    """
     signers: tuple[str, ...] = ()
     """Members of the previous epoch that have signed the transition."""
     given_up: bool = False
@@ -215,11 +249,11 @@ PAUSE_KNOWN_S = 10.0
 """Maximum time to wait for a new epoch's pause measurement, which is available only after the pause ends."""
 
 Pause = tuple[int, int]
-"""One replica's measurement at one epoch transition: pause and handover in milliseconds, see `EpochRecord`."""
+"""One replica's pause and handover durations for an epoch transition, in milliseconds (see `EpochRecord`)."""
 
 
 def epoch_record(config: EpochConfig, sealed_at: int, pauses: Collection[Pause] = (), **details: Any) -> EpochRecord:
-    """Build an `EpochRecord` from a configuration; `details` supplies additional fields."""
+    """Build an `EpochRecord` from a configuration and the additional fields in `details`."""
     return EpochRecord(
         epoch=config.epoch,
         engine=config.engine,
@@ -236,7 +270,7 @@ def epoch_record(config: EpochConfig, sealed_at: int, pauses: Collection[Pause] 
 def epoch_records(
     first: Genesis, links: Sequence[EpochTransition], pauses: Mapping[int, Collection[Pause]]
 ) -> list[EpochRecord]:
-    """List all epochs of a group in order; `pauses` holds the replicas' measurements by epoch."""
+    """List all epochs of a group in order, with the replicas' pause measurements from `pauses`."""
     config, records = first.config, [epoch_record(first.config, first.start.height)]
     for link in links:
         members = config.membership()

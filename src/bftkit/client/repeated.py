@@ -22,7 +22,9 @@ def require_session_in_backup(first: Genesis | None, command_id: CommandId) -> N
     if first is None or not first.is_restored or sequence < 1:
         raise Rejected("`repeating` requires a cluster that was restored from a backup, and the command's original id")
     if not opened_at:
-        raise OutcomeUnknown(command_id, "its session was not open yet, so its id is not known", is_final=True)
+        raise OutcomeUnknown(
+            command_id, "the session was not open yet, so the command's id is not known", is_final=True
+        )
     if block_count(opened_at) > block_count(first.start.height):
         raise Rejected("the command is newer than the backup and never ran in this cluster; submit it as a new command")
 
@@ -33,7 +35,11 @@ class EarlierSession(ClientSession):
     id: SessionId
 
     def repeat(self, command_id: CommandId, command: bytes) -> CommandRun:
-        """Queue a command under its original id and return its run; raise Rejected if it is already in flight."""
+        """Queue a command under its original id and return its command run.
+
+        Raises:
+            Rejected: The command is already in flight.
+        """
         self.id, sequence = command_id
         self.is_open = True
         if any(run.first == sequence for run in self.unfinished()):
@@ -51,16 +57,19 @@ class EarlierSession(ClientSession):
         return super()._resume(now)
 
     def _open_again(self, now: int) -> list[Transmit]:
-        """Continue under the same id, since only the earlier client could reopen this session."""
+        """Continue under the same session id, since only the earlier client could reopen this session."""
         return self._on_opened(self.id, now)
 
     def _on_evicted(self, run: CommandRun, reason: Reason, now: int) -> list[Transmit]:
-        """Finish the run with an unknown outcome, since the earlier client may have moved it to another session."""
+        """Finish a command run with an unknown outcome after its session was evicted.
+
+        The outcome is unknown because the earlier client may have moved the commands to another session.
+        """
         return self._finish(run, NoAnswer("its session was evicted before the backup"), now)
 
 
 class RepeatedCommand(TypedCalls):
-    """A handle that submits a command under the id that it had before a restore; see `Client.repeating`.
+    """A handle that submits a command under the id that it had before a restore (see `Client.repeating`).
 
     Args:
         repeat: Submits a command under the original id, given a timeout in seconds.

@@ -1,4 +1,4 @@
-"""Decode replies lazily: results stay encoded until enough replicas agree on them."""
+"""Decode replies lazily, so that results stay encoded until enough replicas agree on them."""
 
 from collections.abc import Callable
 
@@ -24,7 +24,10 @@ from bftkit.errors import CommandFailed, MalformedMessage, Rejected
 
 
 class ReplyHead(ReplyMessage, frozen=True, tag=1):
-    """A `Reply` whose results are still encoded. Only one of f + 1 matching replies needs to be fully decoded."""
+    """A `Reply` whose results are still encoded.
+
+    Only one of f + 1 matching replies needs to be fully decoded.
+    """
 
     session: SessionId
     first: Number
@@ -43,7 +46,11 @@ _decode_results: Callable[[msgspec.Raw], Results] = msgspec.msgpack.Decoder(Resu
 
 
 def decode_reply(payload: bytes | memoryview) -> AnyReplyHead:
-    """Decode a reply; raise `MalformedMessage` if the payload is invalid."""
+    """Decode a reply.
+
+    Raises:
+        MalformedMessage: The payload is invalid.
+    """
     try:
         head: AnyReplyHead = _decode_head(payload)
     except DECODE_ERRORS as error:
@@ -59,7 +66,11 @@ def value_of(result: Result) -> bytes:
 
 
 def answer_in(body: bytes) -> bytes:
-    """Decode a query response and unwrap it with `value_of`; raise `MalformedMessage` if it is invalid."""
+    """Decode a query response and unwrap it with `value_of`.
+
+    Raises:
+        MalformedMessage: The response is invalid.
+    """
     try:
         return value_of(decode_result(body))
     except DECODE_ERRORS as error:
@@ -67,7 +78,7 @@ def answer_in(body: bytes) -> bytes:
 
 
 def results_of(reply: ReplyHead) -> tuple[Result, ...]:
-    """Decode the results; returns an empty tuple if they are malformed."""
+    """Decode a reply's results, or return an empty tuple if they are malformed."""
     try:
         return _decode_results(reply.results)
     except DECODE_ERRORS:

@@ -1,7 +1,7 @@
 """Decide when a client has enough matching replies from replicas.
 
-A client accepts a reply once `Quorum.weak` replicas have sent an equal one (PBFT §4.1). In a Byzantine group that is
-f + 1 replicas, of which at least one is correct; where members only crash, one reply is enough.
+A client accepts a result once `Quorum.weak` replicas have sent identical replies (PBFT §4.1). With Byzantine faults
+this means f + 1 replicas, at least one of which is correct. With crash faults, one reply is enough.
 """
 
 from collections import Counter
@@ -22,15 +22,16 @@ DIGEST_BYTES = 64
 
 
 def reply_digest(payload: bytes | memoryview) -> bytes:
-    """Return a reply's comparison key: its SHA-512 digest, or the reply itself if that is shorter.
+    """Return the key by which replies are compared.
 
-    Byzantine replicas could otherwise fill the client's memory with long replies to its open requests.
+    Long replies are reduced to their SHA-512 digest, because Byzantine replicas could otherwise use them to fill the
+    client's memory.
     """
     return bytes(payload) if len(payload) < DIGEST_BYTES else sha512(payload).digest()
 
 
 def has_reply_quorum(replies: Mapping[int, R], reply: R, quorum: Quorum) -> bool:
-    """Return whether enough replicas sent a matching reply; `replies` holds each replica's latest reply."""
+    """Return whether enough of the replicas' latest `replies` match `reply`."""
     # `reply` is in `replies`, so it need not be compared where one is enough.
     return quorum.weak == 1 or sum(other == reply for other in replies.values()) >= quorum.weak
 
@@ -45,12 +46,15 @@ def is_disputed(replies: Mapping[int, R], quorum: Quorum) -> bool:
 def has_refusal_quorum(refusals: Mapping[int, Busy], quorum: Quorum) -> bool:
     """Return whether at least one correct replica has permanently refused a request.
 
-    Only the number counts: replicas may give different reasons.
+    Refusals are counted rather than compared, because replicas may give different reasons.
     """
     return sum(not busy.retry_after_ms for busy in refusals.values()) >= quorum.weak
 
 
 def refusal_reason(refusals: Mapping[int, Busy]) -> Reason:
-    """Choose the refusal reason to report: overload if any replica reports it, otherwise the most recent reason."""
+    """Choose the refusal reason to report to the caller.
+
+    Overload takes precedence if any replica reports it. Otherwise the most recent reason is used.
+    """
     *_, last = reasons = [busy.reason for busy in refusals.values()]
     return OVERLOADED if any(reason.code is RefusalCode.OVERLOADED for reason in reasons) else last

@@ -1,4 +1,4 @@
-"""Retry policy of a client session: delays, back-off, bounds, and which replica a request is sent to."""
+"""Retry delays, backoff and replica selection for client sessions."""
 
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
@@ -12,9 +12,9 @@ from bftkit.core.quorum import Quorum
 from bftkit.errors import ClientError, NotReady, Overloaded
 
 ENVELOPE_BYTES = 256
-"""Upper bound for the length of an envelope without its commands."""
+"""Upper bound on the size of an envelope excluding its commands, in bytes."""
 COMMAND_HEADER_BYTES = 5
-"""Upper bound for the length prefix of a command."""
+"""Upper bound on the size of a command's length prefix, in bytes."""
 
 AVOIDED_MS = 60_000
 """How long a client avoids a replica that left a request unanswered."""
@@ -27,29 +27,47 @@ That request has a short timeout, which even a correct replica may miss.
 PROMPT_MS = 20
 """Latency at or below which a replica is never considered slow."""
 SWITCH_FACTOR = 3
-"""A session switches replicas if its latency exceeds that of another replica by more than this factor."""
+"""Factor by which another replica must be faster before a session switches to it."""
 RETURN_FACTOR = 2
-"""A session returns to its configured contact once the latency there is within this factor of its current latency."""
+"""Latency factor within which a session returns to its configured contact replica.
+
+The session returns if the contact's latency is at most this multiple of the current replica's latency.
+"""
 SAMPLES = 5
 """Number of consecutive requests over which a replica's median latency is measured."""
 FIRST_TRIAL_MS = 1_000
-"""Pause before a session tries another replica; doubled after each trial, up to `AVOIDED_MS`."""
+"""Initial delay before a session probes another replica's latency, in milliseconds.
+
+The delay doubles after each trial, up to `AVOIDED_MS`.
+"""
 
 _MAX_DOUBLINGS = 16
-"""Bounds the shift in `reopening_pause_ms`; every policy reaches its longest pause earlier."""
+"""Maximum backoff exponent in `reopening_pause_ms`.
+
+Any practical policy reaches its maximum delay with fewer doublings.
+"""
 
 
 class SessionPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits and retry delays of a client session. Clients of the same group may use different policies."""
+    """Limits and retry delays of a client session.
+
+    Clients of the same group may use different policies.
+    """
 
     run_commands: int = 256
     """Maximum number of commands per envelope, capped at 4,096."""
     run_bytes: int = 262_144
-    """Maximum total size of the commands in an envelope, in bytes. A larger command is sent alone."""
+    """Maximum total size of the commands in an envelope, in bytes.
+
+    A larger command is sent alone.
+    """
     window: int = 65_536
     """Maximum number of unacknowledged sequence numbers, capped at the group's `session_window`."""
     retry_after_ms: int = 2_000
-    """Minimum delay before an unanswered request is retransmitted to all replicas. It doubles with each retry."""
+    """Minimum delay before an unanswered request is retransmitted to all replicas.
+
+    The delay doubles with each retry.
+    """
     open_retry_ms: int = 250
     """Initial retransmission delay for the request that opens the session."""
     longest_retry_ms: int = 10_000
@@ -76,10 +94,10 @@ class SessionPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RetransmissionTimer:
-    """Estimates how long to wait for a reply before a request is retransmitted (RFC 6298 §2).
+    """Estimates how long to wait for a reply before retransmitting a request (RFC 6298 §2).
 
-    A retransmission goes to all replicas, and each of them has it ordered. With a fixed delay, a cluster that is slow
-    for a moment would order the same requests several times, and stay slow.
+    A retransmission goes to all replicas, each of which submits the request for ordering. With a fixed delay, a briefly
+    slow cluster would order the same requests several times and therefore stay slow.
     """
 
     def __init__(self, policy: SessionPolicy) -> None:
@@ -87,7 +105,7 @@ class RetransmissionTimer:
         self._smoothed_ms = self._variation_ms = 0.0
 
     def record_latency(self, latency_ms: int) -> None:
-        """Add a measurement: the time from the first transmission of a request to its outcome."""
+        """Record the time from a request's first transmission to its outcome."""
         # Latency is measured from the first transmission, even for retransmitted requests. RFC 6298 §3 excludes those
         # because TCP cannot know which transmission was acknowledged. Here the result is an upper bound, which is safe.
         if not self._smoothed_ms:
@@ -105,7 +123,10 @@ class RetransmissionTimer:
 
 
 class AvoidedReplicas(msgspec.Struct):
-    """Replicas that a client uses only as a last resort. Shared by all of its sessions and reads."""
+    """Replicas that a client uses only as a last resort.
+
+    All of the client's sessions and reads share this object.
+    """
 
     silent: dict[int, int] = {}
     """Maps each replica that left a request unanswered to the time until which it is avoided."""
@@ -114,7 +135,7 @@ class AvoidedReplicas(msgspec.Struct):
 
 
 class ReplicaSelector:
-    """Chooses the replica that a session sends a request to: the preferred one, then the others in turn."""
+    """Chooses the replica for a session's next request, starting with the preferred replica."""
 
     def __init__(self, preferred: int, avoided: AvoidedReplicas | None = None) -> None:
         self.reachable: set[int] = set()
@@ -122,7 +143,7 @@ class ReplicaSelector:
         self._avoided = avoided or AvoidedReplicas()
 
     def first(self, is_suitable: Callable[[int], bool]) -> int | None:
-        """Return the first suitable reachable replica, starting with the preferred one; None if there is none."""
+        """Return the first suitable reachable replica, starting with the preferred one, or None if there is none."""
 
         # False sorts before True: silent replicas come last, before them unavailable ones, then smaller indices.
         def rank(replica: int) -> tuple[bool, bool, bool, int]:
@@ -139,7 +160,7 @@ class ReplicaSelector:
         return replica in self.reachable and replica not in avoided.silent and replica not in avoided.unavailable
 
     def diverted_to(self) -> int | None:
-        """Return the replica that gets new requests in place of the preferred one; None if there is none."""
+        """Return the replica that receives new requests instead of the preferred replica, if any."""
         if self.is_usable(self.preferred):
             return None
         contact = self.first(lambda replica: True)
@@ -177,25 +198,28 @@ class ContactTrials:
     def __init__(self, replicas: ReplicaSelector) -> None:
         self._replicas = replicas
         self.contact: int = replicas.preferred
-        """The replica that the session prefers unless it is slow."""
+        """The replica that the session uses as long as that replica is not slow."""
         self._samples: deque[int] = deque(maxlen=SAMPLES)
         self._measured, self._since = -1, 0
         """The replica being sampled, and the time of the first sample."""
         self._before: int | None = None
-        """During a trial, the replica that was preferred before."""
+        """The replica that was preferred before the current latency trial, or None outside a trial."""
         self._usual_ms = 0
         """The baseline latency, as of the most recent trial."""
         self._tried = self.contact
         self._pause_ms = FIRST_TRIAL_MS
 
     def prefer(self, contact: int) -> None:
-        """Switch to a new contact and reset the trial state."""
+        """Make `contact` the preferred replica and reset the latency trials."""
         if contact != self.contact:
             self.contact = self._replicas.preferred = contact
             self._before, self._pause_ms = None, FIRST_TRIAL_MS
 
     def record_latency(self, replica: int, latency_ms: int, now: int) -> None:
-        """Record a latency sample for the session's current replica. This may change the preferred replica."""
+        """Record a latency sample for the session's current replica.
+
+        This may change the preferred replica.
+        """
         samples, replicas = self._samples, self._replicas
         if replica != self._measured:
             self._measured, self._since = replica, now

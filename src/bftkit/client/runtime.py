@@ -60,7 +60,10 @@ CLOSE_S = 1.0
 
 
 class ClientRuntime:
-    """The connections, sessions and reads of one client; the `ClientSink` of its connector."""
+    """The connections, sessions and reads of one client.
+
+    The runtime acts as the `ClientSink` for the client's connector.
+    """
 
     def __init__(
         self, key: SigningKey, domain: bytes, quorum: Quorum, connector: Connector, settings: ClientSettings
@@ -72,14 +75,14 @@ class ClientRuntime:
         self._seen_height = 0
         """The greatest height that the observer has reported.
 
-        After a restart, the observer may briefly be behind it.
+        After a restart, the observer may briefly report a lower height.
         """
         self._epochs = EpochTracker(
             quorum, settings.genesis, self._use_quorum, self._use_members, settings.links, self._observer
         )
         quorum, self._gate = self._epochs.quorum, self._epochs.gate
         self._has_dropped = False
-        """Whether the gate has dropped a reply, whose request must be repeated."""
+        """Whether the epoch gate has dropped a reply, so that pending requests must be resent."""
         self._store: EpochStore | None = None
         self._replicas = Reachability(settings.names or [f"replica {index}" for index in range(quorum.members)])
         self._sessions = SessionPool(key, domain, quorum, settings, self._replicas)
@@ -91,7 +94,7 @@ class ClientRuntime:
         self._flush = ScheduledCall(self._flush_submitted)
         self._tick = ScheduledCall(self._on_tick, TICK_S)
         self.commands: ClientCommands = ClientCommands(self._sessions, settings, self._memory, self._flush.schedule)
-        """Submits commands."""
+        """The interface for submitting commands."""
         self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_open, self._sessions.new_nonce)
         self._queries = AdminQueries(
@@ -104,27 +107,27 @@ class ClientRuntime:
         self.admin: ClientAdmin = ClientAdmin(
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self._barrier, self.require_open
         )
-        """Sends admin requests."""
+        """The interface for sending admin requests."""
         self.feed: Feed = Feed(self._queries, self._send_query, self.require_open, settings.genesis)
-        """Serves the subscriptions."""
+        """The source of blocks and change notifications for subscriptions."""
         self.failure: Exception | None = None
         """The unexpected exception that terminated the client, if any."""
         self._outgoing: dict[int, list[bytes]] = {}
         self._leaders: list[int] = []
         """Connected replicas that claim to be the leader, with the most recent claim last."""
         self._unavailable_reasons: dict[int, Reason | None] = {}
-        """Each replica's last reported reason for being unavailable; None if it is available."""
+        """Each replica's last reported reason for being unavailable, or None if it is available."""
         self._opened = anyio.Event()
         self._scope: anyio.CancelScope | None = None
         self._sessions_ended: anyio.Event | None = None
         self._home: Home | None = None
         self._refusal = "the client is not open yet"
-        """Why calls are refused; empty while the client is open."""
+        """Why calls are refused, or empty while the client is open."""
         self._is_closed = False
         self.opening: anyio.Event | None = None
-        """The event that `await_group` waits for while the client connects in the background; otherwise None."""
+        """The event that `await_group` waits for while the client connects in the background, and None otherwise."""
         self.not_introduced: str = ""
-        """Why the seed address did not answer for this group; empty if it did."""
+        """Why seed discovery failed for this group, or an empty string if it did not fail."""
 
     # -- tasks ------------------------------------------------------------------------------------
 
@@ -168,7 +171,11 @@ class ClientRuntime:
             tasks.start_soon(self._store.run)
 
     async def _open(self, tasks: TaskGroup) -> str:
-        """Start the tasks and wait until the client is open. Return the failure reason, or an empty string."""
+        """Start the background tasks and wait until the client is open.
+
+        Returns:
+            The reason for the failure, or an empty string on success.
+        """
         with anyio.move_on_after(self._settings.open_timeout_s):
             try:
                 await tasks.start(self._connector.run, self)
@@ -206,7 +213,11 @@ class ClientRuntime:
             opening.set()
 
     async def await_group(self, timeout: float) -> float:
-        """Wait until the group is reached and return the remaining seconds; raise NotReady on timeout."""
+        """Wait until the group is reached and return the remaining seconds.
+
+        Raises:
+            NotReady: The group was not reached within `timeout` seconds.
+        """
         with anyio.move_on_after(timeout) as scope:
             if self.opening is not None:
                 await self.opening.wait()
@@ -215,7 +226,10 @@ class ClientRuntime:
         raise NotReady(f"group {self._settings.group} was not reached{self.opening_problem(timeout)}")
 
     def opening_problem(self, waited_s: float) -> str:
-        """Return an error message suffix that explains why the group was not reached; empty if it was."""
+        """Return an error message suffix that explains why the group was not reached.
+
+        The suffix is empty if the group was reached.
+        """
         if self._opened.is_set() if self._sessions else self._replicas.connected:
             return ""
         within = "" if self._opened.is_set() else f" within {waited_s:g} s"
@@ -229,11 +243,14 @@ class ClientRuntime:
         return [UNCONFIRMED.text] * bool(self._gate.held) + self._replicas.problems()
 
     def _flush_submitted(self) -> None:
-        """Sign and send the commands that callers have submitted in one turn of the event loop."""
+        """Sign and send the commands that callers have submitted in one event loop iteration."""
         self._send_open(self._sessions.flush(self._clock.now_ms()))
 
     def _on_tick(self) -> None:
-        """Retransmit overdue requests and wake callers at their deadlines; repeated while any request is open."""
+        """Retransmit overdue requests and wake callers whose deadlines have passed.
+
+        The tick reschedules itself while any request is pending.
+        """
         now = self._clock.now_ms()
         self._enqueue(self._sessions.on_tick(now))
         self.commands.wake_overdue()
@@ -247,7 +264,7 @@ class ClientRuntime:
     # -- callers ----------------------------------------------------------------------------------
 
     def require_open(self) -> None:
-        """Raise NotReady unless the client is open, and the caller runs in its event loop."""
+        """Raise NotReady unless the client is open and the caller is running in the client's event loop."""
         if self._refusal:
             raise NotReady(self._refusal, is_final=True)
         self.require_home()
@@ -258,7 +275,10 @@ class ClientRuntime:
             self._home.require()
 
     def close(self, reason: str = "the client is closed") -> None:
-        """Refuse new calls and fail pending ones. This method is idempotent."""
+        """Refuse new calls and fail pending ones.
+
+        This method is idempotent.
+        """
         if not self._is_closed:
             self._is_closed, self._refusal = True, reason
             self._end_opening()
@@ -284,7 +304,7 @@ class ClientRuntime:
             self._sessions_ended.set()
 
     async def read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
-        """Query the state machine; see `Client.read`."""
+        """Query the state machine (see `Client.read`)."""
         check_query(request, self.limits)
         size = len(request) + ITEM_BYTES
         self._memory.take(size)
@@ -294,7 +314,7 @@ class ClientRuntime:
             self._memory.release(size)
 
     async def prove_row(self, row: bytes, timeout: float) -> RowEvidence:
-        """Fetch the evidence for a row; see `Client.prove`."""
+        """Fetch the evidence for a row (see `Client.prove`)."""
         deadline = anyio.current_time() + timeout
         return await self._proofs.fetch_row(
             row, await self.admin.changed_height(timeout=timeout), deadline - anyio.current_time()
@@ -337,7 +357,10 @@ class ClientRuntime:
                 return answer
 
     async def _barrier(self, timeout: float) -> QueryResult:
-        """Order a read without a query. An observer answers from its own state instead."""
+        """Order a read without a query.
+
+        An observer answers from its own state instead.
+        """
         if self._observer is None:
             return await self._reads.read(None, timeout)
         refusals = deque[Reason](maxlen=1)
@@ -401,7 +424,11 @@ class ClientRuntime:
         self._send_outgoing()
 
     def on_replies(self, replica: int, payloads: Sequence[bytes | memoryview]) -> None:
-        """Pass encoded replies of one replica to their sessions and reads; raises `MalformedMessage`."""
+        """Dispatch a replica's encoded replies to the sessions and reads that are waiting for them.
+
+        Raises:
+            MalformedMessage: A reply cannot be decoded.
+        """
         now = self._clock.now_ms()
         if self._gate.is_needed and not self._gate.admits(replica, now):
             for payload in payloads:
@@ -435,7 +462,11 @@ class ClientRuntime:
         self._queries.on_piece(replica)
 
     def on_answer(self, replica: int, answer: AdminResponse) -> None:
-        """Handle a response or a notification; raises `MalformedMessage` if it cannot be used."""
+        """Handle an admin response or a notification.
+
+        Raises:
+            MalformedMessage: The message contains an invalid epoch history or confirmation.
+        """
         if answer.id in (NOTIFICATION, CONFIRMATION):
             self._on_epoch_answer(replica, answer)
         elif answer.id == LEADERSHIP:
@@ -449,7 +480,10 @@ class ClientRuntime:
             self._hold(replica, answer)
 
     def _on_epoch_answer(self, replica: int, answer: AdminResponse) -> None:
-        """Apply an epoch history or a confirmation. A lease releases the held messages, and a transition drops them."""
+        """Apply an epoch history or an epoch confirmation.
+
+        Buffered messages are delivered if the epoch lease becomes valid, and dropped if the epoch changes.
+        """
         epochs, gate, now = self._epochs, self._gate, self._clock.now_ms()
         before, had_lease = epochs.epoch, gate.lease.is_valid(now)
         (epochs.on_history if answer.id == NOTIFICATION else epochs.on_confirmation)(replica, answer)
@@ -496,7 +530,7 @@ class ClientRuntime:
 
     @property
     def application_version(self) -> int:
-        """Return the version of the application in the newest known epoch."""
+        """The application version of the latest known epoch."""
         if self._epochs.links:
             return self._epochs.links[-1].config.application_version
         return 1 if self._epochs.genesis is None else self._epochs.genesis.config.application_version
@@ -527,7 +561,10 @@ class ClientRuntime:
         self._sessions.prefer_leader(self._leaders[-1] if self._leaders and self._epochs.is_crash_tolerant() else None)
 
     def _check_opened(self) -> None:
-        """Finish opening once all sessions are open; without sessions, once a quorum is connected or all were tried."""
+        """Mark the client as open once all of its sessions are open.
+
+        A client without sessions is open once a quorum is connected or every replica has been tried.
+        """
         if not self._opened.is_set() and (self._sessions.is_open if self._sessions else self._has_enough_replicas()):
             self._opened.set()
 
@@ -552,7 +589,7 @@ class ClientRuntime:
                 self._listen(replica)
 
     def _listen(self, replica: int) -> None:
-        """Tell a replica which replies this client waits for."""
+        """Tell a replica which replies this client is waiting for."""
         self._send_query(replica, AdminRequest(0, Listen(self._tag, self._ordered.quorum.weak == 1)))
 
     def _use_members(self, members: Sequence[Member], changed: Sequence[int]) -> None:
@@ -603,7 +640,11 @@ class ClientRuntime:
 
 
 async def reach_any(groups: Sequence[ClientRuntime]) -> None:
-    """Wait until any of the runtimes has reached its group; raise NotReady if none does in time."""
+    """Wait until any of the runtimes has reached its group.
+
+    Raises:
+        NotReady: No group was reached in time.
+    """
     timeout = groups[0]._settings.open_timeout_s
 
     def problem_of(group: ClientRuntime) -> str:

@@ -1,4 +1,4 @@
-"""Compare each method that a client calls with the schema of the cluster, before the call is sent (decision 0101)."""
+"""Check each call against the cluster's schema before the client sends it (decision 0101)."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -18,14 +18,19 @@ class SchemaCheck:
     """Caches a group's schema, fetching it before the first call, after an upgrade, and before rejecting a call."""
 
     def __init__(self, query: Callable[..., Awaitable[bytes]], version: Callable[[], int]) -> None:
-        """`query` is like `Client.query`, and `version` returns the newest known version of the application."""
+        """Create a checker with an empty schema cache.
+
+        Args:
+            query: Runs a query, like `Client.query`.
+            version: Returns the latest known application version.
+        """
         self._query = query
         self._version = version
         self._lock = anyio.Lock()
         self._schema: Schema | None = None
-        """The cached schema; None if the application is not typed."""
+        """The cached schema, or None if the application is not typed."""
         self._read_in: int | None = None
-        """The version that was known when the schema was read."""
+        """The application version that was known when the schema was read."""
         self._reads = 0
         self._last_read = 0
         """The number of the last successful schema read, as counted by `_reads`."""
@@ -50,7 +55,11 @@ class SchemaCheck:
             raise Rejected(problem)
 
     async def schema(self, timeout: float) -> Schema | None:
-        """Return the schema of the newest known version; raise NotReady after `timeout` seconds."""
+        """Return the schema for the latest known application version.
+
+        Raises:
+            NotReady: The schema could not be fetched within `timeout` seconds.
+        """
         if self._read_in != self._version():
             async with self._locked(timeout) as remaining:
                 if self._read_in != self._version():

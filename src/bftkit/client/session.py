@@ -51,17 +51,20 @@ from bftkit.core.statement import PrivateKey
 from bftkit.protocol.wire.trace_note import TraceContext
 
 MAX_RESUMED_RUNS = 32
-"""Maximum number of deferred runs resent together. Replicas may defer all but the first again."""
+"""Maximum number of deferred command runs that are resent together.
+
+The number is limited because replicas may defer all but the first run again.
+"""
 
 REFUSED_IN_DOUBT = "a check now rejects the command, but an unresponsive replica may have accepted it earlier"
-"""The reason reported when a check rejects a run that another replica may already have accepted."""
+"""The reason reported when a check rejects a command run that another replica may already have accepted."""
 
 NO_SESSION: SessionId = (0, 0)
 """Placeholder id for a session that has not been opened yet."""
 
 
 class RunExecuted(msgspec.Struct, frozen=True, gc=False):
-    """The commands of a run were executed, each exactly once."""
+    """The outcome of a command run in which every command was executed exactly once."""
 
     height: int
     results: tuple[Result, ...]
@@ -80,14 +83,14 @@ class NoAnswer(msgspec.Struct, frozen=True, gc=False):
 
 
 class NotAccepted(msgspec.Struct, frozen=True, gc=False):
-    """No replica accepted the commands; the caller may submit them again later."""
+    """No replica accepted the commands, so the caller may submit them again later."""
 
     reason: Reason
     retry_after_ms: int
 
 
 class Split(msgspec.Struct, frozen=True):
-    """The run was split into smaller runs, whose commands keep their sequence numbers.
+    """The command run was split into smaller runs, whose commands keep their sequence numbers.
 
     This happens when one command is refused and each must be sent alone, or when a reply has only the first results.
     """
@@ -95,7 +98,7 @@ class Split(msgspec.Struct, frozen=True):
     parts: tuple["CommandRun", ...]
 
     def locate(self, offset: int) -> tuple["CommandRun", int]:
-        """Map an offset in the original run to the part that contains it and the offset within that part."""
+        """Map an offset in the original command run to the part that contains it and the offset within that part."""
         sequence = self.parts[0].first + offset
         part = self.parts[bisect_right(self.parts, sequence, key=lambda part: part.first) - 1]
         return part, sequence - part.first
@@ -105,22 +108,28 @@ Outcome = RunExecuted | RunRefused | NoAnswer | NotAccepted | Split
 
 
 class RequestInFlight(msgspec.Struct, eq=False, kw_only=True):
-    """A signed run of commands or read, which is retransmitted unchanged until it has an outcome."""
+    """A signed command run or read that is retransmitted unchanged until it has an outcome."""
 
     data: bytes = b""
-    """The encoded, signed request; empty until it is signed."""
+    """The encoded, signed request, or empty until it is signed."""
     replies: dict[int, bytes] = {}
-    """Digest of the newest reply of each replica."""
+    """The digest of each replica's latest reply."""
     refusals: dict[int, Busy] = {}
     """Replicas that refused the request since it was last sent to them."""
     sent_to: set[int] = set()
     """Replicas that have the request and have not refused it."""
     open_sends: int = 0
-    """Number of transmissions that were not refused. Each of them may still cause the request to be ordered."""
+    """Number of transmissions that were not refused.
+
+    Each of them may still cause the request to be ordered.
+    """
     retry_at: int = 0
     retry_ms: int = 0
     traces: tuple[TraceContext, ...] = ()
-    """Trace contexts of the sampled calls, sent with every transmission and inherited by all parts of a split run."""
+    """Trace contexts of the sampled calls, which accompany every transmission.
+
+    All parts of a split command run inherit them.
+    """
 
 
 class CommandRun(RequestInFlight, eq=False):
@@ -131,22 +140,22 @@ class CommandRun(RequestInFlight, eq=False):
     """Sequence number of the first command."""
     commands: list[bytes]
     size: int = 0
-    """Total bytes of the commands."""
+    """Total size of the commands, in bytes."""
     outcome: Outcome | None = None
     waiter: Any = None
-    """Event that the client's tasks wait on; the session does not use it."""
+    """The event on which the client's tasks wait for the outcome (not used by the session)."""
     wake_at: float = 0
-    """Earliest deadline of the waiting tasks; the session does not use it."""
+    """The earliest deadline among the waiting tasks (not used by the session)."""
     timed_out: dict[int, CommandId] = {}
-    """Ids of the commands that a task has stopped waiting for, by offset; the session does not use it."""
+    """The ids of timed-out commands, by offset (not used by the session)."""
     is_part: bool = False
-    """Whether the run was split from an envelope that a replica may still order as a whole."""
+    """Whether the command run was split from an envelope that a replica may still order as a whole."""
     sent_at: int = 0
-    """When the run was first sent, or resent after being deferred."""
+    """When the command run was first sent, or resent after being deferred."""
     acknowledged: int = 0
-    """The highest sequence number that the run's envelope acknowledges."""
+    """The highest sequence number that the command run's envelope acknowledges."""
     signed_in: SessionId | None = None
-    """The session id under which the run was signed."""
+    """The session id under which the command run was signed."""
 
     @property
     def last(self) -> int:
@@ -154,7 +163,7 @@ class CommandRun(RequestInFlight, eq=False):
         return self.first + len(self.commands) - 1
 
     def reset_transmission(self) -> None:
-        """Reset the run to its unsigned state, so that it can be signed under a new session id."""
+        """Reset the command run to its unsigned state, so that it can be signed under a new session id."""
         self.data: bytes = b""
         self.signed_in = None
         for received in (self.replies, self.refusals, self.sent_to):
@@ -172,7 +181,10 @@ class CommandRun(RequestInFlight, eq=False):
 
 
 def _may_have_passed(run: CommandRun) -> bool:
-    """Return whether a check rejected the run while another copy may have passed the check in an earlier state."""
+    """Return whether a command run that failed an application check may still be ordered.
+
+    This is possible if another copy passed the check against an earlier state.
+    """
     is_checked = any(busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values())
     return is_checked and (run.open_sends > 0 or bool(run.sent_to))
 
@@ -198,7 +210,7 @@ class RequestSender(ABC, Generic[R]):
 
     @abstractmethod
     def _open_requests(self) -> Iterable[R]:
-        """Return the signed requests that have no outcome."""
+        """Return the signed requests that have no outcome yet."""
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
         """Mark a replica as reachable and send it any requests that no replica holds."""
@@ -285,7 +297,7 @@ class ClientSession(RequestSender[CommandRun]):
         self.id: SessionId = NO_SESSION
         self.nonce = nonce
         self.is_open: bool = False
-        """False while the session waits to be opened, confirmed or closed."""
+        """Whether the session is open, as opposed to waiting to be opened, confirmed or closed."""
         self.is_closed: bool = False
         """Whether the replicas have confirmed that the session is closed."""
         self.refusal: Reason | None = None
@@ -293,7 +305,7 @@ class ClientSession(RequestSender[CommandRun]):
         self.acknowledged: int = 0
         """The sequence number up to which all commands have an outcome."""
         self.finished: list[CommandRun] = []
-        """Runs that have finished since the last call to `take_finished`."""
+        """Command runs that have finished since the last call to `take_finished`."""
         self.congested_until: int = 0
         """The time until which all reachable replicas are expected to refuse new commands."""
         self._key = key
@@ -301,27 +313,27 @@ class ClientSession(RequestSender[CommandRun]):
         self._policy = policy or SessionPolicy()
         self._timer = RetransmissionTimer(self._policy)
         self.trials: ContactTrials = ContactTrials(self.replicas)
-        """Chooses the preferred replica."""
+        """The latency trials that choose the preferred replica."""
         self._route = self.replicas.preferred
-        """The replica to which the latest run was first sent."""
+        """The replica to which the latest command run was first sent."""
         self._served = (0, 0)
-        """The first sequence number and the completion time of the last executed run."""
+        """The first sequence number and the completion time of the last executed command run."""
         self._next_sequence = 1
         self._queue: list[CommandRun] = []
         self._runs: dict[int, CommandRun] = {}
-        """Signed runs without an outcome, keyed by their first sequence number."""
+        """Signed command runs without an outcome, keyed by their first sequence number."""
         self._deferred: set[int] = set()
-        """Keys of the runs in `_runs` that are held back until earlier runs finish."""
+        """Keys of the command runs in `_runs` that are held back until earlier runs finish."""
         self._finished_ahead: dict[int, int] = {}
-        """Maps the first to the last sequence number of each run that finished out of order."""
+        """Maps the first to the last sequence number of each command run that finished out of order."""
         self._unknown_session_at: set[int] = set()
         self._moving: list[CommandRun] = []
-        """Runs that never executed under the evicted session id and are waiting for a new id."""
+        """Command runs that never executed under the evicted session id and are waiting for a new id."""
         self.is_evicted: bool = False
         """Whether the current session id is known to have been evicted."""
         self._is_closing = False
         self._losses = 0
-        """Evictions since the last run that was executed."""
+        """Number of evictions since a command run was last executed."""
         self._confirmed_until = 0
         signature = key.sign(open_session_statement(domain, key.public_key, nonce, holder))
         self._open_request = canonical(OpenSession(key.public_key, nonce, signature, holder))
@@ -330,7 +342,10 @@ class ClientSession(RequestSender[CommandRun]):
     # -- opening and closing ----------------------------------------------------------------------
 
     def _request(self, data: bytes, at: int) -> None:
-        """Schedule an open or close request for time `at`. No runs are signed until it is answered."""
+        """Schedule a request to open or close the session for time `at`.
+
+        No commands are signed until the request is answered.
+        """
         self.is_open, self._opens_at = False, at
         self._opening = CommandRun(self, 0, [], data=data, retry_at=at, retry_ms=self._policy.open_retry_ms)
 
@@ -339,7 +354,10 @@ class ClientSession(RequestSender[CommandRun]):
         return self._send(self._opening, self._next_contact(self._opening), now)
 
     def _open_again(self, now: int) -> list[Transmit]:
-        """Resend the open request. The replicas return the current session id, or a new one after an eviction."""
+        """Resend the open request.
+
+        The replicas return the current session id, or a new one after an eviction.
+        """
         losses, self._losses = self._losses, self._losses + self.is_evicted
         if not (losses and self.is_evicted):
             return self._request_now(self._open_request, now)
@@ -355,7 +373,10 @@ class ClientSession(RequestSender[CommandRun]):
         return [send for run in moving for send in self._start(run, now)] + self.flush(now)
 
     def close(self, now: int) -> list[Transmit]:
-        """Ask the replicas to remove the session. Runs without an outcome are no longer sent."""
+        """Ask the replicas to remove the session.
+
+        Runs without an outcome are no longer sent.
+        """
         key, self._is_closing = self._key.public_key, True
         signature = self._key.sign(close_session_statement(self._domain, key, self.nonce))
         return self._request_now(canonical(CloseSession(key, self.nonce, signature)), now)
@@ -369,21 +390,21 @@ class ClientSession(RequestSender[CommandRun]):
 
     @property
     def open_runs(self) -> int:
-        """Return the number of runs that have no outcome."""
+        """The number of unfinished command runs."""
         return len(self._runs) + len(self._moving) + len(self._queue)
 
     @property
     def unsigned_runs(self) -> int:
-        """Return the number of runs that wait to be sent."""
+        """The number of command runs that are waiting to be signed and sent."""
         return len(self._queue)
 
     @property
     def pending(self) -> bool:
-        """Return whether `on_tick` has anything to do."""
+        """Whether any requests are pending, so that `on_tick` must be called."""
         return bool(self._runs or self._queue or not self.is_open) and not self.is_closed
 
     def submit(self, commands: Sequence[bytes]) -> list[tuple[CommandRun, int, int]]:
-        """Queue commands and return a (run, offset, count) tuple for each run that received some of them.
+        """Queue commands and return a (run, offset, count) tuple for each `CommandRun` that they were added to.
 
         The next `flush` signs and sends them, together with all other commands submitted until then.
         """
@@ -397,7 +418,7 @@ class ClientSession(RequestSender[CommandRun]):
         return places
 
     def submit_one(self, command: bytes) -> tuple[CommandRun, int]:
-        """Queue one command and return its run and its offset within the run."""
+        """Queue one command and return its command run and its offset within the run."""
         run = self._open_run(len(command))
         run.commands.append(command)
         run.size += len(command)
@@ -405,7 +426,7 @@ class ClientSession(RequestSender[CommandRun]):
         return run, len(run.commands) - 1
 
     def _open_run(self, size: int) -> CommandRun:
-        """Return the last queued run if it has room for a command of this size, else a new one."""
+        """Return a queued command run with room for `size` more bytes, starting a new run if the last is full."""
         policy = self._policy
         if self._queue:
             run = self._queue[-1]
@@ -416,7 +437,7 @@ class ClientSession(RequestSender[CommandRun]):
         return run
 
     def _fill(self, run: CommandRun, commands: Sequence[bytes], start: int) -> int:
-        """Add as many commands as fit, at least one; return how many."""
+        """Add as many commands to `run` as fit, but at least one, and return the number added."""
         room = self._policy.run_commands - len(run.commands)
         sizes = list(accumulate(map(len, commands[start : start + room]), initial=run.size))
         taken = max(1, bisect_right(sizes, self._policy.run_bytes) - 1)
@@ -426,18 +447,18 @@ class ClientSession(RequestSender[CommandRun]):
         return taken
 
     def unfinished(self) -> list[CommandRun]:
-        """Return the runs that have no outcome, those in flight first."""
+        """Return the unfinished command runs, starting with those in flight."""
         return [*self._runs.values(), *self._moving, *self._queue]
 
     def take_finished(self) -> list[CommandRun]:
-        """Return the runs that have finished since the last call."""
+        """Return the command runs that have finished since the last call."""
         finished, self.finished = self.finished, []
         return finished
 
     # -- sending ----------------------------------------------------------------------------------
 
     def flush(self, now: int) -> list[Transmit]:
-        """Sign the queued runs, as far as the window allows, and return what to send."""
+        """Sign the queued command runs that fit in the session window, and return the messages to send."""
         if not self.is_open:
             return []
         if self.is_evicted:
@@ -462,7 +483,7 @@ class ClientSession(RequestSender[CommandRun]):
         return sends
 
     def _resume(self, now: int) -> list[Transmit]:
-        """Sign and resend the next deferred runs, provided that all earlier runs have finished."""
+        """Sign and resend the next deferred command runs, provided that all earlier runs have finished."""
         sends: list[Transmit] = []
         first = self.acknowledged + 1
         for _ in range(MAX_RESUMED_RUNS):
@@ -474,7 +495,7 @@ class ClientSession(RequestSender[CommandRun]):
         return sends
 
     def _is_moving(self) -> bool:
-        """Return whether new runs would go to a different replica than in-flight runs, and could overtake them."""
+        """Return whether new commands would go to a different replica than those in flight, and could overtake them."""
         replicas = self.replicas
         # The runs of a replica that is not usable were sent to another one already.
         return replicas.first(lambda replica: True) != self._route and replicas.is_usable(self._route)
@@ -515,7 +536,9 @@ class ClientSession(RequestSender[CommandRun]):
         return list(self._runs.values()) if self.is_open else [self._opening]
 
     def on_tick(self, now: int) -> list[Transmit]:
-        """Retransmit overdue requests. Call this every few milliseconds.
+        """Retransmit overdue requests.
+
+        Call this every few milliseconds.
 
         A request that some replica already holds is broadcast to all replicas.
         """
@@ -537,19 +560,25 @@ class ClientSession(RequestSender[CommandRun]):
         return sends
 
     def _is_queued(self, run: CommandRun, now: int) -> bool:
-        """Return whether an overdue run is merely queued behind earlier runs that are still making progress."""
+        """Return whether an overdue command run is merely queued behind earlier runs that are still making progress."""
         first, served_at = self._served
         return 0 < first < run.first and run.sent_at < served_at and now - served_at < run.retry_ms // 2
 
     def _is_due(self, run: CommandRun, now: int) -> bool:
-        """Return whether to retransmit; up to twice the delay is allowed if replies have become slower since."""
+        """Return whether a command run is due for retransmission.
+
+        If replies have slowed down since the run was sent, its delay is extended by up to a factor of two.
+        """
         delay_ms = min(self._timer.retry_ms, 2 * run.retry_ms)
         return run.retry_at <= now and (not run.sent_to or run is self._opening or now - run.sent_at >= delay_ms)
 
     # -- replies ----------------------------------------------------------------------------------
 
     def on_reply(self, replica: int, reply: SessionReply, payload: bytes | memoryview, now: int) -> list[Transmit]:
-        """Handle a replica's reply and return the messages to send. Replies are compared by their encoded `payload`."""
+        """Handle a replica's reply and return the messages to send.
+
+        Replies are compared by their encoded `payload`.
+        """
         match reply:
             case ReplyHead():
                 run = self._runs.get(reply.first)
@@ -586,7 +615,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self._finish(run, RunExecuted(reply.height, results), now)
 
     def _split_off(self, run: CommandRun, count: int) -> CommandRun:
-        """Split off and return the first `count` commands of a run, and defer the rest."""
+        """Split off and return the first `count` commands of a command run, and defer the rest."""
         size = sum(map(len, run.commands[:count]))
         head = self._runs[run.first] = CommandRun(self, run.first, run.commands[:count], size)
         # The others count as sent: replicas may have executed some, and hold their results for the next reply.
@@ -619,7 +648,10 @@ class ClientSession(RequestSender[CommandRun]):
         return self._finish(run, RunRefused(refusal.reason.text), now)
 
     def _on_evicted(self, run: CommandRun, reason: Reason, now: int) -> list[Transmit]:
-        """Handle an eviction. Move the run to the next session id only if the log proves that it never executed."""
+        """Handle a reply reporting that the session was evicted.
+
+        The command run moves to the next session id only if the log proves that the run never executed.
+        """
         self.is_evicted = True
         if reason.code is not RefusalCode.EVICTED:
             return self._finish(run, NoAnswer(reason.text), now)
@@ -629,7 +661,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self.flush(now)
 
     def _finish(self, run: CommandRun, outcome: Outcome, now: int) -> list[Transmit]:
-        """Set a signed run's outcome, and send any queued runs that now fit into the window."""
+        """Set a signed command run's outcome, and send any queued runs that now fit into the window."""
         del self._runs[run.first]
         if self._deferred:
             self._deferred.discard(run.first)
@@ -687,7 +719,10 @@ class ClientSession(RequestSender[CommandRun]):
         return [send for part in parts for send in self._start(part, now)]
 
     def _on_all_busy(self, run: CommandRun, now: int) -> list[Transmit]:
-        """Pause after every reachable replica refused; finish the run if it is certain that no replica kept it."""
+        """Back off after every reachable replica has refused a command run.
+
+        If no replica can have kept a copy, the run finishes as `NotAccepted`.
+        """
         refusals = run.refusals.values()
         pause_ms = retry_policy.pause_after_refusals_ms(refusals, self.quorum, self._policy.longest_retry_ms)
         run.retry_at = now + pause_ms
@@ -709,14 +744,14 @@ class ClientSession(RequestSender[CommandRun]):
         return []
 
     def _is_unaccepted(self, run: CommandRun) -> bool:
-        """Return whether it is certain that no replica has the run.
+        """Return whether it is certain that no replica holds the command run.
 
-        A Byzantine replica may refuse a run and order it later. A replica that crashed before it replied may have
-        forwarded it.
+        Refusals alone do not prove this. A Byzantine replica may refuse a run and order it later, and a replica may
+        have forwarded the run before crashing.
         """
         return self.quorum.weak == 1 and run.open_sends <= 0 and not run.is_part
 
     def _lose(self, now: int) -> list[Transmit]:
-        """Finish all in-flight runs with an unknown outcome, because even the session's tombstone is gone."""
+        """Finish all in-flight command runs with an unknown outcome, because even the session's tombstone is gone."""
         self.is_evicted, outcome = True, NoAnswer("the replicas have closed the session")
         return [send for run in list(self._runs.values()) for send in self._finish(run, outcome, now)]

@@ -25,7 +25,10 @@ A replica batches commands that arrive together, and each batch costs every memb
 
 
 class SessionPool:
-    """A client's sessions. Methods take the time in milliseconds and return the messages to send."""
+    """A client's sessions.
+
+    Methods take the time in milliseconds and return the messages to send.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,10 @@ class SessionPool:
         """The limits of the latest known epoch."""
         self._reachability = reachability
         self.avoided: AvoidedReplicas = AvoidedReplicas()
-        """The replicas that all sessions avoid. Call `on_availability` after changing `avoided.unavailable`."""
+        """The replicas that all sessions avoid.
+
+        Call `on_availability` after changing `avoided.unavailable`.
+        """
         self._contact = settings.contact
         self._sessions = [self._new_session(index) for index in range(settings.sessions)]
         self._open: dict[SessionId, ClientSession] = {}
@@ -81,7 +87,7 @@ class SessionPool:
 
     @property
     def pending(self) -> bool:
-        """Return whether `on_tick` has anything to do."""
+        """Whether any session has pending requests, so that `on_tick` must be called."""
         return any(session.pending for session in self._all())
 
     def close(self, now: int) -> list[Transmit]:
@@ -98,11 +104,11 @@ class SessionPool:
         return [session.refusal.text for session in self._sessions if session.refusal]
 
     def unfinished(self) -> list[CommandRun]:
-        """Return the runs that have no outcome."""
+        """Return the unfinished command runs of all sessions."""
         return [run for session in self._all() for run in session.unfinished()]
 
     def take_finished(self) -> list[CommandRun]:
-        """Return the runs that have finished since the last call."""
+        """Return the command runs that have finished since the last call."""
         finished, self._finished = self._finished, []
         return finished
 
@@ -129,7 +135,11 @@ class SessionPool:
         return session
 
     def repeat(self, command_id: CommandId, command: bytes, now: int) -> CommandRun:
-        """Queue a command in an earlier client's session; raise Rejected if it is already in flight."""
+        """Queue a command in an earlier client's session.
+
+        Raises:
+            Rejected: The command is already in flight.
+        """
         session = self._earlier.get(command_id[0])
         if session is None:
             session = EarlierSession(self._key, self._domain, b"", self._quorum, self._settings.policy)
@@ -139,7 +149,7 @@ class SessionPool:
         return session.repeat(command_id, command)
 
     def flush(self, now: int) -> list[Transmit]:
-        """Sign the commands that were submitted since the last call, as far as the windows allow."""
+        """Sign the queued commands that fit in their session windows, and return the messages to send."""
         sends = [send for session in self._all() for send in session.flush(now)]
         self._select_session()
         return sends
@@ -163,7 +173,10 @@ class SessionPool:
         self._turn, self._turn_bytes = chosen % len(self._sessions), 0
 
     def on_tick(self, now: int) -> list[Transmit]:
-        """Retransmit overdue requests; call it every few milliseconds."""
+        """Retransmit overdue requests.
+
+        Call this method every few milliseconds.
+        """
         return [send for session in self._all() for send in session.on_tick(now)]
 
     # -- replicas ---------------------------------------------------------------------------------
@@ -205,7 +218,7 @@ class SessionPool:
             session.discard_replies(replica)
 
     def on_reply(self, replica: int, reply: SessionReply, payload: bytes | memoryview, now: int) -> list[Transmit]:
-        """Dispatch a replica's reply to its session; `payload` is the encoded reply."""
+        """Dispatch a decoded reply and its encoded `payload` to the session that it belongs to."""
         if isinstance(reply, SessionOpened | SessionClosed):
             receivers = [session for session in self._sessions if session.nonce == reply.nonce]
         elif (known := self._open.get(reply.session) or self._earlier.get(reply.session)) is not None:

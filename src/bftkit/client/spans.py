@@ -1,4 +1,7 @@
-"""Record OpenTelemetry spans. This is the only module that imports OpenTelemetry; `find_spans` loads it lazily."""
+"""Record OpenTelemetry spans.
+
+This is the only module that imports OpenTelemetry; `find_spans` loads it lazily.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,10 +14,13 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from bftkit.protocol.wire.trace_note import TraceContext, is_valid_state
 
 Step = tuple[str, int, int]
-"""Name, start and end of a span; times are Unix nanoseconds."""
+"""A span's name, start time and end time, with times in Unix nanoseconds."""
 
 _W3C = TraceContextTextMapPropagator()
-"""The W3C propagator, used regardless of the program's settings because the wire format is fixed and has no baggage."""
+"""The W3C trace context propagator.
+
+It is used regardless of the program's settings, because the wire format is fixed and carries no baggage.
+"""
 
 
 class Spans:
@@ -53,7 +59,10 @@ class Spans:
     def record_member(
         self, caller: TraceContext, steps: Sequence[Step], attributes: Mapping[str, str | int], problem: str
     ) -> None:
-        """Record a member's completed work on a call. The first step becomes the parent span of the other steps."""
+        """Record a member's completed work on a call.
+
+        The first step becomes the parent span of the other steps.
+        """
         parent = _W3C.extract({"traceparent": caller.traceparent, "tracestate": caller.tracestate}, Context())
         (name, start_ns, end_ns), *inner = steps
         whole = self._tracer.start_span(name, parent, SpanKind.SERVER, attributes, start_time=start_ns)
@@ -73,6 +82,6 @@ def _context_of(span: trace.Span) -> TraceContext | None:
 
 
 def spans_of_provider() -> Spans | None:
-    """Return a span recorder for the program's tracer provider; None if the provider is missing or disabled."""
+    """Return a span recorder for the program's tracer provider, or None if the provider is missing or disabled."""
     tracer = trace.get_tracer_provider().get_tracer("bftkit")
     return None if isinstance(tracer, trace.ProxyTracer | trace.NoOpTracer) else Spans(tracer)

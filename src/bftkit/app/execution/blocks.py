@@ -1,4 +1,7 @@
-"""Blocks: one per height, each with an agreed time and a hash that chains it to its parent (decision 0074)."""
+"""Block headers, bodies and hashes (decision 0074).
+
+Each height has one block, which carries an agreed time and the hash of its parent.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -28,13 +31,16 @@ class BlockHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """Block metadata that is known before execution and is identical on all replicas."""
 
     height: Number = 0
-    """Block number, starting at 1 and continuing across epochs. Height 0 is the state before the first block."""
+    """Block number, starting at 1 and continuing across epochs.
+
+    Height 0 is the state before the first block.
+    """
     time_ms: TimeMs = 0
     """The agreed time in milliseconds since 1970."""
     parent: OptionalDigest = b""
     """32-byte hash of the previous block, or the genesis digest for the first block."""
     origin: Name = ""
-    """Name of the member that made the block's batch."""
+    """Name of the member that created the block's batch."""
 
     @property
     def time(self) -> datetime:
@@ -55,7 +61,10 @@ class BlockHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class LastBlock(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The newest block. It is part of the replicated state, so checkpoints certify its hash."""
+    """The header and hash of the latest block.
+
+    Checkpoints certify the hash, because it is part of the replicated state.
+    """
 
     header: BlockHeader = BlockHeader()
     hash: OptionalDigest = b""
@@ -95,37 +104,53 @@ class BlockKeeper(Protocol):
     """Storage for executed blocks, from which subscribers read."""
 
     def append(self, summary: BlockSummary, body: bytes) -> None:
-        """Store a block and its encoded body. Called on the execution thread."""
+        """Store a block and its encoded body.
+
+        This method is called on the execution thread.
+        """
 
     def discard_after(self, height: int) -> None:
-        """Durably remove the blocks above `height`. Called on the execution thread."""
+        """Durably remove the blocks above `height`.
+
+        This method is called on the execution thread.
+        """
 
     def sync(self) -> None:
-        """Flush all appended blocks to disk, if the store is persistent. Thread-safe."""
+        """Flush all appended blocks to disk, if the store is persistent.
+
+        This method is thread-safe.
+        """
 
 
 def block_body(
     batch: CommittedBatch, results: Sequence[Result], failures: Sequence[CommandFailure], events: Sequence[BlockEvent]
 ) -> bytes:
-    """Return the encoded body of an executed block. `failures` lists the hook failures."""
+    """Encode the body of an executed block, including the hook failures in `failures`."""
     return canonical(BlockBody(batch.clients, batch.commands, results, failures, events))
 
 
 def block_hash(header: BlockHeader, body_digest: bytes) -> bytes:
-    """Return the hash of an executed block: it covers its header, and its commands, results and events."""
+    """Return a block's hash, which covers its header, commands, results and events."""
     fields = header.height, header.time_ms, header.parent, header.origin
     return sha256(b"bftkit/block\x00" + canonical((*fields, body_digest))).digest()
 
 
 def milliseconds_of(moment: datetime) -> int:
-    """Convert a datetime to Unix milliseconds, rounding up; raise TypeError if it has no time zone."""
+    """Convert a datetime to Unix milliseconds, rounding up.
+
+    Raises:
+        TypeError: `moment` has no time zone.
+    """
     if getattr(moment, "tzinfo", None) is None:
         raise TypeError("a time must be a datetime with a time zone, such as now() + timedelta(seconds=5)")
     return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), MAX_TIME_MS)
 
 
 class BlockUse:
-    """Records whether a query read something other than rows, in which case any block may change its answer."""
+    """Records whether a query read anything other than rows, such as the agreed time.
+
+    The answer to such a query may change with every block.
+    """
 
     is_used: bool = False
 
@@ -186,7 +211,7 @@ def next_number(last: int) -> int:
 
 
 def note_block_use() -> None:
-    """Record that the answer to the running watched query may change with every block."""
+    """Record that the answer to the current watched query may change with every block."""
     current = current_block.get()
     if current is not None and type(current[1]) is BlockUse:
         current[1].is_used = True

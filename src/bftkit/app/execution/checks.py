@@ -1,4 +1,7 @@
-"""Run the application's checks on requests before they are ordered. Like queries, checks only read the state."""
+"""Run the application's checks on requests before they are ordered.
+
+Like queries, checks only read the state.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -17,12 +20,15 @@ from bftkit.app.execution.requests import (
 
 
 def state_check_of(application: object) -> Callable[[bytes], None] | None:
-    """Return the function that checks a command against the state; None if the state machine has none."""
+    """Return the application's `check_state` method, or None if it is not defined."""
     return getattr(application, "check_state", None)
 
 
 def check_requests(executor: Executor, requests: Sequence[bytes]) -> list[Reason | None]:
-    """Check well-formed requests and return a refusal reason or None for each. Only database errors propagate."""
+    """Check well-formed requests and return a refusal reason or None for each.
+
+    Only database errors propagate.
+    """
     return [_refusal(executor, request) for request in requests]
 
 

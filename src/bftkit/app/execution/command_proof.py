@@ -1,4 +1,4 @@
-"""Proof that a client's command is in the log, verifiable with nothing but the first genesis of the cluster.
+"""Proofs that a client's command is in the log, which can be verified using only the cluster's first genesis.
 
 Verification needs neither a node nor an engine. It follows the signed epoch transitions from the first genesis to the
 members of an epoch, verifies their signatures on a checkpoint that covers the batch, and verifies the client's
@@ -38,14 +38,17 @@ class CommandProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     command: ClientCommand
     genesis: Genesis
-    """Genesis of the first epoch. The verifier must compare it with the one that it trusts."""
+    """The genesis of the first epoch, which the verifier must compare with its trusted genesis."""
     links: WholeChain
     """The epoch transitions after `genesis`, at least up to the epoch whose members certified the batch."""
     batch: InclusionProof
 
 
 class NotProved(ValueError):
-    """The proof is not valid. The message names the first part that is wrong."""
+    """Raised when a proof is invalid.
+
+    The message identifies the first check that failed.
+    """
 
 
 def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: TrustAnchor | None = None) -> int:
@@ -81,9 +84,12 @@ def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: T
 
 
 def index_in_batch(batch: InclusionProof, wanted: ClientCommand, domain: bytes, verify: VerifySignature) -> int:
-    """Return the index of a client's command in a verified batch; raise NotProved if the command is absent.
+    """Return the index of a client's command in a verified batch.
 
     `domain` is the result of `client_domain`.
+
+    Raises:
+        NotProved: The command is absent.
     """
     problem = "the batch does not contain the command"
     for place, envelope, commands in _envelopes_in(batch):
@@ -104,7 +110,11 @@ def index_in_batch(batch: InclusionProof, wanted: ClientCommand, domain: bytes, 
 def commands_signed_by(
     client: bytes, batch: InclusionProof, domain: bytes, verify: VerifySignature
 ) -> list[ClientCommand]:
-    """Return the commands in a batch that this client signed; raise NotProved if the batch holds no client requests."""
+    """Return the commands in `batch` that were signed by `client`.
+
+    Raises:
+        NotProved: The batch is malformed or contains a reconfiguration command.
+    """
     return [
         ClientCommand(client, envelope.session, sequence, command)
         for _, envelope, commands in _envelopes_in(batch)

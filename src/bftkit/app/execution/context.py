@@ -34,7 +34,7 @@ def caller() -> bytes:
     """
     client = command_context().client
     if client is None:
-        raise RuntimeError("a hook has no caller, and neither has a command that a hook has scheduled")
+        raise RuntimeError("a hook has no caller: do not use caller() in a hook or in a command scheduled by a hook")
     return client
 
 
@@ -53,7 +53,11 @@ def application_version() -> int | None:
 
 
 def command_context() -> CommandContext:
-    """Return the context of the running command; raise RuntimeError outside a command."""
+    """Return the context of the running command.
+
+    Raises:
+        RuntimeError: No command is running.
+    """
     context = _current.get()
     if context is None:
         raise RuntimeError("no command is being executed: only commands have a caller")
@@ -61,7 +65,10 @@ def command_context() -> CommandContext:
 
 
 def set_context(context: CommandContext) -> None:
-    """Replace the command context. Call this inside `executing`, which restores the previous context on exit."""
+    """Replace the command context.
+
+    Call this inside `executing`, which restores the previous context on exit.
+    """
     _current.set(context)
 
 

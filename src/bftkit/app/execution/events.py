@@ -1,4 +1,7 @@
-"""Events emitted during block execution. The block hash covers them, but they are not stored in the state."""
+"""Events emitted during block execution.
+
+The block hash covers them, but they are not stored in the state.
+"""
 
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
@@ -26,17 +29,23 @@ class BlockEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """An encoded event that a command or hook passed to `emit`."""
 
     command: Integer
-    """Index of the command in its block; hooks and scheduled commands count from -1 downwards."""
+    """Index of the emitting command within its block.
+
+    Hooks and scheduled commands count down from -1.
+    """
     kind: Annotated[str, Meta(max_length=CALL_EVENT_BYTES)]
-    """Name of the event's class; empty for bytes."""
+    """Name of the event's class, or an empty string for a raw bytes event."""
     data: Annotated[bytes, Meta(max_length=CALL_EVENT_BYTES)]
-    """The event in msgpack, or the bytes themselves."""
+    """The msgpack-encoded event, or the content of a raw bytes event."""
     shape: Annotated[bytes, Meta(max_length=CALL_EVENT_BYTES)] = b""
-    """The encoded description of the event's class. A block body stores it only with the first event of each kind."""
+    """The encoded description of the event's class.
+
+    A block body stores it only with the first event of each kind.
+    """
 
 
 def with_shapes(events: Iterable[BlockEvent]) -> list[BlockEvent]:
-    """Return the events of one block body, each with the shape of its kind."""
+    """Return a block's events with the `shape` of every event filled in."""
     shapes: dict[str, bytes] = {}
     return [msgspec.structs.replace(each, shape=shapes.setdefault(each.kind, each.shape)) for each in events]
 
@@ -45,7 +54,11 @@ class BlockEvents:
     """Collects the events of one block."""
 
     def __init__(self, running: Callable[[], int]) -> None:
-        """`running` returns the index of the call that is being executed."""
+        """Create an empty event collector.
+
+        Args:
+            running: Returns the index of the command or hook that is being executed.
+        """
         self._running = running
         self.events: list[BlockEvent] = []
         self._described: set[str] = set()
@@ -58,7 +71,11 @@ class BlockEvents:
         return self._bytes >= BLOCK_EVENT_BYTES
 
     def add(self, kind: str, data: bytes, shape: bytes = b"") -> None:
-        """Append an event for the running call; raise Rejected if it would exceed a size limit."""
+        """Append an event for the running call.
+
+        Raises:
+            Rejected: The event would exceed a size limit.
+        """
         event = BlockEvent(self._running(), kind, data, b"" if kind in self._described else shape)
         if event.command != self._call:
             self._call, self._bytes_before_call = event.command, self._bytes

@@ -10,7 +10,10 @@ from typing import Generic, Protocol, TypeVar
 from bftkit.app.execution.requests import SessionId
 
 SHARES = 16
-"""Number of fair shares into which the table is divided. A share is at least two sessions."""
+"""Number of fair shares into which the session table is divided.
+
+A share is at least two sessions.
+"""
 
 
 class Evictable(Protocol):
@@ -19,20 +22,24 @@ class Evictable(Protocol):
     id: SessionId
     holder: bytes
     last_height: int
-    """Height at which the session was last used. It may increase at any time, but never decreases."""
+    """Height at which the session was last used, which never decreases."""
 
 
 S = TypeVar("S", bound=Evictable)
 
 _Heap = list[tuple[int, SessionId]]
-"""A min-heap of sessions by last use. Entries may have a stale height or refer to a removed session."""
+"""A min-heap of sessions by last use.
+
+Entries may have a stale height or refer to a removed session.
+"""
 
 
 class EvictionOrder(Generic[S]):
     """Chooses which session to evict.
 
-    If any holders exceed their share, the largest loses its least recently used session. Otherwise the least recently
-    used session overall is evicted. A holder can therefore use spare capacity, but cannot crowd out smaller holders.
+    If any holders exceed their share, the holder with the most sessions loses its least recently used session.
+    Otherwise the least recently used session overall is evicted. A holder can therefore use spare capacity, but cannot
+    crowd out smaller holders.
 
     The order is derived from the sessions, so snapshots do not store it. Each call takes amortized O(log n) time.
     """
@@ -75,7 +82,10 @@ class EvictionOrder(Generic[S]):
             self._large.pop(holder, None)
 
     def first(self) -> S:
-        """Return the session to evict next. The table must not be empty."""
+        """Return the session to evict next.
+
+        The table must not be empty.
+        """
         if not self._large:
             return self._least_recent(self._all)
         most = max(self._large.values())

@@ -1,4 +1,6 @@
-"""Execute committed batches: decode them, verify the clients' signatures, apply the commands, and keep the results.
+"""Execute committed batches against the replicated state.
+
+For each batch, the executor verifies the client signatures, applies the commands and stores the results.
 
 The executor runs in the application stage of a node, concurrently with the consensus loop. It depends on the log alone,
 so all correct replicas return the same results and reach the same state roots.
@@ -70,7 +72,10 @@ from bftkit.protocol.state.rows import Rows
 from bftkit.protocol.state.stream import Trees
 
 READY_QUERY = b"\xc1bftkit/ready"
-"""Readiness probe that never reaches the application. Valid msgpack and UTF-8 cannot start with 0xC1."""
+"""A readiness probe that never reaches the application.
+
+It starts with 0xC1 because no valid msgpack or UTF-8 query starts with that byte.
+"""
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
@@ -86,7 +91,10 @@ class Observer(Protocol):
     """Receives each executed batch, for the simulator's checkers."""
 
     def executed(self, batch: CommittedBatch, results: list[Result]) -> None:
-        """Handle an executed batch, which may be empty, and its results."""
+        """Observe an executed batch and its results.
+
+        This method is also called for empty batches.
+        """
         ...
 
 
@@ -106,7 +114,7 @@ class _CurrentBatch(msgspec.Struct):
     accepted_runs: dict[SessionId, list[tuple[int, int]]] = {}
     """Accepted sequence ranges per session, as disjoint (first, last) pairs in ascending order."""
     repeated: set[tuple[SessionId, int, int]] = set()
-    """Session, first sequence and count of the envelopes that were answered without being executed."""
+    """The (session, first sequence number, count) of each envelope that was answered without being executed."""
 
 
 class Executor:
@@ -135,16 +143,19 @@ class Executor:
         `genesis`.
         """
         self.application = application
-        """The user's state machine. No other part of the node calls it during `execute`."""
+        """The user's state machine.
+
+        No other part of the node calls it during `execute`.
+        """
         # Sort the members: requested reconfigurations derive from this value, and genesis files may use any order.
         self._first_config = (first or genesis).config.in_order()
         self._first_limits = (first or genesis).config.limits
         self._first_names = (first or genesis).config.names()
         self._limits = genesis.config.limits
-        """The limits that applied to the last executed batch. `sessions` uses the same limits."""
+        """The limits that applied to the last executed batch, which the session table also uses."""
         self.shard: Shard = Shard.of(first or genesis)
         self.runner: CommandRunner = CommandRunner(application, skip, report, self._governed_config, self.shard)
-        """Executes the commands."""
+        """The runner that passes commands to the state machine."""
         self._reads = OrderedQueries(self.runner)
         self._observer = observer
         self._history = history
@@ -152,38 +163,52 @@ class Executor:
         """Domain separator that binds client signatures to this cluster and group."""
         self._verify = verify
         self.invalid_height: int = 0
-        """Height of the last batch that was malformed or had an invalid signature: its origin is faulty."""
+        """Height of the last batch that was malformed or had an invalid signature.
+
+        Only a faulty member creates such a batch.
+        """
         self.sessions: SessionTable = SessionTable(self._limits)
         self.changes: ChangeStateMachine = ChangeStateMachine(ChangeState.at_start(genesis.config))
-        """Pending reconfigurations, as the log defines them. The replica runs the same state machine over the same
-        log."""
+        """The state machine that derives pending reconfigurations from the log.
+
+        The replica runs its own copy over the same log.
+        """
         self.height: int = 0
         """Height of the last executed batch."""
         self.last_block: LastBlock = LastBlock(hash=(first or genesis).digest())
         """Header and hash of the last executed block."""
         self.applied: int = 0
-        """Number of commands executed since startup. Commands that were ordered but not executed are excluded."""
+        """Number of commands executed since startup.
+
+        Commands that were ordered but not executed are excluded.
+        """
         self.is_unverified = False
         """True while a peer's snapshot is being verified.
 
-        Its sessions may be forged and must not be exposed to clients.
+        The snapshot's sessions may be forged and must not be exposed to clients.
         """
         self.durable: DurableState | None = (
             DurableState(self, application, genesis.digest()) if isinstance(application, DurableStateMachine) else None
         )
         """The executor's own data in the application's database, if the application is a `DurableStateMachine`."""
         self.rows: Rows | None = getattr(application, "__bftkit_rows__", None)
-        """The rows of a typed application, which also store the executor's own data; None for other applications."""
+        """The row store of a typed application, or None for other applications.
+
+        The executor keeps its own data in the same store.
+        """
         if self.rows is not None:
             self.sessions.watch()
         self.certifies_snapshots: bool = self.durable is None and getattr(application, "state_root", None) is None
-        """Whether checkpoints have a `snapshot_root`: the application encodes its whole state for each one anyway."""
+        """Whether checkpoints include a `snapshot_root`.
+
+        This is true if the application has to encode its whole state for every checkpoint anyway.
+        """
 
     @property
     def application_version(self) -> int:
-        """Return the version of the application with which the next batch is executed.
+        """The application version under which the next batch will be executed.
 
-        It follows from the log, so it is the same on every replica, and again when the log is executed after a restart.
+        The version is derived from the log, so it is the same on every replica and in every replay.
         """
         return self.changes.state.application_version
 
@@ -194,17 +219,23 @@ class Executor:
 
     @property
     def time_ms(self) -> int:
-        """Return the agreed time, the latest timestamp of any executed batch, in milliseconds since 1970."""
+        """The agreed time in Unix milliseconds, which is the latest timestamp of any executed batch."""
         return self.last_block.header.time_ms
 
     @property
     def next_due_ms(self) -> int | None:
-        """Return when the earliest timer is due, or None. A time in the past means that another block is needed."""
+        """The due time of the earliest timer in Unix milliseconds, or None if there are no timers.
+
+        If the time is in the past, another block is needed to run the timer.
+        """
         return self.runner.next_due_ms()
 
     @property
     def agenda(self) -> Agenda | None:
-        """Return the replica's pending governance work; None if the application neither governs nor takes evidence."""
+        """The replica's pending governance work.
+
+        This is None if the application neither governs the group nor handles equivocation evidence.
+        """
         if not (self._first_config.is_governed or self.runner.takes_evidence):
             return None
         state = self.changes.state
@@ -224,7 +255,7 @@ class Executor:
             )
 
     def enter_epoch(self, epoch: int) -> None:
-        """Continue in a later epoch, after epochs that decided nothing."""
+        """Advance to `epoch`, skipping any epochs that were abandoned without a decision."""
         # Abandoned epochs have no height of their own, so `execute` cannot notice their end. The fallback changes the
         # engine alone.
         if epoch > self.changes.state.epoch:
@@ -238,12 +269,13 @@ class Executor:
     def execute(
         self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool = False
     ) -> list[Answer]:
-        """Execute one batch at its height; return the replies to clients.
+        """Execute one batch at its height and return the replies to clients.
 
         If any client signature is invalid, the batch yields an empty block, because only a faulty member creates such a
         batch. Pass `is_verified` if the batch's origin is trusted to have verified the signatures.
 
-        Raise ApplicationError if `height` is not the next height, or if the state machine raises a fatal exception.
+        Raises:
+            ApplicationError: `height` is not the next height, or if the state machine raises a fatal exception.
         """
         # Skipping or repeating a batch would make this replica diverge silently.
         if height != self.height + 1:
@@ -266,15 +298,27 @@ class Executor:
         return answers
 
     def control_command(self, blob: bytes | memoryview, height: int) -> AnyControl | None:
-        """Return the command in the control batch at a height; None if it is malformed or skipped."""
+        """Decode the command in a control batch.
+
+        Returns:
+            The command, or None if the batch is malformed or the `skip` setting excludes it.
+        """
         return None if (height, BATCH) in self.runner.skip else decode_control(blob)
 
     def claims_in(self, blob: bytes | memoryview) -> Iterator[SignedBytes]:
-        """Return the signatures to verify in a batch; raise `DECODE_ERRORS` if it is malformed."""
+        """Return the signatures to verify in a batch.
+
+        Raises:
+            DECODE_ERRORS: The batch is malformed.
+        """
         return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
 
     def read(self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool = False) -> list[Answer] | None:
-        """Answer a batch of reads from the current state; return None if it is malformed or has a bad signature."""
+        """Answer a batch of reads from the current state.
+
+        Returns:
+            The answers, or None if the batch is malformed or has an invalid signature.
+        """
         requests = [] if (self.height, READS) in self.runner.skip else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
             return None
@@ -286,7 +330,11 @@ class Executor:
     def _open(
         self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool
     ) -> list[tuple[AnyRequest, list[bytes]]] | None:
-        """Return the requests of a batch as `open_batch` does; None if it is malformed or has an invalid signature."""
+        """Decode a batch with `open_batch` and verify its client signatures.
+
+        Returns:
+            The requests, or None if the batch is malformed or has an invalid signature.
+        """
         requests = open_batch(blob, ref.count, reads=ref.reads)
         # Verify all signatures before running any command. Signatures for unknown sessions cannot be verified.
         claims = (
@@ -336,7 +384,11 @@ class Executor:
         return Answer(key, SessionOpened(nonce, session.id), nonce[-TAG_BYTES:])
 
     def _refuse_evicted(self, envelope: SignedCommands) -> Answer | None:
-        """Refuse an envelope of an evicted session; return None if there is no tombstone to identify the client."""
+        """Refuse an envelope from an evicted session.
+
+        Returns:
+            The refusal, or None if there is no tombstone to identify the client.
+        """
         tombstone = self.sessions.tombstone(envelope.session)
         if tombstone is None:
             return None
@@ -346,7 +398,11 @@ class Executor:
     def _admit(
         self, envelope: SignedCommands, commands: list[bytes], batch: _CurrentBatch
     ) -> _Accepted | Answer | None:
-        """Accept an envelope for execution, or return the answer to give instead; None if there is no answer yet."""
+        """Decide whether to execute an envelope.
+
+        Returns:
+            The accepted envelope, an answer to send instead of executing it, or None if there is nothing to send.
+        """
         session = self.sessions.get(envelope.session)
         if session is None:
             return self._refuse_evicted(envelope)
@@ -387,7 +443,10 @@ class Executor:
         answers: list[Answer | None],
         group: GroupView | None,
     ) -> None:
-        """Execute a block: its hooks, and its envelopes within their sessions' budgets; fill in the answers."""
+        """Execute a block's hooks and accepted envelopes, and store the replies in `answers`.
+
+        An envelope stops early if its session's result budget runs out.
+        """
         sessions, state, last = self.sessions, self.changes.state, self.last_block
         version, origin = state.application_version, (state.names or self._first_names)[ref.origin]
         header = BlockHeader(height, max(last.header.time_ms, ref.time_ms), last.hash, origin)
@@ -437,7 +496,11 @@ class Executor:
             self._history.sync()
 
     def discard_blocks(self, after: int) -> None:
-        """Durably remove the blocks above a height from the history; raise StorageError if that fails."""
+        """Durably remove the blocks above height `after` from the history.
+
+        Raises:
+            StorageError: The history cannot be written.
+        """
         if self._history is not None:
             self._history.discard_after(after)
 
@@ -449,7 +512,10 @@ class Executor:
         return state_root_of(self.application, self.height), own
 
     def roots_with_snapshot(self, chunk_bytes: int) -> tuple[bytes, bytes, bytes]:
-        """Return the `roots` and the Merkle root of the snapshot's chunks, which is empty unless it is certified."""
+        """Return the two `roots`, followed by the Merkle root of the snapshot's chunks.
+
+        The snapshot root is empty unless `certifies_snapshots` is set.
+        """
         if not self.certifies_snapshots:
             return *self.roots(), b""
         parts, own = _parts_of(self.application, self.height), (self.changes.state, self.last_block)
@@ -460,7 +526,10 @@ class Executor:
 
     def _typed_rows(self) -> Rows:
         if self.rows is None:
-            raise TypeError("only a typed application has rows")
+            raise TypeError(
+                f"only a typed application has rows, but {application_name(self.application)} is not derived from "
+                "Replicated"
+            )
         return self.rows
 
     def flush(self) -> Trees:
@@ -469,7 +538,10 @@ class Executor:
         return self._typed_rows().flush(own)
 
     def read_library(self, trees: Trees) -> None:
-        """Load the height, sessions and pending reconfigurations from `trees`. Raises the same errors as `restore`."""
+        """Load the height, sessions and pending reconfigurations from `trees`.
+
+        This method raises the same errors as `restore`.
+        """
         nodes = self._typed_rows().nodes
         library = LibraryRows.read(nodes, trees.library)
         if (schema := schema_of(self.application)) is not None:
@@ -492,10 +564,14 @@ class Executor:
         return SnapshotStream(header, _parts_of(self.application, self.height))
 
     def restore(self, stream: Iterable[bytes | memoryview]) -> None:
-        """Replace the state with a snapshot, given in arbitrary chunks. A typed state is restored into memory.
+        """Replace the state with a snapshot, which may be split into arbitrary chunks.
 
-        Raise StorageError if the stream is malformed, ApplicationError if the state machine rejects its part, and
-        ConfigurationError if the state has a later version of the application, or another schema.
+        A typed state is restored into memory.
+
+        Raises:
+            StorageError: The stream is malformed.
+            ApplicationError: The state machine rejects the snapshot.
+            ConfigurationError: The snapshot has a later application version or an incompatible schema.
         """
         if self.rows is not None:
             self.rows.restore(stream)
@@ -544,9 +620,12 @@ def sessions_root_of(sessions: SessionTable, changes: ChangeState, last_block: L
 
 
 def state_root_of(application: StateMachine, height: int) -> bytes:
-    """Return the digest of the application's state: its own `state_root()`, or else that of a snapshot.
+    """Return the digest of the application's state.
 
-    Raise ApplicationError if the state machine raises or returns anything but 32 bytes.
+    If the application does not define `state_root()`, its snapshot is hashed instead.
+
+    Raises:
+        ApplicationError: The state machine raises an exception or returns an invalid value.
     """
     own_root = getattr(application, "state_root", None)
     # The snapshot has all of the state, so its digest identifies the state as well, only more slowly.
@@ -554,7 +633,9 @@ def state_root_of(application: StateMachine, height: int) -> bytes:
         return _digest_of(application, checked_parts(_parts_of(application, height)))
     root = call(f"state_root() failed at height {height}", own_root)
     if not isinstance(root, bytes) or len(root) != DIGEST_BYTES:
-        raise ApplicationError("state_root() must return 32 bytes")
+        raise ApplicationError(
+            f"state_root() must return 32 bytes, such as a SHA-256 digest, but did not at height {height}"
+        )
     return root
 
 
@@ -568,7 +649,7 @@ def _digest_of(application: StateMachine, parts: Iterable[bytes]) -> bytes:
 
 
 def _parts_of(application: StateMachine, height: int) -> Iterable[bytes]:
-    """Return the state machine's snapshot, in one part or many."""
+    """Return the state machine's snapshot as one or more parts."""
     what = f"the state machine failed to take a snapshot at height {height}"
     if isinstance(application, LargeStateMachine):
         parts = call(what, application.snapshot_parts)
@@ -579,7 +660,7 @@ def _parts_of(application: StateMachine, height: int) -> Iterable[bytes]:
         return parts
     data = call(what, application.snapshot)
     if not isinstance(data, bytes):
-        raise ApplicationError("snapshot() must return bytes")
+        raise ApplicationError(f"snapshot() must return bytes, not {type(data).__name__}")
     return (data,)
 
 

@@ -19,11 +19,14 @@ from bftkit.errors import ApplicationError, ConfigurationError
 from bftkit.protocol.reconfig.commands import ChangeState, ChangeStateMachine
 
 _PLACE, _ROOTS, _SESSION = "place", "landmark/", "session/"
-"""Note names and prefixes. They are stored in users' databases and must never change."""
+"""Names and name prefixes of the notes passed to `DurableStateMachine.commit`.
+
+They must never change, because they are stored in users' databases.
+"""
 
 
 class _CommitPoint(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The height of the last commit, and the cluster that it belongs to."""
+    """The executor's height, last block and reconfiguration state at a database commit."""
 
     genesis: bytes
     height: int
@@ -38,7 +41,7 @@ class CheckpointRoots(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     state_root: bytes
     sessions_root: bytes
     changes: ChangeState
-    """Pending reconfigurations at that height."""
+    """Pending reconfigurations at the checkpoint's height."""
 
     def is_of(self, checkpoint: Checkpoint) -> bool:
         """Return whether a checkpoint has the same height and roots."""
@@ -66,7 +69,7 @@ class DurableState:
         self._machine = machine
         self._genesis = genesis
         self._last_commit: _CommitPoint | None = None
-        """The last commit of the previous run, from `load_commit` until `resume`."""
+        """The last commit before the node restarted, held between `load_commit` and `resume`."""
         self._sessions: list[bytes] = []
         self._roots: dict[int, CheckpointRoots] = {}
         """Checkpoint roots by log position."""
@@ -81,8 +84,9 @@ class DurableState:
     def load_commit(self) -> None:
         """Read the application's last commit.
 
-        Raise ApplicationError if that fails, and ConfigurationError if the commit belongs to another cluster or to a
-        later version of the application.
+        Raises:
+            ApplicationError: The commit is unreadable or damaged.
+            ConfigurationError: The commit belongs to another cluster or to a later application version.
         """
         notes = dict(call("the state machine cannot return its last commit", self._machine.last_commit))
         try:
@@ -97,7 +101,10 @@ class DurableState:
             raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
         # With the height of another cluster, this replica would skip the first batches of its own.
         if self._last_commit is not None and self._last_commit.genesis != self._genesis:
-            raise ConfigurationError("the state machine's database belongs to another cluster")
+            raise ConfigurationError(
+                "the state machine's database belongs to another cluster: use this cluster's database or start with an"
+                " empty one"
+            )
         if self._last_commit is not None:
             self._executor.require_version(self._last_commit.changes)
         # If the executor restores another state instead, the next commit deletes all these notes; `resume` keeps them.
@@ -105,13 +112,19 @@ class DurableState:
 
     @property
     def has_commit(self) -> bool:
-        """Return whether `load_commit` found a commit. Only valid before `resume`."""
+        """Whether `load_commit` found a commit.
+
+        The value is valid only until `resume` is called.
+        """
         return self._last_commit is not None
 
     def assume_checkpoint(self, checkpoint: Checkpoint) -> bool:
-        """Move the executor to a checkpoint if the application passed through that state; return whether it did.
+        """Move the executor to `checkpoint` if the stored roots show that the application passed through that state.
 
-        The replica is built for this height. `resume` then moves the executor to the application's real height.
+        The replica is initialized at the checkpoint's height. `resume` then advances the executor to the last commit.
+
+        Returns:
+            True if the executor was moved.
         """
         roots = self._roots.get(checkpoint.position)
         if roots is None or not roots.is_of(checkpoint):
@@ -123,8 +136,12 @@ class DurableState:
     def resume(self, logged: int) -> None:
         """Continue from the application's last commit, unless another state was restored since `load_commit`.
 
-        `logged` is the last height in the log. Raise ConfigurationError if the commit is beyond it: either the database
-        and the log belong to different nodes, or one of them was restored from a backup.
+        Args:
+            logged: The last height in the log.
+
+        Raises:
+            ConfigurationError: The commit is ahead of the log. Either the database and the log belong to different
+                nodes, or one of them was restored from a backup.
         """
         commit, self._last_commit = self._last_commit, None
         if commit is not None:
@@ -155,7 +172,11 @@ class DurableState:
         return self._committed != self._executor.height or bool(self._notes)
 
     def commit(self) -> None:
-        """Commit the application's changes and the pending notes; raise ApplicationError on failure."""
+        """Commit the application's changes and the pending notes.
+
+        Raises:
+            ApplicationError: The state machine's `commit` method fails.
+        """
         executor, notes = self._executor, self._notes
         # Write only changed sessions, so that the cost of a commit does not grow with the number of open sessions.
         for key, data in executor.sessions.take_changed().items():
@@ -169,7 +190,7 @@ class DurableState:
         call(f"the state machine cannot commit height {executor.height}", self._machine.commit, executor.height, notes)
 
     def record_roots(self, position: int, state_root: bytes, sessions_root: bytes) -> None:
-        """Store the roots of the state at a position that was just executed."""
+        """Store the state roots for the log position that was just executed."""
         executor = self._executor
         roots = CheckpointRoots(executor.height, state_root, sessions_root, executor.changes.state)
         self._roots[position] = roots
@@ -183,12 +204,15 @@ class DurableState:
         self.record_roots(checkpoint.position, checkpoint.state_root, checkpoint.sessions_root)
 
     def forget(self, below: int) -> None:
-        """Delete the roots below a position: a snapshot there is durable, so the replica will not start before it."""
+        """Delete the stored roots for all log positions before `below`.
+
+        Once a snapshot at `below` is durable, the replica never starts from an earlier position.
+        """
         for position in [known for known in self._roots if known < below]:
             del self._roots[position]
             self._notes[f"{_ROOTS}{position}"] = None
 
     def roots_at(self, position: int) -> tuple[bytes, bytes] | None:
-        """Return state root and sessions root at a position, or None if they are not stored."""
+        """Return the state root and the sessions root at a log position, or None if they are not stored."""
         roots = self._roots.get(position)
         return None if roots is None else (roots.state_root, roots.sessions_root)

@@ -14,7 +14,7 @@ from bftkit.errors import ConfigurationError, Rejected
 def begin(machine: StateMachine, genesis: Genesis) -> None:
     """Initialize a new state machine with `run_genesis` if the epoch starts from an empty state.
 
-    A later epoch and a restored cluster start from a snapshot.
+    Later epochs and restored clusters start from a snapshot instead.
     """
     if genesis.start == EMPTY_CHECKPOINT:
         config = genesis.config
@@ -30,9 +30,12 @@ def run_genesis(
     limits: Limits,
     governed: EpochConfig | None = None,
 ) -> None:
-    """Call the state machine's `genesis` method, if any. `governed` is the configuration that `members` sees.
+    """Call the state machine's `genesis` method, if any.
 
-    Raises ConfigurationError if the method does not accept the arguments or raises an exception.
+    `governed` is the configuration that `members` sees.
+
+    Raises:
+        ConfigurationError: The method does not accept the arguments or raises an exception.
     """
     hook, name = getattr(machine, "genesis", None), application_name(machine)
     values = decode_arguments(arguments)
@@ -40,7 +43,10 @@ def run_genesis(
         schema.begin()
     if not callable(hook):
         if values:
-            raise ConfigurationError(f"there are genesis arguments ({', '.join(values)}), but {name} has no genesis")
+            raise ConfigurationError(
+                f"there are genesis arguments ({', '.join(values)}), but {name} has no genesis method: define one or "
+                "remove the arguments"
+            )
         return
     try:
         with in_group(governed):

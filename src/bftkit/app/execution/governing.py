@@ -30,7 +30,7 @@ LASTS = 100_000
 """Default number of heights after which a step of a reconfiguration request expires."""
 
 MAX_LASTS = 10**12
-"""Maximum value of a request's `lasts`."""
+"""Maximum lifetime of a reconfiguration step (the `lasts` argument), in heights."""
 
 NOT_GOVERNED = (
     "the application may not govern this group: set application_governs = true in the [cluster] section of the "
@@ -39,7 +39,10 @@ NOT_GOVERNED = (
 
 
 class Evidence(msgspec.Struct, frozen=True):
-    """Evidence that a member signed two conflicting votes. Both signatures are verified and recorded in the log."""
+    """Evidence that a member signed two conflicting votes.
+
+    Both signatures are verified and recorded in the log.
+    """
 
     member: str
     """Name of the member that equivocated."""
@@ -52,14 +55,14 @@ class Evidence(msgspec.Struct, frozen=True):
 
 
 class GroupView(msgspec.Struct, frozen=True):
-    """The group at the start of a block."""
+    """The application's view of its group at the start of a block."""
 
     config: EpochConfig | None
-    """The configuration that orders the next block; None if the application does not govern."""
+    """The configuration that will order the next block, or None if the application does not govern the group."""
     requests: tuple[RequestedChange, ...] = ()
     """Pending reconfiguration requests."""
     outcomes: tuple[ChangeOutcome, ...] = ()
-    """Outcomes of the requests that finish in this block."""
+    """Outcomes of the reconfiguration requests that finish in this block."""
     evidence: Evidence | None = None
 
 
@@ -70,15 +73,19 @@ class GroupCalls:
         self.view = view
         self.height = height
         self.made: list[tuple[int, RequestedChange]] = []
-        """Each request, with the index of the command or hook that made it."""
+        """Each reconfiguration request, with the index of the command or hook that made it."""
 
     @property
     def requests(self) -> tuple[RequestedChange, ...]:
-        """Return the requests in the order in which they were made."""
+        """Return the reconfiguration requests in the order in which they were made."""
         return tuple(request for _, request in self.made)
 
     def add(self, index: int, config: EpochConfig, request: RequestedChange) -> None:
-        """Queue a request; raise Rejected if the queue is full or the request is invalid after the pending ones."""
+        """Queue a reconfiguration request.
+
+        Raises:
+            Rejected: The queue is full, or the request would be invalid once the pending requests take effect.
+        """
         waiting = self.view.requests + self.requests
         if len(waiting) >= MAX_REQUESTS:
             raise Rejected(f"{MAX_REQUESTS} reconfiguration requests are already pending: try again later")
@@ -88,7 +95,7 @@ class GroupCalls:
         self.made.append((index, request))
 
     def undo(self, index: int) -> None:
-        """Drop the requests of a command or hook that has failed."""
+        """Discard the reconfiguration requests made by the failed command or hook at `index`."""
         # `apply_batch` may raise after its last result, with the index of a command that does not exist.
         self.made = [(at, each) for at, each in self.made if at != index and not 0 <= index < at]
 
@@ -113,7 +120,10 @@ current_runner: ContextVar[BlockRunner | None] = ContextVar("bftkit_block_runner
 
 @contextmanager
 def in_group(config: EpochConfig | None, runner: BlockRunner | None = None) -> Iterator[None]:
-    """Enable `members` in this context and, if `runner` is given, reconfiguration requests as well."""
+    """Make `config` visible to `members()` within the context.
+
+    If `runner` is given, the application can also request reconfigurations.
+    """
     tokens = current_config.set(config), current_runner.set(runner)
     try:
         yield
@@ -206,7 +216,14 @@ class GovernedBlock:
     """Advances `Governance` by one height, applying the log's decisions before the application's new requests."""
 
     def __init__(self, first: EpochConfig, before: ChangeState, height: int, command: AnyControl | None) -> None:
-        """`first` is the configuration of the first epoch, `before` the state after the previous height."""
+        """Apply the log's governance decisions at `height`.
+
+        Args:
+            first: The configuration of the first epoch.
+            before: The reconfiguration state after the previous height.
+            height: The height of the block.
+            command: The control command at this height, if any.
+        """
         self._height = height
         governance, log = before.governance, ChangeStateMachine(before)
         self._config = (governance.config or first) if first.is_governed else None
@@ -238,7 +255,10 @@ class GovernedBlock:
         self._change, self._accused = None, ()
 
     def _follow(self, change: Change, before: ChangeState, log: ChangeStateMachine, command: AnyControl | None) -> None:
-        """Abandon the current step once it can no longer start, so that late signatures for it have no effect."""
+        """Abandon the current reconfiguration step if it can no longer start.
+
+        This ensures that late signatures for the step have no effect.
+        """
         if log.open is not None and log.open.change == change:
             return
         if self._height >= change.expires:
@@ -261,7 +281,7 @@ class GovernedBlock:
                 self._finish(refusal.reason)
 
     def finish(self, after: ChangeState, calls: GroupCalls | None) -> ChangeState:
-        """Return the state after this height, combining the log-derived state `after` with the new requests."""
+        """Return the reconfiguration state `after`, extended with the requests made in this block."""
         if calls is not None and calls.made:
             # If the queue was empty, the first request was validated against this configuration and cannot fail.
             self._requests += calls.requests

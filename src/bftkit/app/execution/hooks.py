@@ -1,4 +1,7 @@
-"""Calls that the node itself makes in a block: due timers before the commands, and hooks after them."""
+"""The timers and hooks that the node itself calls during a block.
+
+Due timers run before the commands, and end-of-block hooks run after them.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
@@ -45,11 +48,14 @@ class BlockHooks(Protocol):
         ...
 
     def next_due_ms(self) -> int | None:
-        """Return when the state machine next needs a block, in Unix milliseconds, or None."""
+        """Return the Unix time in milliseconds at which the next timer is due, or None if there is no timer."""
         ...
 
     def due(self, time_ms: int) -> Iterable[Hook]:
-        """Return the timer calls that are due at `time_ms`. Run each call before advancing the iterator."""
+        """Return the timer calls that are due at `time_ms`.
+
+        Run each call before advancing the iterator.
+        """
         ...
 
 
@@ -79,7 +85,7 @@ class BytesHooks:
         """
 
     def next_due_ms(self) -> int | None:
-        """Return when the state machine next needs a block, in Unix milliseconds, or None."""
+        """Return the Unix time in milliseconds at which the next timer is due, or None if there is no timer."""
         try:
             due_ms = self._due_ms()
         except Exception:  # `due` raises it again in the next block, where the node logs it

@@ -1,7 +1,7 @@
-"""The executor's own part of a typed state: last block, pending reconfigurations and sessions, as rows of a tree.
+"""Store the executor's last block, pending reconfigurations and sessions as rows of a typed state.
 
-They are committed together with the application's rows, so no command is executed twice after a crash. The sessions
-root authenticates them, so a peer cannot forge any part of a snapshot.
+These rows are committed together with the application's rows, so no command is executed twice after a crash. The
+sessions root authenticates them, so a peer cannot forge any part of a snapshot.
 """
 
 from collections.abc import Iterable, Mapping
@@ -28,7 +28,7 @@ _PLACE, _BLOCK = b"place", b"block"
 def library_changes(
     height: int, changes: ChangeState, sessions: Mapping[RowKey, bytes | None], last_block: LastBlock
 ) -> dict[bytes, bytes | None]:
-    """Return the rows to write for a height, given the sessions that have changed, and the last block."""
+    """Return the library rows that must be written after executing `height`."""
     rows = {_PLACE: canonical((height, changes)), **{canonical(id): data for id, data in sessions.items()}}
     return rows | {_BLOCK: canonical(last_block)}
 
@@ -39,12 +39,16 @@ class LibraryRows(NamedTuple):
     height: int
     changes: ChangeState
     sessions: dict[bytes, bytes]
-    """Encoded sessions and results, by the key of their row."""
+    """Encoded sessions and results, by row key."""
     last_block: LastBlock
 
     @classmethod
     def read(cls, nodes: NodeStore, root: Ref) -> "LibraryRows":
-        """Read the library's rows from the tree at `root`; raise StateDamaged if they are invalid."""
+        """Read the library's rows from the tree at `root`.
+
+        Raises:
+            StateDamaged: The rows are invalid.
+        """
         rows = {key: tree.read(nodes, root, key) or b"" for key in tree.keys_in(nodes, root)}
         try:
             height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[Number, ChangeState])
@@ -55,7 +59,11 @@ class LibraryRows(NamedTuple):
 
     @classmethod
     def from_stream(cls, stream: Iterable[bytes], checkpoint: Checkpoint) -> "LibraryRows":
-        """Read the library's rows from a snapshot stream; raise StateDamaged if it does not match `checkpoint`."""
+        """Read the library's rows from a snapshot stream.
+
+        Raises:
+            StateDamaged: The stream does not match `checkpoint`.
+        """
         reader = StreamReader(stream)
         loader = Loader(MemoryDatabase(), reader)
         return cls.read(loader.nodes, loader.tree(reader.top(checkpoint).library, is_indexed=False))

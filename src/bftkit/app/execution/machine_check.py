@@ -20,7 +20,7 @@ def require_machine(machine: Any) -> None:
     if sys.getrecursionlimit() > HIGHEST_LIMIT:
         raise ConfigurationError(
             f"sys.getrecursionlimit() is {sys.getrecursionlimit():,}; in a program with a node it must be at most "
-            f"{HIGHEST_LIMIT:,}, because a recursion in a command has to end at the same depth on all members"
+            f"{HIGHEST_LIMIT:,}, because recursive commands must overflow at the same depth on all members"
         )
     name = type(machine).__name__
     missing = [method for method in _REQUIRED if not callable(getattr(machine, method, None))]

@@ -1,4 +1,4 @@
-"""Reads that are ordered through the log, and answered from the state after their position.
+"""Reads that are ordered through the log and answered from the state at their log position.
 
 These reads are linearizable, because their batch is ordered between the client's call and the answer. A client accepts
 an answer once enough replicas return identical bytes. Answers must therefore depend only on the log, and never include
@@ -14,17 +14,23 @@ from bftkit.core.epoch import Limits
 from bftkit.core.limits import excess
 
 MAX_ANSWERS_BYTES = 4 * 1024 * 1024
-"""Answer budget for one batch of reads. Once it is used up, the remaining reads are refused."""
+"""Maximum total size of the answers to one batch of reads, in bytes.
+
+Once the limit is reached, the remaining reads are refused.
+"""
 
 RECENT_READS, RECENT_BYTES = 16_384, 32 * 1024 * 1024
 """Maximum entry count and total answer size of the cache for retried reads."""
 
 CROWDED = Reason(RefusalCode.OVERLOADED, "other reads used up this batch's answer budget; try again")
-"""Refusal of a read that exceeds the batch's answer budget. The client may retry with a new nonce."""
+"""Refusal of a read that exceeds the batch's answer budget.
+
+The client may retry with a new nonce.
+"""
 
 
 def answer_problem(answer: Result, limits: Limits) -> Reason | None:
-    """Return the reason to withhold an answer that is too large, else None."""
+    """Return a refusal reason if `answer` exceeds `max_answer_bytes`, and None otherwise."""
     if isinstance(answer, bytes) and len(answer) > limits.max_answer_bytes:
         return Reason.invalid(excess("the answer", len(answer), limits, "max_answer_bytes"))
     return None
@@ -39,13 +45,18 @@ class OrderedQueries:
     def __init__(self, runner: CommandRunner) -> None:
         self._runner = runner
         self._recent: OrderedDict[tuple[bytes, bytes], tuple[ReadReply, int]] = OrderedDict()
-        """Recent replies and their budget cost, by client key and nonce. This cache is not replicated."""
+        """Recent replies and their budget cost, by client key and nonce.
+
+        This cache is not replicated.
+        """
         self._recent_bytes = 0
 
     def answer(
         self, reads: Iterable[ReadRequest], height: int, changed_at: int, limits: Limits
     ) -> Iterator[tuple[bytes, ReadReply]]:
-        """Yield the client's key and the reply for each read of one batch. Only database errors propagate.
+        """Yield the client's key and the reply for each read of one batch.
+
+        Only database errors propagate.
 
         `changed_at` is the last height at which a command may have changed the state.
         """

@@ -1,9 +1,9 @@
 """Signed client requests and the replicas' replies.
 
 A client opens a session with an ordered request; the id of the session is the position of that request in the log
-(height, index). Commands have sequence numbers from 1 within their session, and an envelope carries a run of them under
-one signature. Each sequence number executes at most once, and exactly once if the client repeats the envelope until it
-has an answer.
+(height, index). Commands have sequence numbers from 1 within their session, and an envelope carries consecutive
+commands under one signature. Each sequence number executes at most once, and exactly once if the client repeats the
+envelope until it has an answer.
 
 A read changes nothing, so it may run more than once and needs no session.
 """
@@ -30,14 +30,17 @@ MAX_HOLDER_BYTES = 256
 """Maximum length of a session holder's name."""
 
 LAST_SEQUENCE = LARGEST_NUMBER // 2
-"""Highest sequence number at which an envelope may start, chosen so that its last one still fits in a `Number`."""
+"""Highest sequence number at which an envelope may start.
+
+The limit ensures that all sequence numbers in the envelope fit in a `Number`.
+"""
 
 Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 Holder = Annotated[bytes, Meta(max_length=MAX_HOLDER_BYTES)]
 Commands = Annotated[list[Payload], Meta(max_length=MAX_ENVELOPE_COMMANDS)]
 
 SessionId = tuple[Number, Number]
-"""Height of the batch that opened the session, and the request's index in it."""
+"""A session id, consisting of the height and batch index of the request that opened the session."""
 
 OBSERVERS_HOLDER = b"(observers)"
 """The holder of all sessions opened through observers.
@@ -48,27 +51,33 @@ certificate has this name.
 
 
 class ClientRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class of the entries of a batch."""
+    """Base class for the client requests in a batch."""
 
 
 # The tags are part of the log and of the protocol with clients, so they must not change.
 class OpenSession(ClientRequest, frozen=True, tag=0):
-    """Open a session. The same key and nonce return the same session for as long as it is open."""
+    """A request to open a session.
+
+    While the session is open, a request with the same key and nonce returns the same session.
+    """
 
     public_key: PublicKey
     """Ed25519 key that identifies the client."""
     nonce: Nonce
-    """16 random bytes. A different nonce opens a different session."""
+    """16 random bytes that distinguish sessions with the same key."""
     signature: Signature
     holder: Holder = b""
-    """The name in the client's certificate, whose share the session counts against.
+    """The name in the client's certificate, against whose quota the session is counted.
 
     The receiving member verifies this name against the connection.
     """
 
 
 class CloseSession(ClientRequest, frozen=True, tag=3):
-    """Delete the session and tombstones with this key and nonce. The client must not use them again."""
+    """A request to delete the session and tombstones with this key and nonce.
+
+    The client must not reuse the nonce afterwards.
+    """
 
     public_key: PublicKey
     nonce: Nonce
@@ -80,12 +89,15 @@ class SignedCommands(ClientRequest, frozen=True, tag=1):
 
     session: SessionId
     first: Annotated[int, Meta(ge=1, le=LAST_SEQUENCE)]
-    """Sequence number of the first command, from 1. The others follow without a gap."""
+    """Sequence number of the first command, counted from 1 within the session."""
     count: Annotated[int, Meta(ge=1, le=MAX_ENVELOPE_COMMANDS)]
     acknowledged: Number
-    """The client has the results of every sequence up to this one, so replicas may delete them."""
+    """The sequence number up to which the client has received all results.
+
+    Replicas may delete those results.
+    """
     commands: msgspec.Raw
-    """The encoded `Commands`: the signature covers these bytes."""
+    """The encoded `Commands`, exactly as the client signed them."""
     signature: Signature
 
 
@@ -97,20 +109,26 @@ class ReadRequest(ClientRequest, frozen=True, tag=2):
     nonce: Nonce
     """16 random bytes that uniquely identify the read."""
     request: Payload | None
-    """Argument for the application's `query`. None for a barrier: its answer is the last height at which a session
-    was used, in decimal digits. No later command has changed the state."""
+    """The argument for the application's `query` method, or None for a barrier.
+
+    A barrier returns the last height at which a session was used, in decimal digits. No command has changed the state
+    since that height.
+    """
     signature: Signature
 
 
 AnyRequest = OpenSession | SignedCommands | ReadRequest | CloseSession
-"""Every kind of entry of a batch; the codec's union."""
+"""The union of all request types that a batch can contain."""
 
 
 class RefusalCode(IntEnum):
-    """Why a replica refuses a request. The numbers are part of the protocol with clients."""
+    """Why a replica refuses a request.
+
+    The numbers are part of the protocol with clients.
+    """
 
     INVALID = 0
-    """No replica will ever serve the request: it is malformed, badly signed, or cannot be answered."""
+    """No replica will ever serve the request, because it is malformed, badly signed, or cannot be answered."""
     UNCHECKABLE = 1
     """The state machine's `check` raised an exception other than `Rejected`."""
     EXECUTED = 2
@@ -118,29 +136,35 @@ class RefusalCode(IntEnum):
     READS_ARE_ORDERED = 3
     """The replica cannot confirm that its state is current, so the read must go through the log."""
     OVERLOADED = 4
-    """The replica has too much work."""
+    """The replica is overloaded."""
     UNAVAILABLE = 5
     """The replica cannot serve right now, for example because it is stopping, frozen, lagging or not a voter."""
     UNKNOWN_SESSION = 6
-    """The state does not show whether the commands were executed: their session was closed, or never existed."""
+    """The outcome of the commands is unknown, because their session was closed or never existed."""
     SESSION_NOT_OPEN_YET = 7
     """The replica has not yet executed the batch that opens the session."""
     STALLED = 8
     """The node's event loop is blocked, so the watchdog thread replied instead."""
     NO_ANSWER = 9
-    """Generated by the client: the replica did not answer in time."""
+    """The replica did not answer in time (generated by the client)."""
     NOT_DIALLED = 10
-    """Generated by the client: connecting to the replica failed."""
+    """The client could not connect to the replica (generated by the client)."""
     STILL_READING = 11
-    """A progress notice rather than a refusal: the query is queued or running, and its answer will follow."""
+    """The query is still queued or running.
+
+    This code is a progress notice rather than a refusal, so the answer will follow.
+    """
     EVICTED = 14
-    """The session was evicted, and none of the commands was executed in it or ever will be."""
+    """The session was evicted before any of these commands ran, so they will never run in that session."""
     TOO_LONG = 15
-    """The request is longer than the limits of the replica's epoch allow."""
+    """The request exceeds a size limit of the replica's current epoch."""
     REVOKED = 16
-    """Generated by the client: the replica refused the client's revoked certificate."""
+    """The replica reported that the client's certificate is revoked (generated by the client)."""
     CHECKED = 17
-    """An application check rejected a command in the current state. The same check may have passed earlier."""
+    """An application check rejected a command in the current state.
+
+    The same check may have passed earlier.
+    """
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -155,12 +179,12 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
     @classmethod
     def invalid(cls, text: str) -> "Reason":
-        """Return a permanent refusal reason: no replica will ever serve the request."""
+        """Return the refusal reason for a request that no replica will ever serve."""
         return cls(RefusalCode.INVALID, text)
 
     @classmethod
     def unavailable(cls, text: str) -> "Reason":
-        """Return a temporary refusal reason: this replica cannot serve the request right now."""
+        """Return the refusal reason for a request that this replica is temporarily unable to serve."""
         return cls(RefusalCode.UNAVAILABLE, text)
 
     @classmethod
@@ -193,7 +217,10 @@ STILL_READING = Reason(RefusalCode.STILL_READING, "the query is running")
 
 
 class ReplyMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class of replies to clients. All correct replicas return equal replies to one request."""
+    """Base class for replies to clients.
+
+    All correct replicas return identical replies to the same ordered request.
+    """
 
 
 class SessionOpened(ReplyMessage, frozen=True, tag=0):
@@ -213,9 +240,9 @@ class CommandFailure(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     """The result of a command or query that raised an exception."""
 
     kind: Text
-    """Name of the exception's type; empty for `Rejected`."""
+    """Name of the exception's type, or empty for `Rejected`."""
     reason: Text = ""
-    """The reason that a `Rejected` gives, or the limit that a result has exceeded."""
+    """The message of a `Rejected` exception, or a description of the size limit that the result exceeded."""
 
     @property
     def exception(self) -> str:
@@ -262,7 +289,7 @@ class Deferred(ReplyMessage, frozen=True, tag=7):
 
 
 class Refusal(ReplyMessage, frozen=True, tag=2):
-    """A permanent refusal by the replicated state: this request will never execute."""
+    """A permanent refusal by the replicated state, which guarantees that the request will never execute."""
 
     session: SessionId
     first: Number
@@ -271,22 +298,27 @@ class Refusal(ReplyMessage, frozen=True, tag=2):
 
     @property
     def executed(self) -> bool:
-        """Return whether the commands were executed before, and their results are acknowledged and deleted."""
+        """Whether the commands were already executed and their results deleted after acknowledgement."""
         return self.reason.code is RefusalCode.EXECUTED
 
 
 class Busy(ReplyMessage, frozen=True, tag=3):
-    """One replica did not accept a request. Another replica may accept it, or the same one later."""
+    """A reply indicating that a single replica did not accept a request.
+
+    The client may try another replica, or the same replica later.
+    """
 
     session: SessionId
     first: Number
     reason: Reason
     retry_after_ms: Number = 0
     nonce: Annotated[bytes, Meta(max_length=NONCE_BYTES)] = b""
-    """Nonce of the refused read; empty for other requests."""
+    """Nonce of the refused read, or empty for other requests."""
     count: Number = 0
-    """Number of commands in the refused envelope, since another envelope may begin with the same sequence; 0 if
-    unknown."""
+    """Number of commands in the refused envelope, or 0 if unknown.
+
+    The count distinguishes envelopes that start with the same sequence number.
+    """
 
 
 class ReadReply(ReplyMessage, frozen=True, tag=4):
@@ -297,20 +329,26 @@ class ReadReply(ReplyMessage, frozen=True, tag=4):
     """Height of the state that was read, which is the last height at the read's log position."""
     answer: Result
     problem: Reason | None = None
-    """Why there is no answer, equal on every replica; None if there is one."""
+    """Why the read was refused, or None if it was answered.
+
+    The reason is the same on every replica.
+    """
 
 
 MAX_REQUESTS = 1_024
-"""Maximum number of requests in a batch. This bounds the signature verification work per batch."""
+"""Maximum number of requests in a batch.
+
+This bounds the signature verification work per batch.
+"""
 
 
 def missing_session_problem(session: SessionId, executed: int) -> Reason:
-    """Return why a replica that has executed `executed` heights does not know a session."""
+    """Return the refusal reason for an unknown session, given the replica's last `executed` height."""
     return UNKNOWN_SESSION if session[0] <= executed else SESSION_NOT_OPEN_YET
 
 
 AnyReply = SessionOpened | SessionClosed | Reply | Deferred | Refusal | Busy | ReadReply
-"""Every kind of reply; the codec's union."""
+"""The union of all reply types."""
 
 _result: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
 _Requests = Annotated[list[AnyRequest], msgspec.Meta(max_length=MAX_REQUESTS)]
@@ -325,15 +363,19 @@ def encode_result(result: Result) -> bytes:
 
 
 def decode_result(data: bytes) -> Result:
-    """Decode the answer to a query; raise `DECODE_ERRORS` if it is malformed."""
+    """Decode the answer to a query.
+
+    Raises:
+        DECODE_ERRORS: `data` is malformed.
+    """
     return _result.decode(data)
 
 
 def client_domain(first: Genesis) -> bytes:
-    """Return the prefix that binds a client's signature to one cluster and group, given by its first genesis.
+    """Return the prefix that binds client signatures to the cluster and group whose first genesis is `first`.
 
-    It is the same in all epochs: a request that was signed before a reconfiguration is still valid after it. No other
-    cluster has it, not even one with the same name, because the keys of the first members are part of it.
+    The prefix is the same in all epochs, so a signed request remains valid across a reconfiguration. It covers the
+    initial members' keys, so even two clusters with the same name have different prefixes.
     """
     # Not `Genesis.digest`: operators may write the next engine into the genesis file that a client reads.
     return sha256(b"bftkit/client\x00" + first.cluster_digest()).digest()
@@ -353,13 +395,13 @@ def close_session_statement(domain: bytes, public_key: bytes, nonce: bytes) -> b
 def envelope_statement(
     domain: bytes, session: SessionId, first: int, count: int, acknowledged: int, commands: bytes | memoryview
 ) -> bytes:
-    """Return the bytes that a client signs for a run of commands; `commands` is their encoded array."""
+    """Return the bytes that a client signs for an envelope, given the encoded array of `commands`."""
     digest = sha256(commands).digest()
     return b"bftkit/envelope\x00" + domain + canonical((session, first, count, acknowledged, digest))
 
 
 def read_statement(domain: bytes, public_key: bytes, nonce: bytes, request: bytes | None) -> bytes:
-    """Return the bytes that a client signs for a read. They bind the nonce to the request."""
+    """Return the bytes that a client signs for a read, which bind the nonce to the query."""
     digest = None if request is None else sha256(request).digest()
     return b"bftkit/read\x00" + domain + canonical((public_key, nonce, digest))
 
@@ -379,7 +421,7 @@ def request_statement(domain: bytes, request: AnyRequest) -> bytes:
 def request_claims(
     requests: Iterable[AnyRequest], domain: bytes, owner_of: Callable[[SessionId], bytes | None]
 ) -> Iterator[SignedBytes]:
-    """Yield the signatures to verify in requests, in the order of the requests.
+    """Yield the (public key, statement, signature) to verify for each request, in order.
 
     Envelopes of unknown sessions are skipped: their signer is unknown, and replicas refuse them anyway.
     """
@@ -390,7 +432,7 @@ def request_claims(
 
 
 def request_key(request: AnyRequest) -> bytes:
-    """Return bytes that identify a request, so that a replica does not put the same one into two batches."""
+    """Return a request's deduplication key, which keeps a replica from batching the request twice."""
     if isinstance(request, SignedCommands):
         # The commands are not part of the key: of two envelopes with the same sequences only one can execute. But one
         # that acknowledges more may execute where the other is deferred.
@@ -400,22 +442,30 @@ def request_key(request: AnyRequest) -> bytes:
 
 
 def decode_request(data: bytes | memoryview) -> AnyRequest:
-    """Decode one request from a client; raise `DECODE_ERRORS` if it is malformed."""
+    """Decode one request from a client.
+
+    Raises:
+        DECODE_ERRORS: `data` is malformed.
+    """
     return _request.decode(data)
 
 
 def decode_batch(blob: bytes | memoryview) -> list[AnyRequest]:
-    """Decode all requests of a batch; raise `DECODE_ERRORS` if it is malformed or has more than `MAX_REQUESTS`."""
+    """Decode all requests of a batch.
+
+    Raises:
+        DECODE_ERRORS: The batch is malformed or has more than `MAX_REQUESTS` requests.
+    """
     return _requests.decode(blob)
 
 
 def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> list[tuple[AnyRequest, list[bytes]]]:
-    """Return the requests of a batch, each with its commands; a malformed batch has none.
+    """Decode a batch into (request, commands) pairs, or return an empty list if the batch is malformed.
 
-    Requests other than envelopes have an empty list of commands. A batch is malformed if it does not hold `count`
-    commands, if it has more than `MAX_REQUESTS`, or if the commands of any envelope are not a list of byte strings. A
-    batch of `reads` must hold nothing else, and no other batch may hold one. All replicas must agree on that, because
-    the batch is ordered already.
+    Only envelopes have commands. A batch is malformed if it does not hold `count` commands, exceeds `MAX_REQUESTS`, or
+    has an envelope whose commands are not a list of byte strings. If `reads` is true, the batch must contain only
+    reads; otherwise it must contain none. All replicas must reach the same verdict, because the batch is already
+    ordered.
     """
     # Deep nesting may fail in either of the two decoders, depending on the interpreter. So a failure in either
     # invalidates the whole batch.
@@ -433,7 +483,7 @@ def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> 
 
 
 def length_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:
-    """Return the reason to refuse an envelope if one of its decoded commands is too long, else None."""
+    """Return a refusal reason if any command in the envelope is too long, and None otherwise."""
     # Fast path: if the whole envelope is within the limit, so is every command.
     if len(envelope.commands) <= limits.max_command_bytes:
         return None
@@ -442,5 +492,9 @@ def length_problem(envelope: SignedCommands, commands: list[bytes], limits: Limi
 
 
 def decode_commands(commands: msgspec.Raw | bytes) -> list[bytes]:
-    """Decode the commands of an envelope; raise `DECODE_ERRORS` if they are malformed."""
+    """Decode the commands of an envelope.
+
+    Raises:
+        DECODE_ERRORS: `commands` is malformed.
+    """
     return _commands.decode(commands)

@@ -42,11 +42,17 @@ from bftkit.core.ids import PUBLIC_KEY_BYTES, canonical
 from bftkit.core.limits import HIGHEST
 
 TAG_BYTES = 8
-"""Length of the suffix shared by all of a client's nonces. It is used only to route replies."""
+"""Length of the suffix shared by all of a client's nonces.
+
+It is used only to route replies.
+"""
 
 
 MIN_TOMBSTONES = 10_000
-"""Minimum tombstone capacity. The table keeps up to `max_sessions` tombstones if that is larger."""
+"""Minimum tombstone capacity.
+
+The table keeps up to `max_sessions` tombstones if that is larger.
+"""
 
 _MARK: SessionId = (0, 0)
 """Id of the sentinel entry that preserves `SessionTable.last_height` when sessions are deleted."""
@@ -55,7 +61,9 @@ RESULT_OVERHEAD_BYTES = 8
 """Bytes charged per result in addition to its length, so that empty results also consume the budget."""
 
 BLOCK_RESULT_BYTES = 16 * 1024 * 1024
-"""Result budget of a block. Once it is used up, each remaining envelope runs only one command.
+"""Result budget of a block.
+
+Once it is used up, each remaining envelope runs only one command.
 
 Session budgets alone do not bound a block: a client can open many sessions and acknowledge results in advance.
 """
@@ -68,10 +76,13 @@ earlier results.
 """
 
 INLINE_ENVELOPES = 64
-"""Maximum number of envelopes stored inline. This bounds the rows rewritten when a session crosses an inline limit."""
+"""Maximum number of envelopes stored inline.
+
+This bounds the rows rewritten when a session crosses an inline limit.
+"""
 
 RowKey = tuple[int, ...]
-"""The id of a session, followed by the first sequence if the row holds the results of one envelope."""
+"""A session id, followed by the first sequence number if the row holds an envelope's results."""
 
 
 # These Structs are encoded in snapshots and hashed into the sessions root. Do not reorder their fields: the roots would
@@ -93,16 +104,19 @@ class Session(msgspec.Struct, array_like=True):
     nonce: bytes
     last_height: int
     low: int = 0
-    """Every sequence up to this one is acknowledged, or abandoned by the client."""
+    """The sequence number up to which the client has acknowledged or abandoned all commands."""
     # One integer as a bit set: a run of thousands of sequences is tested or marked in one operation.
     executed: int = 0
-    """Bit i is set if sequence `low + 1 + i` was executed."""
+    """A bit set in which bit i indicates that the command with sequence number `low + 1 + i` was executed."""
     kept: dict[int, _Kept] = {}
-    """Executed envelopes above `low`, by their first sequence."""
+    """Executed envelopes whose results are unacknowledged, keyed by their first sequence number."""
     kept_bytes: int = 0
     """Total size of the stored results."""
     deferred: int = 0
-    """Highest sequence number deferred by the budget. Until it is acknowledged, envelopes execute strictly in order."""
+    """Highest sequence number that was deferred because the result budget ran out.
+
+    Until the client acknowledges this number, envelopes execute strictly in order.
+    """
     holder: bytes = b""
     """The certificate name of the client that opened the session."""
     is_evicted: bool = False
@@ -111,13 +125,19 @@ class Session(msgspec.Struct, array_like=True):
     If so, no sequence number above `low` was executed, and `last_height` is the height of the eviction.
     """
     kept_order: list[int] = []
-    """The keys of `kept`, ascending, so that an acknowledgement visits only what it removes. It is not stored."""
+    """The keys of `kept` in ascending order (not persisted).
+
+    The order lets an acknowledgement visit only the entries that it removes.
+    """
     kept_digests: dict[int, bytes] = {}
-    """Cached digests of the `separate` envelopes from the last root computation. Not persisted."""
+    """Cached digests of the `separate` envelopes from the last root computation (not persisted)."""
 
     @property
     def separate(self) -> dict[int, _Kept]:
-        """Return the envelopes that are stored apart from the session: all or none, see `INLINE_BYTES`."""
+        """The envelopes whose results are stored in separate rows.
+
+        These are all kept envelopes if the session exceeds `INLINE_BYTES` or `INLINE_ENVELOPES`, and none otherwise.
+        """
         return self.kept if self.kept_bytes > INLINE_BYTES or len(self.kept) > INLINE_ENVELOPES else {}
 
 
@@ -140,7 +160,10 @@ class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True
 _MAX_ENTRIES = 2 * HIGHEST["max_sessions"] + 1  # sessions, tombstones and the mark
 _stored = msgspec.msgpack.Decoder(Annotated[list[_StoredSession], Meta(max_length=_MAX_ENTRIES)])
 _ResultsRow = Annotated[dict[Literal["results"], tuple[SessionId, Number, _Kept]], Meta(max_length=1)]
-"""The stored results of one envelope. Encoded as a map so that the decoder can distinguish it from a session row."""
+"""The stored results of one envelope.
+
+The row is encoded as a map so that the decoder can distinguish it from a session row.
+"""
 _stored_row = msgspec.msgpack.Decoder(_StoredSession | _ResultsRow)
 
 
@@ -182,7 +205,7 @@ class SessionTable:
         return iter(self._sessions.values())
 
     def get(self, session: SessionId) -> Session | None:
-        """Return an open session, or None."""
+        """Return the open session with this id, or None if there is no such session."""
         return self._sessions.get(session)
 
     def tombstone(self, session: SessionId) -> Session | None:
@@ -190,7 +213,10 @@ class SessionTable:
         return self._tombstones.get(session)
 
     def owner_of(self, session: SessionId) -> bytes | None:
-        """Return the public key of an open or evicted session, or None if it is unknown. Thread-safe."""
+        """Return the public key of an open or evicted session, or None if it is unknown.
+
+        This method is thread-safe.
+        """
         # In this order, because the executor's thread may evict the session at any time.
         known = self._sessions.get(session) or self._tombstones.get(session)
         return None if known is None else known.public_key
@@ -215,17 +241,17 @@ class SessionTable:
         return session
 
     def close(self, public_key: bytes, nonce: bytes) -> None:
-        """Remove the session of a key and nonce, and the tombstones of its predecessors."""
+        """Remove the session and all tombstones that have this key and nonce."""
         for session_id in list(self._by_key.get((public_key, nonce), ())):
             self._remove(self._sessions.get(session_id) or self._tombstones[session_id])
 
     def evict_all(self, holders: Container[bytes], height: int) -> None:
-        """Evict the sessions of these holders."""
+        """Evict all sessions that were opened under one of the certificate names in `holders`."""
         for session_id in sorted(session.id for session in self if session.holder in holders):
             self._evict(self._sessions[session_id], height)
 
     def _evict(self, session: Session, height: int) -> None:
-        """Replace a session by its tombstone."""
+        """Replace a session with its tombstone."""
         highest = session.low + session.executed.bit_length()
         tombstone = Session(
             session.id, session.public_key, session.nonce, height, highest, holder=session.holder, is_evicted=True
@@ -252,12 +278,19 @@ class SessionTable:
         self._touch(session.id)
 
     def refuse_evicted(self, tombstone: Session, first: int, count: int) -> Refusal:
-        """Refuse an envelope of an evicted session. The reason is `EVICTED` only if none of its commands ran."""
+        """Refuse an envelope from an evicted session.
+
+        The reason is `EVICTED` only if none of the envelope's commands ran.
+        """
         unknown = Reason(RefusalCode.UNKNOWN_SESSION, "the session was evicted, perhaps after these commands")
         return Refusal(tombstone.id, first, count, EVICTED if first > tombstone.low else unknown)
 
     def admit(self, session: Session, first: int, count: int, acknowledged: int) -> Reply | Refusal | None:
-        """Return None if an envelope should execute now; otherwise return its stored reply or a refusal."""
+        """Decide whether an envelope should execute now.
+
+        Returns:
+            None to execute the envelope, or else the stored reply or refusal to send.
+        """
 
         def refuse(text: str, code: RefusalCode = RefusalCode.INVALID) -> Refusal:
             return Refusal(session.id, first, count, Reason(code, text))
@@ -280,7 +313,10 @@ class SessionTable:
         return None
 
     def begin(self, session: Session, first: int, acknowledged: int, height: int) -> None:
-        """Apply an admitted envelope's acknowledgement. Call this before any command in the batch runs."""
+        """Apply an admitted envelope's acknowledgement.
+
+        Call this before any command in the batch runs.
+        """
         # A client cannot have the results of commands that it is only sending now.
         self._acknowledge(session, min(acknowledged, first - 1))
         self.last_height = session.last_height = height
@@ -288,7 +324,10 @@ class SessionTable:
         self._touch(session.id)
 
     def room(self, session: Session, first: int) -> int:
-        """Return an envelope's remaining result budget in bytes; 0 means that none of its commands may run."""
+        """Return the result budget available to an envelope, in bytes.
+
+        If the budget is 0, none of the envelope's commands may run.
+        """
         room, before = self._limits.session_reply_bytes - session.kept_bytes, first - session.low - 1
         if room > self._block_room and room > 0:
             room = max(1, self._block_room)
@@ -302,9 +341,9 @@ class SessionTable:
     def finish(
         self, session: Session, first: int, count: int, acknowledged: int, height: int, results: tuple[Result, ...]
     ) -> Reply | Deferred:
-        """Mark the first commands of an envelope as executed and store their results; return the reply.
+        """Record the results of an envelope's executed commands and return the reply.
 
-        The sequences without a result stay unused.
+        If there are fewer than `count` results, the remaining sequence numbers stay unused.
         """
         done = len(results)
         self._touch(session.id)
@@ -331,7 +370,10 @@ class SessionTable:
         return reply
 
     def _acknowledge(self, session: Session, acknowledged: int) -> None:
-        """Advance `low` and delete the acknowledged results. Unused sequence numbers up to `low` are abandoned."""
+        """Advance `low` and delete the acknowledged results.
+
+        Unused sequence numbers up to `low` are abandoned.
+        """
         if acknowledged <= session.low:
             return
         session.executed >>= acknowledged - session.low
@@ -352,12 +394,15 @@ class SessionTable:
             self._changed[session] = None
 
     def watch(self) -> None:
-        """Start to record which sessions change, for `take_changed`."""
+        """Start tracking session changes for `take_changed`."""
         self._changed = {}
         self._written = {session.id: dict(session.separate) for session in self if session.separate}
 
     def take_changed(self) -> dict[RowKey, bytes | None]:
-        """Return the rows that changed since the last call, encoded for `load_each`; None for deleted ones."""
+        """Return the session rows that changed since the last call, encoded for `load_each`.
+
+        Deleted rows have the value None.
+        """
         changed, self._changed = self._changed or {}, {}
         rows: dict[RowKey, bytes | None] = {}
         for id in changed:
@@ -377,7 +422,10 @@ class SessionTable:
         return self._sessions | self._tombstones | self._mark
 
     def root(self) -> bytes:
-        """Return the digest of all sessions. Only sessions that changed since the last call are hashed again."""
+        """Return the digest of all sessions.
+
+        Only sessions that changed since the last call are hashed again.
+        """
         state = sha256(b"bftkit/sessions\x00")
         # Sorted, so that the digest does not depend on the order in which sessions came into the table.
         entries = self._entries()
@@ -394,17 +442,25 @@ class SessionTable:
         return canonical([_store(entries[session_id]) for session_id in sorted(entries)])
 
     def load(self, data: bytes | memoryview) -> None:
-        """Replace all sessions with those in a snapshot; raise `DECODE_ERRORS` if it is malformed."""
+        """Replace all sessions with those in a snapshot.
+
+        Raises:
+            DECODE_ERRORS: `data` is malformed.
+        """
         self._load(_stored.decode(data))
 
     def load_each(self, data: Iterable[bytes]) -> None:
-        """Replace all sessions with rows produced by `take_changed`; raise `DECODE_ERRORS` if a row is malformed."""
+        """Replace all sessions with rows produced by `take_changed`.
+
+        Raises:
+            DECODE_ERRORS: A row is malformed.
+        """
         rows = [_stored_row.decode(row) for row in data]
         stored = [row for row in rows if isinstance(row, _StoredSession)]
         by_id = {session.id: session for session in stored}
         for id, first, kept in (item for row in rows if isinstance(row, dict) for item in row.values()):
             if id not in by_id:
-                raise msgspec.ValidationError("stored results refer to an unknown session")
+                raise msgspec.ValidationError(f"stored results refer to an unknown session with id {id}")
             by_id[id].kept.append((first, kept))
         self._load(stored)
 

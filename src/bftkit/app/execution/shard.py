@@ -11,7 +11,9 @@ from bftkit.errors import Rejected
 
 
 class Shard:
-    """The application's view of its group, as returned by `shard()`. It is identical on all replicas of the group.
+    """The application's view of its group, as returned by `shard()`.
+
+    It is identical on all replicas of the group.
 
     Args:
         group: The zero-based group number.
@@ -20,11 +22,11 @@ class Shard:
 
     def __init__(self, group: int = 0, digests: tuple[bytes, ...] = ()) -> None:
         self.group: int = group
-        """Number of this group, from 0."""
+        """The zero-based number of this group."""
         self.groups: int = len(digests) or 1
         """Number of groups in the cluster."""
         self.digests: tuple[bytes, ...] = digests
-        """Digests that identify each group's initial members, for `RowProof.verify`; empty without sharding."""
+        """Digests that identify each group's initial members, for `RowProof.verify`, or empty without sharding."""
         self._router = ShardRouter(self.groups)
 
     @classmethod

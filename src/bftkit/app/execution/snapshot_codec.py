@@ -1,4 +1,4 @@
-"""Encode the replicated state as a byte stream, so that it never has to fit in memory at once.
+"""Encode the replicated state as a byte stream, so that it never has to fit in memory as a whole.
 
 ::
 
@@ -33,14 +33,21 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 
 
 class SnapshotStream:
-    """The state at one height, as an iterable of bytes. It may be read later, on another thread, and more than once."""
+    """The state at one height, as an iterable of bytes.
+
+    The stream may be read later, on another thread, and more than once.
+    """
 
     def __init__(self, header: SnapshotHeader, parts: Iterable[bytes]) -> None:
         self._header = canonical(header)
         self._parts = parts
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the stream. Raise ApplicationError if the state machine fails to return its parts."""
+        """Yield the stream.
+
+        Raises:
+            ApplicationError: The state machine fails to return its parts.
+        """
         yield len(self._header).to_bytes(_LENGTH_BYTES, "big") + self._header
         for part in checked_parts(self._parts):
             # Length and part are separate items, since joining them would copy the part.
@@ -49,11 +56,15 @@ class SnapshotStream:
 
 
 def checked_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield a state machine's snapshot parts; raise ApplicationError if reading fails or a part is not bytes."""
+    """Yield a state machine's snapshot parts.
+
+    Raises:
+        ApplicationError: Reading fails or a part is not bytes.
+    """
     try:
         for part in parts:
             if not isinstance(part, bytes):
-                raise ApplicationError("snapshot parts must be bytes")
+                raise ApplicationError(f"snapshot parts must be bytes, not {type(part).__name__}")
             yield part
     except ApplicationError:
         raise
@@ -84,18 +95,27 @@ class _Reader:
         self._buffer = bytearray()
 
     def part(self) -> bytes | None:
-        """Return the next part; None at the end."""
+        """Return the next snapshot part, or None at the end of the stream."""
         if not self._fill(_LENGTH_BYTES):
             if self._buffer:
-                raise StorageError("the snapshot is truncated within a length prefix")
+                raise StorageError(
+                    f"the snapshot is truncated within a length prefix: expected {_LENGTH_BYTES} bytes, got "
+                    f"{len(self._buffer)}"
+                )
             return None
         length = int.from_bytes(self._take(_LENGTH_BYTES), "big")
         if not self._fill(length):
-            raise StorageError("the snapshot is truncated within a part")
+            raise StorageError(
+                f"the snapshot is truncated within a part: expected {length:,} bytes, got {len(self._buffer):,}"
+            )
         return self._take(length)
 
     def _fill(self, length: int) -> bool:
-        """Read until `length` bytes are buffered; return False if the stream ends first."""
+        """Read until `length` bytes are buffered.
+
+        Returns:
+            False if the stream ends first.
+        """
         while len(self._buffer) < length:
             piece = next(self._stream, None)
             if piece is None:

@@ -1,4 +1,4 @@
-"""The interface of the application: the state machine that users write and bftkit replicates.
+"""The state machine interface that applications implement.
 
 Most applications are typed classes; see `bftkit.Replicated`. The protocols here are for applications that work with raw
 bytes. `StateMachine` is all that a small application needs. `LargeStateMachine` adds snapshots in parts, and
@@ -94,7 +94,7 @@ class StateMachine(Protocol):
     def restore(self, data: bytes) -> None:
         """Replace the whole state with a snapshot that this or another replica made.
 
-        The node calls this at start, if there is a snapshot on its disk, and whenever it fetched one from a peer.
+        The node calls this at startup if it has a snapshot on disk, and whenever it fetches a snapshot from a peer.
 
         The node passes only bytes that a correct member has produced: a checkpoint certifies them, or f + 1 members
         offer them. If this method raises for a fetched snapshot, the node calls it again with the previous state.
@@ -107,7 +107,7 @@ class StateMachine(Protocol):
 
 @runtime_checkable
 class LargeStateMachine(StateMachine, Protocol):
-    """A state machine that returns and restores its state in parts, so that memory never holds it twice.
+    """A state machine that saves and restores its state in parts, to avoid holding a second copy in memory.
 
     The node calls these methods in place of `snapshot` and `restore`.
     """
@@ -166,7 +166,9 @@ class DurableStateMachine(StateMachine, Protocol):
         ...
 
     def last_commit(self) -> Mapping[str, bytes]:
-        """Roll back to the last commit. The node calls this once, at startup.
+        """Roll back to the last commit.
+
+        The node calls this once, at startup.
 
         Returns:
             All stored notes, or an empty mapping if nothing has been committed yet.
@@ -194,19 +196,30 @@ def application_class(machine: object) -> type:
 
 
 def supported_version(application: StateMachine) -> int:
-    """Return the newest version that an application can run: its attribute `application_version`, or else 1."""
+    """Return the newest version that an application supports.
+
+    This is the `application_version` attribute, which defaults to 1.
+    """
     version = getattr(application, "application_version", 1)
     if type(version) is not int or version < 1:
-        raise ConfigurationError(f"{type(application).__name__}.application_version must be a positive integer")
+        raise ConfigurationError(
+            f"{type(application).__name__}.application_version must be a positive integer, not {version!r}"
+        )
     return version
 
 
 SCHEMA_QUERY = b"\xc1bftkit/schema"
-"""The query that returns the encoded active schema. The answer is empty unless the application is typed."""
+"""The query that returns the encoded active schema.
+
+The answer is empty unless the application is typed.
+"""
 
 
 class ReplicatedSchema(Protocol):
-    """The schema stored in a typed state. All methods raise ConfigurationError if the program is incompatible."""
+    """The schema stored in a typed state.
+
+    All methods raise ConfigurationError if the program is incompatible.
+    """
 
     def begin(self) -> None:
         """Write the initial schema."""
@@ -215,9 +228,9 @@ class ReplicatedSchema(Protocol):
         """Activate an encoded schema."""
 
     def check(self, read: Callable[[bytes], bytes | None]) -> object:
-        """Compare the program with the schema of a state, whose rows `read` returns."""
+        """Check the program against the schema stored in a state, using `read` to access the rows."""
 
 
 def schema_of(application: StateMachine) -> ReplicatedSchema | None:
-    """Return the schema of a typed application; None for a state machine of bytes."""
+    """Return the schema of a typed application, or None for a bytes state machine."""
     return getattr(application, "__bftkit_schema__", None)

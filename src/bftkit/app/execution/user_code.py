@@ -37,10 +37,16 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 MAX_REASON_CHARACTERS = 1_000
-"""Maximum length of a rejection reason. Longer reasons are truncated."""
+"""Maximum length of a rejection reason.
+
+Longer reasons are truncated.
+"""
 
 MAX_APPLY_BATCH = 256
-"""Maximum number of commands per `apply_batch` call. This bounds the cost of copying the remainder after a failure."""
+"""Maximum number of commands per `apply_batch` call.
+
+This bounds the cost of copying the remainder after a failure.
+"""
 
 NO_QUERIES = "the state machine does not support queries"
 
@@ -48,7 +54,10 @@ HEADROOM = 850
 """Number of stack frames available to the state machine before Python raises RecursionError."""
 
 HIGHEST_LIMIT = 10_000
-"""Maximum supported recursion limit. With a higher limit, padding the stack would take milliseconds per batch."""
+"""Maximum supported recursion limit.
+
+With a higher limit, padding the stack would take milliseconds per batch.
+"""
 
 WRAPPER_FRAMES = 20
 """Upper bound on the stack frames between `near_fixed_depth` and a nested `at_fixed_depth`."""
@@ -71,7 +80,7 @@ _DECIMALS = Context(
 _NO_GROUP = nullcontext()
 
 SKIPPED = CommandFailure("Skipped")
-"""The result of a command that the operators have excluded with the setting `skip`."""
+"""The result of a command that the operators have excluded with the `skip` setting."""
 
 
 class FailedCall(msgspec.Struct, frozen=True):
@@ -107,7 +116,9 @@ class CommandRunner:
         config: Callable[[], EpochConfig | None] = lambda: None,
         shard: Shard | None = None,
     ) -> None:
-        """Wrap a state machine. Commands whose (height, index) is in `skip` fail without being executed.
+        """Wrap a state machine.
+
+        Commands whose (height, index) is in `skip` fail without being executed.
 
         `report` is called for exceptions other than `Rejected`, and for all exceptions of hooks. `config` returns the
         configuration that queries see, if the application governs.
@@ -118,7 +129,7 @@ class CommandRunner:
         self.skip = skip
         self._report = report
         self._progress: tuple[int, list[Result]] | None = None
-        """Height and results so far of the batch that is being executed."""
+        """The height of the batch being executed, and the results collected so far."""
         self._hooks: BlockHooks = getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
         self._config = config
         self._shard = shard
@@ -138,7 +149,10 @@ class CommandRunner:
         return (self.running or (0, 0))[1]
 
     def next_due_ms(self) -> int | None:
-        """Return when the state machine next needs a block, or None. Only database errors propagate."""
+        """Return the Unix time in milliseconds at which the next timer is due, or None if there is no timer.
+
+        Only database errors propagate.
+        """
         try:
             return self._hooks.next_due_ms()
         except StateFailure as failure:
@@ -146,14 +160,18 @@ class CommandRunner:
 
     @property
     def running(self) -> tuple[int, int] | None:
-        """Return height and index of the command that is being executed; any thread may call this."""
+        """The height and index of the command being executed, or None between blocks.
+
+        This property is thread-safe.
+        """
         progress, hook = self._progress, self._hook
         return None if progress is None else (progress[0], len(progress[1]) if hook is None else hook)
 
     def run(self, batch: CommittedBatch) -> list[Result]:
-        """Execute a block, with its hooks; return the results of its commands.
+        """Execute a block, including its hooks, and return the command results.
 
-        Raise ApplicationError if this node must stop.
+        Raises:
+            ApplicationError: The state machine raised an exception that requires this node to stop.
         """
         results: list[Result] = []
         runs, start = [], 0
@@ -172,10 +190,13 @@ class CommandRunner:
         results: list[Result],
         group: GroupView | None = None,
     ) -> None:
-        """Execute a block, stopping each run at its budget, and append the results to the empty list `results`.
+        """Execute a block and append the command results to `results`, which must be empty.
 
-        `runs` is consumed lazily, so a generator can inspect one run's results before it yields the next run. Raise
-        ApplicationError if this node must stop.
+        Each `ClientRun` stops when its result budget is used up. `runs` is consumed lazily, so a generator can inspect
+        the results so far before it yields more commands.
+
+        Raises:
+            ApplicationError: The state machine raised an exception that requires this node to stop.
         """
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
         if self.emitted.events:
@@ -277,11 +298,15 @@ class CommandRunner:
             try:
                 for result in apply_batch(commands[begin - first : until - first]):
                     if len(results) == until:
-                        raise ValueError("apply_batch() yielded more results than there are commands")
+                        raise ValueError(
+                            "apply_batch() yielded more results than there are commands: yield exactly one per command"
+                        )
                     is_usual = type(result) is bytes and len(result) <= limits.max_result_bytes
                     results.append(result if is_usual else self._unusual(result, height, limits, len(results)))
                 if len(results) < until:
-                    raise ValueError("apply_batch() yielded fewer results than there are commands")
+                    raise ValueError(
+                        "apply_batch() yielded fewer results than there are commands: yield exactly one per command"
+                    )
             except BaseException as error:
                 # If the generator raises after its last result, the last command counts as failed.
                 del results[until - 1 :]
@@ -313,7 +338,9 @@ class CommandRunner:
         return failure_of(error)
 
     def query(self, request: bytes, height: int, check: Callable[[bytes], bytes] | None = None) -> Result:
-        """Run a query against the current state, which is at `height`. Only database errors propagate.
+        """Run a query against the current state, which is at `height`.
+
+        Only database errors propagate.
 
         If given, `check` is called instead of the state machine's `query`.
         """
@@ -343,7 +370,10 @@ class CommandRunner:
 
 
 def _within_limit(result: Result, limits: Limits) -> Result:
-    """Replace an oversized result with a failure. Typed classes reject such commands before this point."""
+    """Replace an oversized result with a failure.
+
+    Typed classes reject such commands before this point.
+    """
     if isinstance(result, CommandFailure):
         return result
     problem = excess("its result", len(result), limits, "max_result_bytes")
@@ -403,7 +433,10 @@ def shown(error: BaseException) -> str:
 
 
 def padding_frames() -> int:
-    """Return how many frames to add so that exactly `HEADROOM` remain; negative if the stack is already too deep."""
+    """Return the number of stack frames to add so that exactly `HEADROOM` frames remain.
+
+    The result is negative if the stack is already too deep.
+    """
     try:
         # The only exact way to learn the depth: Python counts some calls of C code too.
         sys.setrecursionlimit(1)
@@ -421,13 +454,18 @@ def has_stack_room() -> bool:
 def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
     """Call a function at a fixed stack depth, so that RecursionError occurs at the same point on every replica.
 
-    Replicas run the state machine on an event loop or in a thread, at various depths. Without this, a recursive command
-    could fail on one of them alone. `padding_frames` must not be negative. Raise ApplicationError if the program has
-    set a recursion limit that is too high for this.
+    Replicas call the state machine from different stack depths, so a recursive command could otherwise fail on only
+    some of them. The caller must ensure that `padding_frames()` is not negative.
+
+    Raises:
+        ApplicationError: The program's recursion limit is too high.
     """
     calls = padding_frames()
     if calls > HIGHEST_LIMIT:
-        raise ApplicationError(f"sys.getrecursionlimit() must be at most {HIGHEST_LIMIT:,} in a program with a node")
+        raise ApplicationError(
+            f"sys.getrecursionlimit() must be at most {HIGHEST_LIMIT:,} in a program with a node, but is "
+            f"{sys.getrecursionlimit():,}"
+        )
     return _descend(calls, function, argument)
 
 

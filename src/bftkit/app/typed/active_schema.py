@@ -43,10 +43,13 @@ class Calls:
     def __init__(self, name: str, procedures: Iterable[Procedure], kind: str) -> None:
         self.procedures: list[Procedure] = [each for each in procedures if each.schema.kind == kind]
         self.problem: str = f"{name} has no such {kind}, or it takes other arguments"
-        """The rejection reason for an undecodable call. It is independent of the Python and msgspec versions."""
+        """The rejection reason for an undecodable call.
+
+        It is independent of the Python and msgspec versions.
+        """
         self._by_type: dict[Any, Procedure] = {}
         self._after_scan: dict[Procedure, Callable[[bytes], Any]] = {}
-        """Decoders for calls with untyped arguments. `_decode` reads only the name of such a call."""
+        """Decoders for calls with untyped arguments, of which `_decode` reads only the method name."""
         for each in self.procedures:
             wire = wire_type(each.schema.arguments, True)
             if each.may_nest:
@@ -91,7 +94,10 @@ class Binding(NamedTuple):
     commands: Calls
     queries: Calls
     events: dict[type, tuple[ValueCodec, bytes] | None]
-    """The codec and the encoded shape of each declared event; None if the schema does not have the event yet."""
+    """The codec and encoded shape of each declared event class.
+
+    An entry is None if the schema does not include the event yet.
+    """
 
 
 class Program:
@@ -148,20 +154,33 @@ class Program:
 
 
 class ActiveSchema:
-    """Reads and writes the schema stored in a state machine's rows. There is no schema before genesis."""
+    """Reads and writes the schema stored in a state machine's rows.
+
+    There is no schema before genesis.
+    """
 
     def __init__(self, program: Program, state: ObjectState, scheduled: Callable[[], Collection[str]]) -> None:
-        """`scheduled` returns the names of the commands that timers will call."""
+        """Bind `program` to the schema stored in `state`.
+
+        The `scheduled` callback returns the names of the commands that have pending timers.
+        """
         self.program = program
         self._state = state
         self._scheduled = scheduled
         self.first: bytes = canonical(program.schema.without_retired(in_use=program.fields))
-        """The encoded initial schema. A node that rebuilds the initial state sets this to the original schema."""
+        """The encoded initial schema.
+
+        A node that rebuilds the initial state sets this to the original schema.
+        """
         self._binding = program.own
         self._generation: int | None = None
 
     def binding(self) -> Binding:
-        """Return the program's binding to the active schema; raise StateFailure if they are incompatible."""
+        """Return the program's binding to the active schema.
+
+        Raises:
+            StateFailure: The program is incompatible with the active schema.
+        """
         if self._generation != self._state.rows.generation:
             self._state.run(self._bind, may_write=False)
         return self._binding
@@ -184,7 +203,11 @@ class ActiveSchema:
         self._generation = state.rows.generation
 
     def check(self, read: ReadRow) -> Schema | None:
-        """Return the schema of a state; raise ConfigurationError unless the program extends it."""
+        """Return the schema stored in a state, or None if the state has no schema.
+
+        Raises:
+            ConfigurationError: The program does not extend the stored schema.
+        """
         if (data := read(SCHEMA_ROW)) is None:
             return None
         schema = decode_schema(data)
@@ -207,7 +230,7 @@ class ActiveSchema:
         return self._state.run_outside(self._state.read, SCHEMA_ROW) or b""
 
     def proposal(self) -> bytes:
-        """Return the encoded schema of the program; empty if an upgrade to it would change nothing."""
+        """Return the program's encoded schema, or empty bytes if an upgrade would change nothing."""
         return b"" if canonical(self._effective(self.program.schema)) == self.encoded() else self.program.encoded
 
     def _effective(self, schema: Schema) -> Schema:
@@ -216,11 +239,19 @@ class ActiveSchema:
         return schema.without_retired(in_use, self._state.run_outside(self._scheduled) if has_retired else ())
 
     def begin(self) -> None:
-        """Write the initial schema; raise ConfigurationError unless the program extends it."""
+        """Write the initial schema.
+
+        Raises:
+            ConfigurationError: The program does not extend the initial schema.
+        """
         self._write(decode_schema(self.first))
 
     def upgrade(self, data: bytes) -> None:
-        """Activate an encoded schema; raise ConfigurationError unless the program extends it."""
+        """Activate an encoded schema.
+
+        Raises:
+            ConfigurationError: The program does not extend the new schema.
+        """
         self._write(self._effective(decode_schema(data)))
 
     def _write(self, schema: Schema) -> None:

@@ -1,4 +1,4 @@
-"""Call the commands and queries of a typed class, through anything that submits commands."""
+"""Mixins that let nodes and clients call the commands and queries of a typed class."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -114,7 +114,9 @@ class TypedCalls(Routed, ABC):
         if not procedure.is_query or procedure.shard_by:
             raise TypeError(f"only a query without shard_by goes to all groups: use `call` for {procedure.name}")
         if self._count > 1 and not self._groups:
-            raise ConfigurationError(f"this is one of {self._count} groups and cannot query the others: use `call`")
+            raise ConfigurationError(
+                f"this object represents only one of {self._count} groups and cannot query the others: use `call`"
+            )
         groups: Sequence[TypedCalls] = self._groups or (self,)
         return await in_all(groups, lambda group: group.call(method, *args, **kwargs))
 
@@ -173,7 +175,11 @@ class _Within(TypedCalls):
 
 
 def value_in(procedure: Procedure, result: bytes) -> Any:
-    """Decode the result of a call; raise ApplicationError if it does not fit the method's annotation."""
+    """Decode the result of a call.
+
+    Raises:
+        ApplicationError: The result does not match the method's return annotation.
+    """
     try:
         return procedure.decode_result(result)
     except DECODE_ERRORS as error:

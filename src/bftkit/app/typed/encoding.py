@@ -10,11 +10,14 @@ import msgspec
 MAX_DEPTH = 64
 """Maximum nesting depth of arguments, results and rows.
 
-It is far below the depth at which decoders on different machines could disagree.
+The limit is far below the depth at which decoders on different machines could disagree.
 """
 
 MAX_ARGUMENT_BITS = 256
-"""Maximum bit length of an integer argument. Arithmetic on longer integers could stall all members."""
+"""Maximum bit length of an integer argument.
+
+The limit exists because arithmetic on longer integers could stall all members.
+"""
 
 MAX_COLLIDING_KEYS = 256
 """Maximum number of collision-prone keys, such as UUIDs and tuples, in a dictionary argument.
@@ -24,7 +27,10 @@ collisions, because hashes differ between members.
 """
 
 MAX_INTEGER_KEYS = 4_096
-"""Maximum number of integer keys in a dictionary argument. Their hashes differ but can share a probe sequence."""
+"""Maximum number of integer keys in a dictionary argument.
+
+The limit exists because integers with different hashes can share a probe sequence.
+"""
 
 TOO_MANY_KEYS = (
     f"a dictionary has more than {MAX_INTEGER_KEYS} integer keys, or more than {MAX_COLLIDING_KEYS} keys that are not "
@@ -32,7 +38,7 @@ TOO_MANY_KEYS = (
 )
 
 _BIG_INTEGER = 1
-"""Code of the msgpack extension for integers of more than 64 bits: big endian, signed."""
+"""Msgpack extension code for integers wider than 64 bits, which are stored in signed big-endian form."""
 
 _FORMATS = {
     **dict.fromkeys([*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xE0, 0x100)], (0, 0, 0)),  # small integers, nil, bool
@@ -47,11 +53,14 @@ _FORMATS = {
     **{0xDC + power: (2 << power, 0, 1) for power in range(2)},  # array
     **{0xDE + power: (2 << power, 0, 2) for power in range(2)},  # map
 }
-"""Msgpack's formats by their first byte: the width of the length field, a fixed length to add to it, and the number
-of values in each entry of a container. If that number is 0, the length counts bytes."""
+"""Msgpack format descriptions, keyed by the first byte of a value.
+
+Each tuple holds the width of the length field, a constant to add to the length, and the number of values per container
+entry. If the last number is 0, the length counts bytes.
+"""
 _CONTAINERS = bytes(code for code, (_, _, values) in _FORMATS.items() if values)
 _COLLIDING = frozenset([*_CONTAINERS, *range(0xC7, 0xCC), *range(0xD4, 0xD9)])
-"""The formats of keys that may have equal hashes when decoded without a type: containers, extensions and floats."""
+"""The msgpack formats (containers, extensions and floats) that allow hash collisions among untyped keys."""
 _INTEGERS = frozenset([*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x100)])
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -67,7 +76,11 @@ def raised_by_user(error: Exception) -> BaseException | None:
 
 
 def dump(value: Any) -> bytes:
-    """Encode a value without validation; raise TypeError if msgpack cannot represent it."""
+    """Encode a value without validation.
+
+    Raises:
+        TypeError: Msgpack cannot represent the value.
+    """
     try:
         return _encode(value)
     except OverflowError:
@@ -100,7 +113,7 @@ def _big_integer(code: int, data: memoryview) -> int:
 
 
 decode_plain: Callable[[bytes], Any] = msgspec.msgpack.Decoder(ext_hook=_big_integer).decode
-"""Decode a value without a type; raises `DECODE_ERRORS`."""
+"""Decode a value without type information, raising one of `DECODE_ERRORS` if the data is malformed."""
 
 
 def _argument_integer(code: int, data: memoryview) -> int:
@@ -110,7 +123,11 @@ def _argument_integer(code: int, data: memoryview) -> int:
 
 
 def decoder_for(annotation: Any, *, is_call: bool = False) -> Callable[[bytes], Any]:
-    """Return a decoder for a type, which raises `DECODE_ERRORS`. With `is_call`, it enforces the argument limits."""
+    """Return a function that decodes values of type `annotation`.
+
+    The function raises one of `DECODE_ERRORS` for invalid data. If `is_call` is true, it also enforces the limits on
+    call arguments.
+    """
     hook = _argument_integer if is_call else _big_integer
     decode_typed = msgspec.msgpack.Decoder(annotation, ext_hook=hook).decode
 
@@ -140,11 +157,15 @@ def is_nested_too_deep(data: bytes) -> bool:
 
 
 def require_bounded(call: bytes) -> None:
-    """Raise ValidationError unless a call is safe to decode without types: see `MAX_DEPTH` and `MAX_COLLIDING_KEYS`."""
+    """Check that an encoded call is safe to decode without type information.
+
+    Raises:
+        ValidationError: An argument exceeds `MAX_DEPTH`, or a dictionary has too many keys.
+    """
     if _may_be_deep(call) or 0xDE in call or 0xDF in call:  # other maps have at most 15 keys
         is_too_deep, has_too_many_keys = _scan(call)
         if is_too_deep:
-            raise msgspec.ValidationError(f"an argument is nested more than {MAX_DEPTH} deep")
+            raise msgspec.ValidationError(f"an argument is nested more than {MAX_DEPTH} deep: use a flatter structure")
         if has_too_many_keys:
             raise msgspec.ValidationError(TOO_MANY_KEYS)
 
@@ -154,7 +175,11 @@ def _may_be_deep(data: bytes) -> bool:
 
 
 def _scan(data: bytes) -> tuple[bool, bool]:
-    """Return whether a value is too deep or malformed, and whether a map has too many keys. Decodes nothing."""
+    """Scan an encoded value for limit violations without decoding it.
+
+    Returns:
+        Whether the value is malformed or nested too deeply, and whether any map has too many keys.
+    """
     at, too_many, enclosing = 0, False, list[tuple[int, bool, int, int]]()
     unread, is_map, colliding, integers = 1, False, 0, 0  # of the innermost container
     while at < len(data) and (code := data[at]) in _FORMATS:

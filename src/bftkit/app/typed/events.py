@@ -19,7 +19,9 @@ E = TypeVar("E")
 
 
 def emit(event: object) -> None:
-    """Add an event to the block: ``emit(Paid(caller(), to, amount))``. Subscribers read it with `emitted`.
+    """Add an event to the block: ``emit(Paid(caller(), to, amount))``.
+
+    Subscribers read it with `emitted`.
 
     Call this in a command or a hook. If the call raises later, its events are discarded. Events of a new class are also
     discarded until the upgrade that adds the class to the schema.
@@ -29,9 +31,9 @@ def emit(event: object) -> None:
             ``class Bank(Replicated, events=[Paid])``. Subscribers identify it by the name of its class.
 
     Raises:
-        TypeError: the class of the event is not declared, or its attributes do not match their annotations.
-        Rejected: the events of this call would exceed 1 MiB, or, in a client's command, those of the block 16 MiB.
-        RuntimeError: no command or hook is being executed.
+        TypeError: The event's class is not declared, or its attributes do not match their annotations.
+        Rejected: The call's events would exceed 1 MiB, or a client command would take the block's over 16 MiB.
+        RuntimeError: No command or hook is being executed.
     """
     events = current_events.get()
     if events is None:
@@ -51,7 +53,11 @@ def emit(event: object) -> None:
 
 
 def declared_events(owners: Iterable[Any]) -> dict[type, ValueCodec]:
-    """Return the codec of each event that typed classes declare; raise ConfigurationError if one is invalid."""
+    """Return a codec for each event class that the typed classes in `owners` declare.
+
+    Raises:
+        ConfigurationError: An event class is invalid, or two event classes have the same name.
+    """
     codecs: dict[type, ValueCodec] = {}
     for owner in owners:
         for kind in owner.__bftkit_events__:
@@ -65,14 +71,18 @@ def declared_events(owners: Iterable[Any]) -> dict[type, ValueCodec]:
 
 
 def require_event_class(kind: type) -> None:
-    """Raise TypeError unless `emit` takes objects of this class."""
+    """Raise TypeError unless `emit` accepts instances of `kind`."""
     if kind is not bytes:
         event_codec(kind)
 
 
 @cache
 def event_codec(kind: Any) -> ValueCodec:
-    """Return the codec for an event class; raise TypeError if the class cannot be used for events."""
+    """Return the codec for an event class.
+
+    Raises:
+        TypeError: The class cannot be used for events.
+    """
     if not (isinstance(kind, type) and (issubclass(kind, msgspec.Struct) or is_dataclass(kind))):
         raise TypeError(f"an event class must be a msgspec.Struct or a dataclass, not {kind!r}")
     try:
@@ -84,7 +94,9 @@ def event_codec(kind: Any) -> ValueCodec:
 def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
     """Decode the events of class `kind`.
 
-    Raise TypeError if it is not an event class, and ApplicationError if an event does not match it.
+    Raises:
+        TypeError: `kind` is not a valid event class.
+        ApplicationError: An event does not match the definition of `kind`.
     """
     cls: Any = kind
     require_event_class(kind)
@@ -97,7 +109,10 @@ def events_of(kind: type[E], events: Iterable[BlockEvent]) -> list[E]:
 
 @lru_cache(maxsize=1_024)
 def _decoder(kind: Any, encoded_shape: bytes) -> Callable[[bytes], Any]:
-    """Return the decoder for events of a shape. The subscriber's class may be older or newer than that shape."""
+    """Return the decoder for events of a shape.
+
+    The subscriber's class may be older or newer than that shape.
+    """
     if kind is bytes:
         return bytes
     name, codec, shape = kind.__name__, event_codec(kind), decode_shape(encoded_shape)

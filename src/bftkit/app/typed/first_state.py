@@ -39,7 +39,11 @@ class GenesisMethod:
     """A method decorated with `@genesis`."""
 
     def __init__(self, method: Callable[..., None]) -> None:
-        """Inspect the method; raise ConfigurationError if it cannot take its arguments from a genesis file."""
+        """Inspect a `@genesis` method.
+
+        Raises:
+            ConfigurationError: The method cannot take its arguments from a genesis file.
+        """
         self.method = method
         self._title = title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
@@ -54,7 +58,11 @@ class GenesisMethod:
             self.parameters[each.name] = each.replace(annotation=hints.get(each.name, Any))
 
     def arguments_in(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Select and convert this method's arguments; raise ConfigurationError if any is missing or invalid."""
+        """Select and convert this method's arguments.
+
+        Raises:
+            ConfigurationError: An argument is missing or invalid.
+        """
         arguments: dict[str, Any] = {}
         for name, parameter in self.parameters.items():
             if name in values:
@@ -64,18 +72,28 @@ class GenesisMethod:
                 except (TypeError, *DECODE_ERRORS) as error:
                     raise ConfigurationError(f"invalid genesis argument {name} of {self._title}: {error}") from None
             elif parameter.default is parameter.empty:
-                raise ConfigurationError(f"{self._title} needs the genesis argument `{parameter}`")
+                raise ConfigurationError(
+                    f"{self._title} needs the genesis argument `{parameter}`: add it to [genesis_arguments]"
+                )
         return arguments
 
 
 def genesis_methods(owner: type) -> list[GenesisMethod]:
-    """Return a class's `@genesis` methods in name order; raise ConfigurationError if any is invalid."""
+    """Return a class's `@genesis` methods in name order.
+
+    Raises:
+        ConfigurationError: A genesis method is invalid.
+    """
     attributes = (inspect.getattr_static(owner, name, None) for name in sorted(dir(owner)))
     return [GenesisMethod(each) for each in attributes if inspect.isfunction(each) and hasattr(each, _GENESIS)]
 
 
 def call_genesis(methods: Sequence[tuple[Any, GenesisMethod]], application: Any, values: Mapping[str, Any]) -> None:
-    """Call each genesis method; raise ConfigurationError if an argument is unknown, missing or invalid."""
+    """Call each genesis method.
+
+    Raises:
+        ConfigurationError: An argument is unknown, missing or invalid.
+    """
     known = dict.fromkeys(name for _, each in methods for name in each.parameters)
     for name in values:
         if name not in known:

@@ -68,7 +68,11 @@ def on_evidence(method: E) -> E:
 
 
 def marked_hooks(owner: type, mark: str) -> Iterator[Callable[..., None]]:
-    """Yield a class's hooks of one kind in name order; raise ConfigurationError if a signature is invalid."""
+    """Yield a class's hooks of one kind in name order.
+
+    Raises:
+        ConfigurationError: A signature is invalid.
+    """
     count, takes = (1, "only `self`") if mark == END_OF_BLOCK else (2, "`self` and one argument")
     for name in sorted(dir(owner)):
         method = inspect.getattr_static(owner, name, None)

@@ -1,4 +1,4 @@
-"""Idempotency keys: only a caller's first call with a given key is executed.
+"""Idempotency keys, which ensure that only a caller's first call with a given key is executed.
 
 A session deduplicates commands only for the lifetime of one client. Keys are stored in the replicated state, so a
 request can also be retried through another gateway or after a restart (decision 0078).
@@ -23,30 +23,45 @@ from bftkit.core.bounds import Number, Payload
 from bftkit.core.ids import DECODE_ERRORS
 
 REPEAT_MS = 3_600_000
-"""Deduplication window: a retry sent within this time of the first call is not executed again."""
-DELAY_MS = 600_000
-"""Maximum delay between sending and ordering a call. Later calls are refused, because their key may have expired."""
-AHEAD_MS = 7 * 86_400_000
-"""Maximum lead of the sender's clock over the agreed time that counts towards a key's lifetime.
+"""The deduplication window, in milliseconds.
 
-A lead is allowed because a Byzantine origin can hold back the agreed time in an idle group.
+A retry that is sent within this time of the first call is not executed again.
+"""
+DELAY_MS = 600_000
+"""Maximum delay between sending and ordering a call.
+
+Later calls are refused, because their key may have expired.
+"""
+AHEAD_MS = 7 * 86_400_000
+"""Maximum lead of the sender's clock over the agreed time that counts towards an idempotency key's lifetime.
+
+A lead is allowed because a Byzantine member can hold back the agreed time in an idle group.
 """
 
 KEPT_RESULT_BYTES = 65_536
 """Maximum size of a result that is stored for retries."""
 ROW_BYTES = 256
-"""Bytes charged for each key in addition to its result."""
+"""Bytes charged for each idempotency key in addition to its result."""
 CALLER_BYTES, TOTAL_BYTES = 32 << 20, 256 << 20
-"""Storage quotas per caller and in total. When a quota is full, new keys are refused; keys are never evicted early."""
+"""Storage quotas for idempotency keys, per caller and in total.
+
+Keys are never evicted early, so new keys are refused while a quota is full.
+"""
 REMOVED_PER_CALL = 4
-"""Number of expired keys that each keyed call removes. Cleanup thus outpaces insertion without needing a timer."""
+"""Number of expired idempotency keys that each keyed call removes.
+
+Cleanup thus outpaces insertion without needing a timer.
+"""
 
 _TAG = LIBRARY_FIELDS + "once"
 _BEGINNING = b"\x94" + msgspec.msgpack.encode(_TAG)
 
 
 class KeyedCall(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=_TAG):
-    """A call with an idempotency key. Its tag cannot collide with an application's method name."""
+    """A call with an idempotency key.
+
+    Its tag cannot collide with an application's method name.
+    """
 
     key: Payload
     sent_ms: Number
@@ -60,13 +75,16 @@ class KeyState(IntEnum):
     EXECUTED = 0
     REPEATED = 1
     REUSED = 2
-    """The key was already used for a different call."""
+    """The idempotency key was already used for a different call."""
     NO_ROOM = 3
     LATE = 4
 
 
 class KeyedOutcome(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The result of a keyed call. If the first execution raises, the exception propagates instead."""
+    """The result of a keyed call.
+
+    If the first execution raises, the exception propagates instead.
+    """
 
     state: KeyState
     height: Number = 0
@@ -97,7 +115,7 @@ _ZERO = _NUMBER.encode(0)
 
 
 def keyed_call_in(command: bytes) -> KeyedCall | None:
-    """Decode a command as a `KeyedCall`; return None if it is not one."""
+    """Decode a command as a `KeyedCall`, or return None if the command has no idempotency key."""
     if not command.startswith(_BEGINNING):
         return None
     try:
@@ -116,11 +134,14 @@ class IdempotencyKeys:
         self._used: Table[bytes, int] = Table(state, *_BY_CALLER)
 
     def knows(self, keyed: KeyedCall) -> bool:
-        """Return whether the current caller has already used this key."""
+        """Return whether the current caller has already used the call's idempotency key."""
         return self._state.run(self._rows.__contains__, _name_of(keyed), may_write=False)
 
     def apply(self, keyed: KeyedCall, execute: Callable[[], bytes]) -> bytes:
-        """Call `execute` if the key is new, and return the encoded `KeyedOutcome`. Exceptions propagate."""
+        """Call `execute` if the idempotency key is new, and return the encoded `KeyedOutcome`.
+
+        Exceptions from `execute` propagate.
+        """
         # Store the key first: if that exceeds a limit, the command must not run.
         run, name = self._state.run, _name_of(keyed)
         if (outcome := run(self._claim, name, keyed, may_write=True)) is not None:
@@ -136,7 +157,11 @@ class IdempotencyKeys:
         return _encode(KeyedOutcome(KeyState.EXECUTED, block().height, result))
 
     def _claim(self, name: bytes, keyed: KeyedCall) -> KeyedOutcome | None:
-        """Store a new key and return None, or return why the call is not executed."""
+        """Try to claim the call's idempotency key.
+
+        Returns:
+            None if the key was stored and the call should run, or else the outcome to report.
+        """
         header, client, digest = block(), caller(), sha256(keyed.call).digest()
         for until_ms, expired in list(self._by_time.keys(limit=REMOVED_PER_CALL)):
             if until_ms <= header.time_ms:

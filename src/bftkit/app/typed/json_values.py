@@ -31,18 +31,22 @@ _TEXTS = frozenset({"Any", "Decimal", "UUID", "bytes", "date", "datetime", "str"
 
 
 def parse_json(text: str | bytes) -> Any:
-    """Parse JSON, with fractions as Decimal; raise ValueError if it is malformed or repeats a name."""
+    """Parse JSON, reading fractional numbers as `Decimal`.
+
+    Raises:
+        ValueError: The text is malformed, or an object has a duplicate key.
+    """
 
     def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         members: dict[str, Any] = {}
         for name, value in pairs:
             if name in members:
-                raise ValueError(f"the name {name!r} occurs twice")
+                raise ValueError(f"the name {name!r} occurs twice in a JSON object")
             members[name] = value
         return members
 
     def refuse(word: str) -> NoReturn:
-        raise ValueError(f"{word} is not JSON")
+        raise ValueError(f"{word} is not JSON: write it as a quoted string")
 
     try:
         text = text if isinstance(text, str) else text.decode()
@@ -61,7 +65,11 @@ def takes_text(shape: Shape, text: str) -> bool:
 
 
 def parse_bare(text: str, shape: Shape) -> Any:
-    """Convert unquoted input to a JSON value; raise ValueError for a malformed array or object."""
+    """Convert unquoted input to a JSON value.
+
+    Raises:
+        ValueError: The text is a malformed array or object.
+    """
     if takes_text(shape, text):
         return text
     try:
@@ -73,7 +81,11 @@ def parse_bare(text: str, shape: Shape) -> Any:
 
 
 def parse_word(text: str, shape: Shape) -> Any:
-    """Convert a URL or command-line argument to a JSON value; raise ValueError if it is malformed."""
+    """Convert a URL or command-line argument to a JSON value.
+
+    Raises:
+        ValueError: The argument is malformed.
+    """
     # Where `null` is None, `"null"` is that string, and each additional pair of quotes escapes the last one.
     if any(each.kind in ("NoneType", "Any") for each in shape.alternatives) and re.fullmatch(r'("*)null\1', text):
         return None if text == "null" else text[1:-1]
@@ -103,12 +115,19 @@ def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False
 
 
 def value_from_json(value: Any, layout: Layout, *, in_hex: bool) -> Any:
-    """Convert parsed JSON or TOML to a layout's types; raise ValueError or TypeError on a mismatch."""
+    """Convert parsed JSON or TOML to the types described by `layout`.
+
+    Raises:
+        ValueError, TypeError: The value does not match the layout.
+    """
     return with_defaults(layout.decode(dump(_plain(value, layout.shape, "$", in_hex))))
 
 
 def _plain(value: Any, shape: Shape, path: str, in_hex: bool) -> Any:
-    """Convert a JSON value to msgpack types. Values of the wrong type are left for the decoder to reject."""
+    """Convert a JSON value to msgpack types.
+
+    Values of the wrong type are left for the decoder to reject.
+    """
     if isinstance(value, list):
         own = shape.alternative_for(value) or ANY
         shapes = own.item_shapes(len(value))

@@ -26,16 +26,26 @@ FIELD_ROWS = b"\x00"
 _BYTES, _TEXT, _INTEGER, _UUID, _TUPLE = (bytes([tag]) for tag in range(1, 6))
 _END_OF_TEXT, _END_OF_TUPLE = b"\x00\x01", b"\x00"
 _ZERO = 128
-"""Length byte of the integer 0. It increases with the length of positive integers and decreases for negative ones."""
+"""The length byte that encodes the integer 0.
+
+To preserve the sort order, positive integers add their length to this value and negative integers subtract it.
+"""
 
 Encode = Callable[[Any], bytes]
 
 
 class KeyCodec:
-    """Encodes the keys of one table. Its methods raise TypeError for a key of the wrong type."""
+    """Encodes the keys of one table.
+
+    All methods raise TypeError for a key of the wrong type.
+    """
 
     def __init__(self, field: str, annotation: Any, title: str) -> None:
-        """Build the codec; raise ConfigurationError, prefixed with `title`, if the key type is unsupported."""
+        """Build the key codec for a table, using `title` to identify the table in errors.
+
+        Raises:
+            ConfigurationError: The key type is unsupported.
+        """
         try:
             kind = types.type_info(annotation)
         except TypeError as error:
@@ -50,12 +60,15 @@ class KeyCodec:
         return self._start + self._whole(key)
 
     def bounds(self, start: Any, stop: Any, prefix: Any) -> tuple[bytes, bytes]:
-        """Return the half-open range of encoded keys for a scan. Each argument may be None or a partial tuple."""
+        """Return the half-open range of encoded keys for a scan.
+
+        Each argument may be None or a partial tuple.
+        """
         low = self._start
         if prefix is not None:
             data = self._partial(prefix)
             if not isinstance(prefix, str | bytes | tuple):
-                raise TypeError(f"{self._title}: a prefix must be str, bytes or a tuple")
+                raise TypeError(f"{self._title}: a prefix must be str, bytes or a tuple, not {type(prefix).__name__}")
             low += data.removesuffix(_END_OF_TUPLE if isinstance(prefix, tuple) else _END_OF_TEXT)
         shortened = low.rstrip(b"\xff")
         high = shortened[:-1] + bytes([shortened[-1] + 1])
@@ -130,7 +143,11 @@ def field_key(field: str) -> bytes:
 
 
 def encode_key(field: str, key: Any) -> bytes:
-    """Encode a row key, inferring the type from `key`; raise TypeError if the type is unsupported."""
+    """Encode a row key, inferring the type from `key`.
+
+    Raises:
+        TypeError: The type is unsupported.
+    """
 
     def type_of(value: Any) -> Any:
         return GenericAlias(tuple, tuple(map(type_of, value))) if isinstance(value, tuple) else type(value)
@@ -142,7 +159,9 @@ def encode_key(field: str, key: Any) -> bytes:
 
 
 def decode_key(row: bytes) -> tuple[str, Any]:
-    """Decode a row key into its field name and table key. The table key is None for the field's own row.
+    """Decode a row key into its field name and table key.
+
+    The table key is None for the field's own row.
 
     Raises ValueError or IndexError if the key is malformed.
     """
@@ -164,7 +183,7 @@ def _decode(data: bytes, at: int) -> tuple[Any, int]:
     if tag == _UUID:
         return UUID(bytes=data[at : at + 16]), at + 16
     if tag != _TUPLE:
-        raise ValueError("the key has an unknown type")
+        raise ValueError(f"the key has an unknown type tag {tag!r}")
     items = []
     while data[at]:
         item, at = _decode(data, at)

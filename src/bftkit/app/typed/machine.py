@@ -38,10 +38,14 @@ class Interface:
     """The fields, commands, queries and hooks of a typed class and its parts."""
 
     def __init__(self, owner: type) -> None:
-        """Inspect a class; raise ConfigurationError if it cannot be replicated."""
+        """Inspect a class.
+
+        Raises:
+            ConfigurationError: The class cannot be replicated.
+        """
         self.name: str = application_name(owner)
         self.parts: list[Part] = list(Part(owner).walk())
-        """The class itself, and then its parts."""
+        """The application class itself, followed by its nested parts."""
         fields = [field for part in self.parts for field in part.fields.values()]
         if len({field.name for field in fields}) < len(fields):
             raise ConfigurationError(
@@ -58,7 +62,10 @@ class Interface:
         self.procedures: dict[str, Procedure] = {each.name: each for each in procedures if not each.schema.is_internal}
         """The commands and queries that clients can call, by name."""
         self.checks: dict[str, list[tuple[Part, Check]]] = {}
-        """Checks by command name. A check may belong to a different part than its command."""
+        """Checks by command name.
+
+        A check may belong to a different part than its command.
+        """
         for part in self.parts:
             for name, check in checks_of(part.owner, self.procedures):
                 self.checks.setdefault(name, []).append((part, check))
@@ -85,24 +92,28 @@ class Interface:
         self.own_queries: Callable[[Random], bytes] | None = sampler_of(owner, "query")
 
     def table(self, name: str) -> StateField:
-        """Return a table by name; raise Rejected, listing the available tables, if it does not exist."""
+        """Return the table called `name`.
+
+        Raises:
+            Rejected: There is no such table. The message lists the available tables.
+        """
         tables = {field.name: field for field in self.fields.values() if field.keys is not None}
         if name not in tables:
             raise Rejected(f"{self.name} has no table {name!r}; it has {', '.join(tables) or 'none'}")
         return tables[name]
 
     def procedure_in(self, call: bytes) -> Procedure | None:
-        """Return the command or query of an encoded call, or None."""
+        """Return the command or query that an encoded call invokes, or None if the call is invalid."""
         return self.commands.decode(call)[0] or self.queries.decode(call)[0]
 
     def make_command(self, random: Random) -> bytes:
-        """Return an encoded call of a random command."""
+        """Return an encoded call to a random command."""
         if self.own_commands is not None:
             return self.own_commands(random)
         return self._sample(random.choice(self._public), "command", random)
 
     def make_query(self, random: Random) -> bytes:
-        """Return an encoded call of a random query; empty if the class has none."""
+        """Return an encoded call to a random query, or empty bytes if the class has no queries."""
         if self.own_queries is not None:
             return self.own_queries(random)
         return self._sample(random.choice(self.queries.procedures), "query", random) if self.queries.procedures else b""
@@ -116,7 +127,11 @@ class Interface:
 
 
 def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
-    """Map each procedure to its part; raise ConfigurationError if two procedures have the same name."""
+    """Map each procedure to its part.
+
+    Raises:
+        ConfigurationError: Two procedures have the same name.
+    """
     placed: dict[Procedure, Part] = {}
     by_name: dict[str, Part] = {}
     for part in parts:
@@ -134,21 +149,32 @@ def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
 
 @cache
 def interface_of(owner: type) -> Interface:
-    """Return the interface of a typed class; raise ConfigurationError if it cannot be replicated."""
+    """Return the interface of a typed class.
+
+    Raises:
+        ConfigurationError: The class cannot be replicated.
+    """
     return Interface(owner)
 
 
 class TypedMachine:
-    """Wraps an instance of a typed class as a `StateMachine`. Once wrapped, only commands can modify the instance.
+    """Wraps an instance of a typed class as a `StateMachine`.
+
+    Once wrapped, only commands can modify the instance.
 
     All methods raise `StateFailure` after a database error.
     """
 
     def __init__(self, application: Replicated) -> None:
-        """Start from the instance's initial rows; raise ConfigurationError if it cannot be replicated."""
+        """Wrap `application`, starting from its initial field values.
+
+        Raises:
+            ConfigurationError: The application cannot be replicated.
+        """
         if PART in application.__dict__:
             raise ConfigurationError(
-                f"this {type(application).__name__} is a part: give the node the whole application"
+                f"this {type(application).__name__} is a part of a larger application: give the node the whole "
+                "application"
             )
         self.application = application
         self.interface: Interface = interface_of(application_class(application))
@@ -167,7 +193,10 @@ class TypedMachine:
         self._state.initial = initial
         self._objects = {procedure.name: part.of(application) for procedure, part in self.interface.part_of.items()}
         self.rows: Rows = self._state.rows
-        """The state. The executor adds its own rows, and the node moves all of them into its database."""
+        """The rows that make up the replicated state.
+
+        The executor adds its own rows, and the node moves all rows into its database.
+        """
         self.__bftkit_rows__: Rows = self.rows
         self.timers: Timers = Timers(self._state, self.interface.program)
         self.schema: ActiveSchema = self.timers.schema
@@ -197,7 +226,7 @@ class TypedMachine:
         return self._hooks(ON_EVIDENCE)
 
     def changes_from(self, schema: Schema) -> list[str]:
-        """Describe what an upgrade from a schema to this program would change, and which initial values it skips."""
+        """Describe what an upgrade from `schema` to this program would change, including any skipped initialization."""
         interface = self.interface
         parts = {part.prefix[:-1] for part, _ in interface.genesis if part.prefix not in schema.parts}
         fields = {decode_key(key)[0] for key in self._state.initial or ()} - schema.fields.keys()
@@ -216,7 +245,7 @@ class TypedMachine:
         self._state.report_large_field = report
 
     def apply(self, command: bytes) -> bytes:
-        """Execute an encoded call of a command; return its encoded result."""
+        """Execute an encoded command call and return the encoded result."""
         commands = self.schema.binding().commands
         procedure, arguments = commands.decode(command)
         keyed = None
@@ -233,7 +262,7 @@ class TypedMachine:
         return self._run(procedure, arguments)
 
     def query(self, request: bytes) -> bytes:
-        """Answer an encoded call of a query."""
+        """Run an encoded query call and return the encoded answer."""
         binding = self.schema.binding()
         if request == SCHEMA_QUERY:
             return self.schema.encoded()
@@ -267,7 +296,7 @@ class TypedMachine:
                 self._state.run(run_check, check, part.of(self.application), procedure, command, may_write=False)
 
     def due(self, time_ms: int) -> Iterable[Hook]:
-        """Return the scheduled commands that are due at `time_ms`; see `BlockHooks`."""
+        """Return the scheduled commands that are due at `time_ms` (see `BlockHooks`)."""
         due_ms = self.next_due_ms()
         if due_ms is None or due_ms > time_ms:
             return ()
@@ -306,11 +335,15 @@ class TypedMachine:
         return self.rows.flush().roots[0]
 
     def snapshot(self) -> bytes:
-        """Return all rows of the application."""
+        """Encode all of the application's rows as a snapshot."""
         return msgspec.msgpack.encode(list(_all_rows(self.rows)))
 
     def restore(self, data: bytes) -> None:
-        """Replace all rows in memory; raise `DECODE_ERRORS` if `data` is not a valid snapshot."""
+        """Replace all rows in memory.
+
+        Raises:
+            DECODE_ERRORS: `data` is not a valid snapshot.
+        """
         self._fill(msgspec.msgpack.decode(data, type=list[tuple[bytes, bytes]]))
 
     def _fill(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
@@ -336,13 +369,16 @@ def _all_rows(rows: Rows) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 def typed_machine_in(machine: StateMachine) -> TypedMachine | None:
-    """Return `machine` or its `__wrapped__` attribute if that is a `TypedMachine`; otherwise return None."""
+    """Return the `TypedMachine` that `machine` is or wraps, or None if the application is not typed."""
     inner = getattr(machine, "__wrapped__", machine)
     return inner if isinstance(inner, TypedMachine) else None
 
 
 def group_of_call(machine: StateMachine, call: bytes, groups: int) -> int | None:
-    """Return the group of an encoded command or query; None unless it calls a typed method with `shard_by`."""
+    """Return the number of the group that owns an encoded call.
+
+    The result is None unless the call invokes a typed method with `shard_by`.
+    """
     typed = typed_machine_in(machine)
     procedure = None if typed is None else typed.interface.procedure_in(call)
     return group_of(procedure.key_in(call), groups) if procedure is not None and procedure.shard_by else None
@@ -351,7 +387,8 @@ def group_of_call(machine: StateMachine, call: bytes, groups: int) -> int | None
 def state_machine_of(application: Application) -> StateMachine:
     """Return the state machine of an application, which is the application itself unless it is typed.
 
-    Raises ConfigurationError if a typed class cannot be replicated.
+    Raises:
+        ConfigurationError: A typed class cannot be replicated.
     """
     return TypedMachine(application) if isinstance(application, Replicated) else application
 

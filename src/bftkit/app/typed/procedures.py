@@ -109,7 +109,7 @@ def command(
     renamed_from: str = "",
     retired: bool = False,
 ) -> Any:
-    """Make a method of a `Replicated` class a command: it is ordered, and every replica executes it.
+    """Mark a method of a `Replicated` class as a command, which is ordered and then executed by every replica.
 
     A command must be deterministic: no clock, randomness or I/O. If it raises, its changes are rolled back, and its
     caller receives `Rejected` or `CommandFailed`.
@@ -139,7 +139,7 @@ def query(*, shard_by: str = "", renamed_from: str = "", retired: bool = False) 
 def query(
     method: Callable[..., Any] | None = None, /, *, shard_by: str = "", renamed_from: str = "", retired: bool = False
 ) -> Any:
-    """Make a method of a `Replicated` class a query: a linearizable read, which cannot change the state.
+    """Mark a method of a `Replicated` class as a query, which is a linearizable read of the state.
 
     Args:
         method: The method, if the decorator is used without arguments.
@@ -167,7 +167,10 @@ def _marked(mark: _Mark, method: F) -> F:
                 own.require(procedure_of(call).key_among(arguments, options))
             return method(application, *arguments, **options)
         if is_command and state.initial is not None:
-            raise RuntimeError(f"a node runs this object: write `await node.call({method.__qualname__}, ...)`")
+            raise RuntimeError(
+                "a node runs this object, so its commands cannot be called directly: write `await "
+                f"node.call({method.__qualname__}, ...)`"
+            )
 
         def checked() -> Any:
             result = method(application, *arguments, **options)
@@ -226,7 +229,11 @@ class Procedure:
     """A command or a query of a typed class."""
 
     def __init__(self, method: Callable[..., Any], mark: _Mark) -> None:
-        """Inspect a method; raise ConfigurationError if its arguments or result cannot be serialized."""
+        """Inspect a method.
+
+        Raises:
+            ConfigurationError: The method's arguments or result cannot be serialized.
+        """
         self.method = method
         self.name: str = mark.former_name or method.__name__
         """The name that identifies the method in encoded calls."""
@@ -238,7 +245,7 @@ class Procedure:
         parameters = list(self.signature.parameters.values())[1:]
         hints = type_hints(method, self._title)
         self.shard_by: str = mark.shard_by
-        """The parameter that decides the group; empty if there is none."""
+        """Name of the parameter that selects the group, or an empty string if the method has no shard key."""
         if self.shard_by and self.shard_by not in [parameter.name for parameter in parameters]:
             raise ConfigurationError(f"{self._title} has no parameter {self.shard_by!r}, which shard_by names")
         self._has_keywords = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
@@ -313,7 +320,11 @@ class Procedure:
         return getattr(self.decode(call), self.shard_by)
 
     def key_among(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Return the `shard_by` argument of a direct call; raise TypeError if the call does not match the signature."""
+        """Return the `shard_by` argument of a direct call.
+
+        Raises:
+            TypeError: The call does not match the signature.
+        """
         given = self.signature.bind(None, *arguments, **options).arguments
         return given.get(self.shard_by, self.signature.parameters[self.shard_by].default)
 
@@ -323,7 +334,11 @@ class Procedure:
             own.require(getattr(arguments, self.shard_by))
 
     def execute(self, machine: Any, arguments: msgspec.Struct, limits: Limits) -> bytes:
-        """Call the method and return its encoded result; raise Rejected if a command's result is too large."""
+        """Call the method and return its encoded result.
+
+        Raises:
+            Rejected: A command's result is too large.
+        """
         self.require_own(arguments)
         if self._has_keywords:
             value = self.method(machine, **msgspec.structs.asdict(arguments))
@@ -335,13 +350,20 @@ class Procedure:
         return result
 
     def decode_result(self, data: bytes) -> Any:
-        """Decode the result of a call; raise `DECODE_ERRORS` if it does not match the annotation."""
+        """Decode the result of a call.
+
+        Raises:
+            DECODE_ERRORS: The result does not match the return annotation.
+        """
         return self.results.decode_newer(data)
 
     def encode(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> bytes:
-        """Encode a call; raise TypeError if the arguments do not match the signature or cannot be encoded losslessly.
+        """Encode a call.
 
         Defaults are omitted, so that a cluster which lacks a new attribute or argument accepts the call.
+
+        Raises:
+            TypeError: The arguments do not match the signature or cannot be encoded losslessly.
         """
         if options or len(arguments) != self._count or self._has_keywords:
             try:
@@ -353,7 +375,11 @@ class Procedure:
         return self.encode_fields(arguments)
 
     def encode_fields(self, arguments: tuple[Any, ...]) -> bytes:
-        """Encode a call from one value per field of `self.arguments`; raise TypeError if a value is invalid."""
+        """Encode a call from one value per field of `self.arguments`.
+
+        Raises:
+            TypeError: A value is invalid.
+        """
         try:
             data = self.layout.encode((self.name, *arguments))
             if self.may_nest:
@@ -414,7 +440,9 @@ def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **
 def procedure_of(method: Callable[..., Any]) -> Procedure:
     """Return the `Procedure` for a decorated method.
 
-    Raise TypeError if it is neither a command nor a query, ConfigurationError if its parameters are not usable.
+    Raises:
+        TypeError: The method is neither a command nor a query.
+        ConfigurationError: The method's signature is unsupported.
     """
     mark = getattr(method, _MARK, None)
     if mark is None:
@@ -441,7 +469,11 @@ def sampler_of(owner: type, kind: str) -> Callable[[Random], bytes] | None:
 
 
 def checks_of(owner: type, procedures: Mapping[str, Procedure]) -> Iterator[tuple[str, Check]]:
-    """Yield (command name, check) for each check of a class; raise ConfigurationError if a check is invalid."""
+    """Yield (command name, check) for each check of a class.
+
+    Raises:
+        ConfigurationError: A check is invalid.
+    """
     for name in sorted(dir(owner)):
         method = inspect.getattr_static(owner, name, None)
         if not inspect.isfunction(method) or not hasattr(method, CHECKS):

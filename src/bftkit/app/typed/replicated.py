@@ -1,4 +1,4 @@
-"""`Replicated`, the base of typed applications, and its fields.
+"""The `Replicated` base class for typed applications, and its field descriptors.
 
 The base class has no public methods and reserves no method names, so every name is available for the user's commands,
 queries and fields. `bftkit.app.typed.machine` turns an object of such a class into a state machine.
@@ -102,7 +102,9 @@ class Replicated:
         return application
 
     def __init__(self, /, **fields: Any) -> None:
-        """Set the initial field values for a new cluster. They must be identical on all members.
+        """Set the initial field values for a new cluster.
+
+        They must be identical on all members.
 
         Args:
             **fields: Values that override the defaults, by field name.
@@ -129,9 +131,10 @@ def _own_annotations(owner: type) -> dict[str, Any]:
 
 
 class StateField:
-    """A field of a typed class: `Bank.accounts` is this descriptor, and `bank.accounts` the table or the value.
+    """The descriptor for a field of a typed class.
 
-    The type is resolved on first use. Properties raise ConfigurationError if it is unsupported.
+    `Bank.accounts` returns the descriptor, whereas `bank.accounts` returns the table or value. The field's type is
+    resolved on first use, so properties raise ConfigurationError if the type is unsupported.
     """
 
     def __init__(self, owner: type, attribute: str, default: Any, within: "Part | None" = None) -> None:
@@ -182,13 +185,15 @@ class StateField:
 
     @cached_property
     def part(self) -> "Part | None":
-        """Return the `Part` if the field's type is a `Replicated` class; otherwise return None."""
+        """The nested `Part`, or None if the field's type is not a `Replicated` class."""
         kind = self.annotation
         if not (isinstance(kind, type) and Replicated in kind.__mro__):
             return None
         outer = (self._owner,) if self._within is None else self._within.classes
         if kind in outer:
-            raise ConfigurationError(f"{self._title} makes {kind.__name__} a part of itself")
+            raise ConfigurationError(
+                f"{self._title} makes {kind.__name__} a part of itself: parts cannot be nested recursively"
+            )
         if RETIRED in self._declaration[1]:
             raise ConfigurationError(f"{self._title} is a part: retire its fields and methods one by one")
         advice = "set its fields in the `__init__` of the application"
@@ -211,12 +216,12 @@ class StateField:
 
     @cached_property
     def values(self) -> ValueCodec:
-        """Return the codec of the value, or of the rows of a table."""
+        """The codec for the field's value or, if the field is a table, for its rows."""
         return ValueCodec(self.annotation if self.keys is None else get_args(self.annotation)[1], self._title)
 
     @cached_property
     def default(self) -> bytes | None:
-        """Return the encoded default; None for a table."""
+        """Return the encoded default, or None for a table."""
         if self.keys is not None:
             return None
         values, default = self.values, self._default
@@ -230,13 +235,19 @@ class StateField:
         except TypeError as error:
             raise ConfigurationError(f"the default of {error}") from None
         if first != second:
-            raise ConfigurationError(f"{self._title} has a default that differs from call to call")
+            raise ConfigurationError(
+                f"{self._title} has a default that differs from call to call: use a constant so that all replicas agree"
+            )
         return first
 
     def row_of(self, key: Any) -> bytes:
-        """Encode a table key; raise TypeError if the field is not a table or the key has the wrong type."""
+        """Encode a table key.
+
+        Raises:
+            TypeError: The field is not a table or the key has the wrong type.
+        """
         if self.keys is None:
-            raise TypeError(f"{self._title} is not a Table")
+            raise TypeError(f"{self._title} is not a Table, so it has no keys")
         return self.keys.encode(key)
 
     def __get__(self, application: Replicated | None, owner: type | None = None) -> Any:
@@ -266,7 +277,9 @@ class StateField:
             table.clear()
             table.update(rows)
         else:
-            raise TypeError(f"{self._title} is a Table, and cannot hold {type(value).__name__}")
+            raise TypeError(
+                f"{self._title} is a Table, and cannot hold {type(value).__name__}: assign a mapping instead"
+            )
 
     def __repr__(self) -> str:
         return f"<field {self._title}>"
@@ -278,9 +291,9 @@ class Part:
     def __init__(self, owner: type, prefix: str = "", outer: tuple[type, ...] = ()) -> None:
         self.owner = owner
         self.prefix = prefix
-        """Prefix of the part's field names, such as "locks."; empty for the application itself."""
+        """Prefix of the part's field names, such as "locks.", or empty for the application itself."""
         self.classes: tuple[type, ...] = (*outer, owner)
-        """The classes from the application down to this one."""
+        """The chain of enclosing classes, from the application down to this part's class."""
         attributes = ((name, inspect.getattr_static(owner, name, None)) for name in dir(owner))
         self.fields: dict[str, StateField] = {
             name: each.placed(self) if prefix else each for name, each in attributes if isinstance(each, StateField)
@@ -288,7 +301,11 @@ class Part:
         """The part's fields by attribute name, including nested parts."""
 
     def walk(self) -> Iterator["Part"]:
-        """Yield this part and its nested parts in field name order; raise ConfigurationError for an invalid field."""
+        """Yield this part and its nested parts in field name order.
+
+        Raises:
+            ConfigurationError: A field is invalid.
+        """
         yield self
         for field in sorted(self.fields.values(), key=lambda field: field.name):
             if field.part is not None:
@@ -304,7 +321,10 @@ class Part:
 
 
 class _PartOfClass:
-    """Proxy for a part accessed on the class, as in `App.locks`. It has no attributes that could shadow a field."""
+    """Proxy for a part accessed on the class, as in `App.locks`.
+
+    The proxy has no attributes that could shadow a field.
+    """
 
     def __init__(self, part: Part) -> None:
         self.__part = part

@@ -18,14 +18,17 @@ class Routed:
     """Base class for objects that accept calls on behalf of one group or of all groups."""
 
     _groups: Sequence[Self] = ()
-    """One handle per group, indexed by group number; empty if this object represents a single group."""
+    """One handle per group, indexed by group number, or empty if this object represents a single group."""
     _count: int = 1
     """Number of groups in the whole cluster."""
     _program: Program | None = None
     """The typed program that a node runs."""
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
-        """Check a call against the group's schema. A node checks its own program, which extends that schema."""
+        """Check a call against the group's schema.
+
+        A node can check against its own program instead, because the program extends the schema.
+        """
         if self._program is not None:
             self._program.require_compatible(procedure)
 
@@ -33,7 +36,11 @@ class Routed:
         return self._groups[group_of(key, len(self._groups))] if self._groups else self
 
     def _for_call(self, procedure: Procedure, call: bytes) -> Self:
-        """Return the group that owns an encoded call; raise ConfigurationError if a required shard key is missing."""
+        """Return the group that owns an encoded call.
+
+        Raises:
+            ConfigurationError: A required shard key is missing.
+        """
         if not self._groups:
             return self
         if not procedure.shard_by:
@@ -53,12 +60,15 @@ class GroupAccess(Routed):
 
     @property
     def groups(self) -> Sequence[Self]:
-        """One handle per group, in group order; just this object if it represents a single group."""
+        """One handle per group, in group order.
+
+        If this object represents a single group, the sequence contains only the object itself.
+        """
         return self._groups or (self,)
 
     @property
     def group_number(self) -> int | None:
-        """The group number if this object represents a single group of a sharded cluster; otherwise None."""
+        """The group number if this object represents a single group of a sharded cluster, and None otherwise."""
         return self._number if self._count > 1 and not self._groups else None
 
     def group(self, number: int) -> Self:

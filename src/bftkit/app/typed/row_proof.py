@@ -1,4 +1,4 @@
-"""Proof of one row of a table, or of its absence, verifiable with nothing but a trust anchor of the cluster.
+"""Proofs of a table row's value or absence, which can be verified using only the cluster's trust anchor.
 
 Verification takes three steps: follow the signed epoch transitions from the first genesis to the members of an epoch,
 verify their signatures on a checkpoint, and follow the hashes from its state root to the row.
@@ -41,25 +41,29 @@ _MALFORMED = ValueError, IndexError, TypeError, RecursionError, OverflowError
 
 
 class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything needed to verify a row against a certified state. A proof file contains this structure as JSON."""
+    """Everything needed to verify a row against a certified state.
+
+    A proof file contains this structure as JSON.
+    """
 
     row: Payload
-    """The key of the row, see `bftkit.app.typed.keys`."""
+    """The encoded row key (see `bftkit.app.typed.keys`)."""
     genesis: Genesis
-    """Genesis of the first epoch. The verifier must compare it with the one that it trusts."""
+    """The genesis of the first epoch, which the verifier must compare with its trusted genesis."""
     links: WholeChain
     """The epoch transitions after `genesis`, at least up to the epoch whose members certified the checkpoint."""
     checkpoint: CheckpointCertificate
     steps: ProofSteps
-    """The Merkle path from the state root to the row; see `bftkit.protocol.state.proof`."""
+    """The Merkle path from the state root to the row (see `bftkit.protocol.state.proof`)."""
     schema_steps: ProofSteps = ()
     """The Merkle path to the row that stores the table's schema."""
     format: Literal["bftkit row proof 1"] = ROW_PROOF_FORMAT
 
     def value(self, anchor: TrustAnchor | None = None) -> bytes | None:
-        """Return the encoded row, or None if it is absent.
+        """Verify the proof and return the encoded row, or None if the row is absent.
 
-        Raise NotProved unless the proof verifies against `anchor`, which defaults to `genesis`.
+        Raises:
+            NotProved: The proof does not verify against `anchor`, which defaults to `genesis`.
         """
         try:
             problem = self.genesis.first_epoch_problem()
@@ -77,7 +81,11 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         raise NotProved(problem)
 
     def table_schema(self) -> FieldSchema | None:
-        """Return the schema of the row's table at the checkpoint, or None; raise NotProved if its proof is wrong."""
+        """Return the table's schema at the checkpoint, or None if the table does not exist.
+
+        Raises:
+            NotProved: The schema proof is invalid.
+        """
         try:
             data = proved_value(self.checkpoint.checkpoint, schema_row_of(self.row), self.schema_steps)
             return None if data is None else decode_field_schema(data)
@@ -87,7 +95,8 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def schema_problem(self, table: StateField) -> str | None:
         """Return why `table` is incompatible with the proved schema, or None if either extends the other.
 
-        Raise NotProved if the schema proof is invalid.
+        Raises:
+            NotProved: The schema proof is invalid.
         """
         if (proved := self.table_schema()) is None:
             return f"the schema of the cluster has no table {table.name}"
@@ -98,7 +107,11 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def table_field(table: Table[Any, Any]) -> StateField:
-    """Return the descriptor for an expression such as `Bank.accounts`; raise TypeError if it is not a table."""
+    """Return the descriptor for an expression such as `Bank.accounts`.
+
+    Raises:
+        TypeError: `table` is not a table field of a class.
+    """
     field: Any = table
     if not isinstance(field, StateField) or field.keys is None:
         raise TypeError(f"{field!r} is not a Table of a class: write `prove(Bank.accounts, key)`")
@@ -120,11 +133,17 @@ class RowProof(Generic[V]):
         self.table: str = table
         """Name of the table that the proof refers to."""
         self.key: Any = key
-        """The row's key. If you received the proof from someone else, check that this is the key you expect."""
+        """The row's key.
+
+        If you received the proof from someone else, check that this is the key you expect.
+        """
         self.height: int = evidence.checkpoint.checkpoint.height
-        """Height of the proved state. Later commands may have changed the row."""
+        """Height of the proved state.
+
+        Later commands may have changed the row.
+        """
         self.group: int = evidence.genesis.config.group if evidence.genesis.groups else 0
-        """Number of the group that certified the state; 0 without sharding."""
+        """Number of the group that certified the state, or 0 without sharding."""
 
     def verify(self, anchor: str | Path | Genesis | Shard, *, group: int | None = None) -> V | None:
         """Verify the proof without the cluster or its engines.
@@ -256,7 +275,11 @@ def _stored_anchors() -> Table[int, TrustAnchor] | dict[int, TrustAnchor]:
 
 
 def read_row_evidence(path: Path) -> RowEvidence:
-    """Read a row proof file; raise ConfigurationError if it is unreadable or malformed."""
+    """Read a row proof file.
+
+    Raises:
+        ConfigurationError: The file is unreadable or malformed.
+    """
     try:
         return _decode_evidence(read_json_file(path, ROW_PROOF_FORMAT))
     except OSError as error:
@@ -269,5 +292,5 @@ def _decode_evidence(data: bytes) -> RowEvidence:
     evidence = msgspec.json.decode(data, type=RowEvidence)
     # A non-canonical encoding never has a row, so it could be used to prove the absence of any key.
     if encode_key(*decode_key(evidence.row)) != evidence.row:
-        raise ValueError("the row key is malformed")
+        raise ValueError("the row key is malformed: its encoding is not canonical")
     return evidence

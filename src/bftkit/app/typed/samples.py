@@ -1,4 +1,4 @@
-"""Build calls to a typed class from random values, for tests, or from command-line arguments."""
+"""Build calls to a typed class from random test values or from command-line arguments."""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
@@ -17,7 +17,10 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import Rejected
 
 NAMES = ("eve", "bob", "ann", "")
-"""The strings used in random calls. The set is small so that calls often touch the same entries."""
+"""The strings used in random calls.
+
+The set is small so that calls often touch the same entries.
+"""
 LARGEST = 3
 """Maximum number of items in a random list or dictionary."""
 
@@ -123,7 +126,11 @@ def _argument(word: str, parameter: Attribute) -> Any:
 
 
 def key_from_words(annotation: Any, words: Sequence[str]) -> Any:
-    """Parse a table key from command-line words, one per tuple element; raise Rejected if they are invalid."""
+    """Parse a table key from command-line words, one per tuple element.
+
+    Raises:
+        Rejected: The words do not match the key type.
+    """
     is_tuple, parts = get_origin(annotation) is tuple, get_args(annotation)
     kinds = (annotation,) if not is_tuple else parts[:1] * len(words) if Ellipsis in parts else parts
     if len(words) != len(kinds):

@@ -22,13 +22,19 @@ _REMOVAL_ADVICE = "retire it first, or declare `renamed_from`"
 
 
 class FieldSchema(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A table, which has `keys`, or a plain field, which has an encoded `default`."""
+    """The schema of a field.
+
+    A table has `keys`, whereas a plain field has an encoded `default`.
+    """
 
     values: Shape
     keys: Shape | None = None
     default: bytes | None = None
     is_retired: bool = False
-    """Whether the field is retired. It stays in the active schema only if it held data at the last upgrade."""
+    """Whether the field is retired.
+
+    A retired field stays in the active schema only if it held data at the last upgrade.
+    """
 
 
 class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -41,7 +47,10 @@ class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     shard_by: str = ""
     is_internal: bool = False
     is_retired: bool = False
-    """Whether the method is retired. It stays in the active schema only if it was scheduled at the last upgrade."""
+    """Whether the method is retired.
+
+    A retired method stays in the active schema only if it was scheduled at the last upgrade.
+    """
 
 
 class Schema(msgspec.Struct, frozen=True):
@@ -50,9 +59,12 @@ class Schema(msgspec.Struct, frozen=True):
     fields: dict[str, FieldSchema]
     methods: dict[str, MethodSchema]
     parts: tuple[str, ...]
-    """The prefix of each part. Only these parts run their hooks."""
+    """The field name prefix of each application part.
+
+    Hooks run only for the parts listed here.
+    """
     events: dict[str, Shape]
-    """The declared events, by the names of their classes."""
+    """The shapes of the declared events, by class name."""
 
     def without_retired(self, in_use: Collection[str] = (), scheduled: Collection[str] = ()) -> "Schema":
         """Return the schema without retired definitions, except the fields `in_use` and the `scheduled` commands."""
@@ -66,7 +78,10 @@ decode_field_schema: Callable[[bytes], FieldSchema] = msgspec.msgpack.Decoder(Fi
 
 
 def schema_row_of(row: bytes) -> bytes:
-    """Return the key of the per-table schema copy for a row. These copies keep row proofs short."""
+    """Return the key under which the schema of `row`'s table is stored.
+
+    Each table's schema is stored separately to keep row proofs short.
+    """
     return SCHEMA_ROW + b"." + row.partition(b"\x00")[0]
 
 
@@ -89,16 +104,16 @@ class _Subject(msgspec.Struct, frozen=True):
         return replace(self, path=(*self.path, name))
 
     def missing(self, advice: str) -> str:
-        """Report that only the old side has the definition."""
+        """Format a message saying that the definition exists in the old schema but not in the new schema."""
         return f"{self} exists in {self.old} but not in {self.new} ({advice})"
 
     def differs(self, verb: str, before: object, after: object) -> str:
-        """Report a property with its value on each side."""
+        """Format a message saying that the definition differs between the old and the new schema."""
         return f"{self} {verb} {before} in {self.old} but {after} in {self.new}"
 
 
 def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterator[str]:
-    """Yield each reason why a schema does not extend an old one.
+    """Yield each reason why the schema `new` does not extend `old`.
 
     Args:
         old: The active schema.
@@ -130,12 +145,12 @@ def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterat
 
 
 def event_differences(name: str, old: Shape, new: Shape) -> list[str]:
-    """Return each reason why the class of an event does not extend an old one."""
+    """List the incompatible changes between the `old` and `new` shapes of an event."""
     return list(_shape_differences(_Subject(f"the event {name}"), old, new))
 
 
 def field_differences(name: str, old: FieldSchema, new: FieldSchema) -> list[str]:
-    """Return each reason why a field does not extend an old one."""
+    """List the incompatible changes between the `old` and `new` definitions of a field."""
     if old.keys != new.keys:
         was, now = ("plain" if each is None else f"a table with {_text(each)} keys" for each in (old.keys, new.keys))
         return [_Subject(f"the field {name}").differs("is", was, now)]
@@ -144,7 +159,7 @@ def field_differences(name: str, old: FieldSchema, new: FieldSchema) -> list[str
 
 
 def method_differences(name: str, old: MethodSchema, new: MethodSchema) -> list[str]:
-    """Return each reason why the arguments and the result of a method do not extend the old ones."""
+    """List the incompatible changes between the `old` and `new` signatures of a method."""
     if old.kind != new.kind:
         return [_Subject(name).differs("is", f"a {old.kind}", f"a {new.kind}")]
     found = list(_object_differences(_Subject(name), old.arguments, new.arguments, is_call=True))

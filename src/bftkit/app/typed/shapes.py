@@ -49,7 +49,10 @@ _SCALARS: dict[type[types.Type], Any] = {
 }
 _BY_KIND = {each.__name__: each for each in _SCALARS.values()}
 _DISTINCT_HASHES = frozenset({"Any", "NoneType", "bool", "bytes", "date", "enum", "int", "str"})
-"""Key types for which a client cannot force hash collisions. `require_bounded` limits big integers and untyped keys."""
+"""Key types for which a client cannot force hash collisions.
+
+`require_bounded` limits big integers and untyped keys.
+"""
 _CONSTRAINTS = ("ge", "gt", "le", "lt", "multiple_of", "min_length", "max_length", "pattern", "tz")
 
 
@@ -64,7 +67,10 @@ class Attribute(msgspec.Struct, frozen=True, omit_defaults=True):
     may_be_unset: bool = False
     """Whether the attribute may be absent without a default, like an optional TypedDict key or `msgspec.UNSET`."""
     alias: str = ""
-    """The attribute's Python name if it was renamed. Stored schemas contain no aliases."""
+    """The attribute's Python name if it was renamed.
+
+    Stored schemas contain no aliases.
+    """
 
     @property
     def is_required(self) -> bool:
@@ -76,8 +82,11 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
     """The description of a type."""
 
     kind: str
-    """The name of a scalar type, or "list", "tuple", "dict", "union", "enum", "object" (attributes by name) or "array"
-    (attributes by position)."""
+    """The category of the type.
+
+    This is the name of a scalar type, or one of "list", "tuple", "dict", "union", "enum", "object" (attributes by name)
+    and "array" (attributes by position).
+    """
     items: tuple["Shape", ...] = ()
     """The types in a container, or the alternatives of a union."""
     attributes: tuple[Attribute, ...] = ()
@@ -91,12 +100,12 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
 
     @property
     def alternatives(self) -> tuple["Shape", ...]:
-        """Return the members of a union, or else this shape alone."""
+        """The alternatives of a union, or a tuple containing only this shape if it is not a union."""
         return self.items if self.kind == "union" else (self,)
 
     @property
     def trailing_defaults(self) -> list[bytes]:
-        """Return the encoded defaults of the last attributes, which an array may omit."""
+        """Return the encoded defaults of the trailing attributes, which an encoded array may omit."""
         return list(filter(None, takewhile(bool, (each.default for each in reversed(self.attributes)))))[::-1]
 
     @property
@@ -108,13 +117,13 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
         return MAX_INTEGER_KEYS if any(each.kind == "int" or each.is_open for each in kinds) else None
 
     def walk(self) -> Iterator["Shape"]:
-        """Yield this shape and all shapes in it."""
+        """Yield this shape and all nested shapes."""
         yield self
         for inner in (*self.items, *(each.shape for each in self.attributes)):
             yield from inner.walk()
 
     def alternative_for(self, value: dict[Any, Any] | list[Any] | tuple[Any, ...]) -> "Shape | None":
-        """Return the alternative that decodes a map or an array, or None."""
+        """Return the union alternative that matches a map or array `value`, or None if no alternative matches."""
         for each in self.alternatives:
             if isinstance(value, dict):
                 if each.kind in ("dict", "object") and (
@@ -126,7 +135,10 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
         return None
 
     def item_shapes(self, count: int) -> list["Shape"]:
-        """Return the shape of each item in an encoded array of this length. A tag and surplus items have any type."""
+        """Return the shape of each item in an encoded array of `count` items.
+
+        The tag and any surplus items have the shape `ANY`.
+        """
         if self.kind == "list":
             return [self.items[0]] * count
         known = [*[ANY] * bool(self.tag), *self.items, *(each.shape for each in self.attributes)]
@@ -138,7 +150,7 @@ decode_shape: Callable[[bytes], Shape] = msgspec.msgpack.Decoder(Shape).decode
 
 
 def renamed_from(name: str) -> msgspec.Meta:
-    """Declare the original name of a renamed field, a part, an attribute or an argument.
+    """Declare the original name of a renamed field, part, attribute or argument.
 
     Write ``balance: Annotated[int, renamed_from("money")]``. Only Python code sees the new name. Stored data, calls and
     JSON keep the original name, so the declaration must stay.
@@ -153,7 +165,7 @@ def renamed_from(name: str) -> msgspec.Meta:
 
 
 def retired() -> msgspec.Meta:
-    """Declare that a field is to be removed.
+    """Mark a field for removal.
 
     Write ``drafts: Annotated[Table[str, str], retired()]``. The next upgrade removes the field from the schema if it
     is empty, or has its default. A later program may then delete it.
@@ -165,7 +177,11 @@ def retired() -> msgspec.Meta:
 
 
 def shape_of(annotation: Any, *, with_aliases: bool = False) -> Shape:
-    """Return the shape of an encodable type; raise TypeError if two attributes have the same name."""
+    """Return the shape of an encodable type.
+
+    Raises:
+        TypeError: Two attributes have the same name.
+    """
     return _shape(types.type_info(annotation), with_aliases)
 
 
@@ -196,7 +212,10 @@ def _shape(kind: Any, with_aliases: bool) -> Shape:
         return Shape(_SCALARS[type(kind)].__name__, constraints=constraints)
     attributes = tuple(_attribute(field, with_aliases) for field in kind.fields)
     if len({each.name for each in attributes}) < len(attributes):
-        raise TypeError(f"{(get_origin(kind.cls) or kind.cls).__name__} reuses a name that `renamed_from` declares")
+        raise TypeError(
+            f"{(get_origin(kind.cls) or kind.cls).__name__} reuses a name that `renamed_from` declares: rename the "
+            "attribute"
+        )
     is_array = isinstance(kind, types.NamedTupleType) or getattr(kind, "array_like", False)
     tag = None if getattr(kind, "tag", None) is None else ("" if is_array else kind.tag_field, kind.tag)
     return Shape("array" if is_array else "object", attributes=attributes, tag=tag)
@@ -279,17 +298,21 @@ def fill_defaults(value: Any, shape: Shape) -> Any:
 
 
 def normalized(data: bytes, shape: Shape) -> bytes:
-    """Re-encode a value in the canonical form for `shape`; raise `DECODE_ERRORS` if it does not match."""
+    """Re-encode a value in the canonical form for `shape`.
+
+    Raises:
+        DECODE_ERRORS: The value does not match the shape.
+    """
     return dump(decoder_for(wire_type(shape))(data))
 
 
 @lru_cache(maxsize=4_096)
 def wire_type(shape: Shape, is_strict: bool = False) -> Any:
-    """Return a type that decodes the values of a shape without running code of the application.
+    """Return a type that decodes values of `shape` without running application code.
 
-    Its objects encode their attributes in the order of their names, and omit those that have their default. Unknown
-    attributes are dropped. With `is_strict` they are an error, and so are missing ones without a constant default,
-    and dictionaries beyond `Shape.max_keys`.
+    Instances encode their attributes in name order and omit default values. Unknown attributes are dropped. If
+    `is_strict` is true, decoding instead fails on unknown attributes, missing required attributes, and dictionaries
+    larger than `Shape.max_keys`.
     """
     items = tuple(wire_type(each, is_strict) for each in shape.items)
     kind: Any

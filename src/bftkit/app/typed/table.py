@@ -18,17 +18,26 @@ V = TypeVar("V")
 T = TypeVar("T")
 
 FIRST_PAGE, MAX_PAGE = 4, 512
-"""Initial and maximum number of keys fetched per page. Pages start small so that short scans stay cheap."""
+"""Initial and maximum number of keys fetched per page.
+
+Pages start small so that short scans stay cheap.
+"""
 
 _LENGTH = ValueCodec(int, "the length of a table")
 _NO_ROWS = _LENGTH.encode(0)
 
 
 class Scan(TypedDict, total=False):
-    """The options of `Table.items`, `keys` and `values`. Passing None is the same as omitting an option."""
+    """The options of `Table.items`, `keys` and `values`.
+
+    Passing None is the same as omitting an option.
+    """
 
     start: Any
-    """Inclusive lower bound. With tuple keys, `start` and `stop` may be partial tuples."""
+    """Inclusive lower bound.
+
+    With tuple keys, `start` and `stop` may be partial tuples.
+    """
     stop: Any
     """Exclusive upper bound."""
     prefix: Any
@@ -40,7 +49,9 @@ class Scan(TypedDict, total=False):
 
 
 class Table(MutableMapping[K, V]):
-    """A sorted mapping of any size, used as a field of a `Replicated` class. It starts empty.
+    """A sorted mapping of any size, used as a field of a `Replicated` class.
+
+    A table starts empty.
 
     ::
 
@@ -207,7 +218,7 @@ class Table(MutableMapping[K, V]):
             raise TypeError(f"a scan takes start, stop, prefix, reverse and limit, not {unknown[0]}")
         limit = scan.get("limit")
         if limit is not None and operator.index(limit) < 0:
-            raise ValueError("the limit of a scan must not be negative")
+            raise ValueError(f"the limit of a scan must not be negative, but is {limit}")
         bounds = self._keys.bounds(scan.get("start"), scan.get("stop"), scan.get("prefix"))
         return _Cursor(self._state, bounds, sys.maxsize if limit is None else limit, scan.get("reverse", False), result)
 
@@ -244,7 +255,7 @@ class _Cursor(Iterator[Any]):
         self._page: deque[bytes] = deque()
         self._page_size = 0
         self._key_changes = -1
-        """`Rows.key_changes` when the page was fetched."""
+        """The value of `Rows.key_changes` when the current page was fetched."""
 
     def __next__(self) -> Any:
         state = self._state

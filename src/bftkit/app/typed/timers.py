@@ -1,4 +1,7 @@
-"""Scheduled commands of a typed application. They are stored as rows, so commits and snapshots include them."""
+"""Scheduled commands of a typed application.
+
+Timers are stored as rows, so commits and snapshots include them.
+"""
 
 from collections.abc import Callable, Iterator
 from datetime import datetime
@@ -19,7 +22,10 @@ from bftkit.app.typed.values import ValueCodec
 P = ParamSpec("P")
 
 TIMERS_PER_BLOCK = 100
-"""Maximum number of scheduled commands per block. Any others that are due run in the following blocks."""
+"""Maximum number of scheduled commands per block.
+
+Any others that are due run in the following blocks.
+"""
 
 NO_TIMER = 0
 """The timer number returned when nothing was scheduled."""
@@ -58,7 +64,10 @@ class Timers:
         """The `Rows.generation` for which `_next_due_ms` is valid, or None if the timers have changed."""
 
     def next_due_ms(self) -> int | None:
-        """Return the time of the first timer, or None. Call it between transactions."""
+        """Return the due time of the earliest timer, or None if there are no timers.
+
+        Call this method only between transactions.
+        """
         generation = self.state.rows.generation
         if self._looked_at != generation:
             first = self.state.run(self._first, may_write=False)
@@ -69,7 +78,10 @@ class Timers:
         return next(self._by_time.keys(limit=1), None) if self._by_time else None
 
     def take_due(self, time_ms: int) -> Iterator[Timer]:
-        """Remove and yield the due timers. Each removal commits separately, so a failing command is not retried."""
+        """Remove and yield the due timers.
+
+        Each removal commits separately, so a failing command is not retried.
+        """
         for _ in range(TIMERS_PER_BLOCK):
             due_ms = self.next_due_ms()
             if due_ms is None or due_ms > time_ms:
@@ -83,7 +95,10 @@ class Timers:
         return timer
 
     def add(self, due_ms: int, procedure: Procedure, call: bytes) -> int:
-        """Store a timer in the current transaction and return its number. See `schedule` for the errors."""
+        """Store a timer in the current transaction and return its number.
+
+        See `schedule` for the errors.
+        """
         if self.schema.awaits_upgrade(procedure.name):
             return NO_TIMER  # the members with the old program store nothing either
         call = (commands := self.schema.binding().commands).restrict(procedure, call)
@@ -101,11 +116,11 @@ class Timers:
         return number
 
     def names(self) -> set[str]:
-        """Return the names of the commands that are scheduled; this reads all timers."""
+        """Return the names of all scheduled commands, which requires reading every timer."""
         return {decode_plain(_split(timer.call)[0]) for timer in self._by_number.values()}
 
     def remove(self, number: int) -> bool:
-        """Delete a timer in the current transaction; return whether it existed."""
+        """Delete a timer in the current transaction and return whether it existed."""
         timer = self._by_number.get(number)
         if timer is not None:
             self._looked_at = None
@@ -155,13 +170,13 @@ def unschedule(number: int) -> bool:
 
 
 def executing_state() -> ObjectState | None:
-    """Return the rows of the typed command or hook that is running; None in any other code."""
+    """Return the state of the running typed application, or None outside a command or hook."""
     current = current_block.get()
     return current[1].state if current is not None and isinstance(current[1], Timers) else None
 
 
 def executing_schema() -> ActiveSchema | None:
-    """Return the schema of the typed command or hook that is running; None in any other code."""
+    """Return the active schema of the running typed application, or None outside a command or hook."""
     current = current_block.get()
     return current[1].schema if current is not None and isinstance(current[1], Timers) else None
 

@@ -24,7 +24,10 @@ STATE = "__bftkit_state__"
 """Name of the attribute in which each `Replicated` instance stores its `ObjectState`."""
 
 LARGE_FIELD_BYTES = 16_384
-"""A plain field above this size is reported: each command that touches it decodes and encodes all of it."""
+"""Size in bytes above which a plain field triggers a warning.
+
+Large fields are slow, because every command that accesses one decodes and encodes the whole value.
+"""
 
 DATABASE_CALLS = 20
 """Upper bound on the stack frames used by a database read."""
@@ -36,7 +39,7 @@ ReportLargeField = Callable[[str, int], None]
 """Callback that receives the name and size in bytes of an oversized field, once per field."""
 
 _Opened = tuple[Any, ValueCodec, bytes | None]
-"""A value with its codec, and with its default if it is a field."""
+"""A decoded value, its codec, and its encoded default (None for a table row)."""
 _NOTHING_READ = b"", None
 
 
@@ -49,12 +52,15 @@ class ObjectState:
     def __init__(self) -> None:
         self.rows: Rows = Rows()
         self.initial: dict[bytes, bytes | None] | None = None
-        """The rows that the object had when it was given to a node; None before that."""
+        """The instance's rows at the time it was passed to a node, or None if no node has received it yet."""
         self.report_large_field: ReportLargeField = lambda field, size: None
         self.limits: Limits = Limits()
         """The limits of the current or most recent command."""
         self.restricted: dict[ValueCodec, tuple[ValueCodec, bytes | None]] = {}
-        """Maps the codec of each field that is newer than the active schema to the codec and default for writing."""
+        """The codec and default to write with, for each field whose type is newer than the active schema.
+
+        The keys are the fields' own codecs.
+        """
         self.absent_fields: dict[str, bool] = {}
         """The fields absent from the active schema, mapped to True if retired and False if new.
 
@@ -74,13 +80,15 @@ class ObjectState:
         self._last_read: tuple[bytes, bytes | None] = _NOTHING_READ
         self._reported: set[bytes] = set()
         self._large: dict[bytes, int] = {}
-        """Sizes of large fields that are not reported yet."""
+        """Sizes of large fields that have not been reported yet."""
 
     def run(self, function: Callable[..., R], *arguments: Any, may_write: bool, keeps_objects: bool = False) -> R:
-        """Run a function in a new transaction, or in the current one if there is one.
+        """Run `function` in the current transaction, starting a new transaction if necessary.
 
-        With `keeps_objects`, in-place changes to the values it read are saved by the next transaction. Raises
-        StateFailure after a database error, even if the function caught the error.
+        If `keeps_objects` is true, the next transaction saves any in-place changes to the values that were read.
+
+        Raises:
+            StateFailure: A database error occurred, even if `function` caught it.
         """
         rows = self.rows
         with rows.lock:
@@ -133,7 +141,7 @@ class ObjectState:
         self._written, self._indexed, self._last_read = {}, [], _NOTHING_READ
 
     def _drop_absent(self) -> None:
-        """Discard the writes to new fields, which the members with the old program do not make."""
+        """Discard writes to fields outside the active schema, to match members that still run the old program."""
         for key in list(self._written):
             if (field := decode_key(key)[0]) in self.absent_fields:
                 if self.absent_fields[field]:
@@ -149,7 +157,10 @@ class ObjectState:
     # -- within a call ----------------------------------------------------------------------------
 
     def read(self, key: bytes) -> bytes | None:
-        """Return a row's encoded value, or None. In-place changes by the current call are not yet included."""
+        """Return a row's encoded value, or None.
+
+        In-place changes by the current call are not yet included.
+        """
         if key in self._written:
             return self._written[key]
         if key != self._last_read[0]:
@@ -157,7 +168,7 @@ class ObjectState:
         return self._last_read[1]
 
     def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool) -> list[bytes]:
-        """Return keys in order, see `Rows.keys`."""
+        """Return the row keys in a range, in order (see `Rows.keys`)."""
         return self._from_database(self.rows.keys, start, stop, limit, reverse)
 
     def _from_database(self, function: Callable[..., R], *arguments: Any) -> R:
@@ -169,11 +180,14 @@ class ObjectState:
             self.fail(error)
 
     def fail(self, error: BftkitError) -> NoReturn:
-        """Abort the call because this replica's state is unusable. All later calls fail too."""
+        """Abort the call because this replica's state is unusable.
+
+        All later calls fail too.
+        """
         raise StateFailure(self.rows.fail(error))
 
     def require_row(self, key: bytes) -> None:
-        """Fail the state as damaged if a key returned by `keys` has no row."""
+        """Mark the state as damaged if a key returned by `keys` has no row."""
         if self.read(key) is None:
             self.fail(StateDamaged("the key index refers to a missing row"))
 
@@ -201,7 +215,11 @@ class ObjectState:
         return value
 
     def store(self, key: bytes, codec: ValueCodec, value: Any, default: bytes | None = None) -> bool:
-        """Store a copy of a value; return whether the row is new. Raises TypeError if the value has the wrong type."""
+        """Store a copy of a value and return whether the row is new.
+
+        Raises:
+            TypeError: The value has the wrong type.
+        """
         self._require_writable()
         if codec in self.restricted:
             codec, default = self.restricted[codec]
@@ -212,13 +230,16 @@ class ObjectState:
         return self._write(key, data, default)
 
     def delete(self, key: bytes) -> bool:
-        """Delete a row; return whether there was one."""
+        """Delete a row and return whether it existed."""
         self._require_writable()
         self._opened.pop(key, None)
         return self._write(key, None, None)
 
     def _write(self, key: bytes, data: bytes | None, default: bytes | None) -> bool:
-        """Write a row and return whether it was created or deleted. A field equal to its default has no row."""
+        """Write a row and return whether it was created or deleted.
+
+        A field equal to its default has no row.
+        """
         size = 0 if data is None else len(data)
         if size > self.limits.max_row_bytes and decode_key(key)[0] not in self.absent_fields:
             what = f"{'a row of' if default is None else 'the field'} {decode_key(key)[0]}"

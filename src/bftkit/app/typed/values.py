@@ -34,10 +34,14 @@ _MUTABLE = _OBJECTS | types.DictType | types.ListType | types.ByteArrayType | ty
 
 
 class Layout:
-    """Encodes and decodes one annotation, translating between Python attribute names and stored names."""
+    """Encodes and decodes values of one type, translating between Python attribute names and stored names."""
 
     def __init__(self, annotation: Any, title: str, *, is_call: bool = False) -> None:
-        """Raise ConfigurationError, prefixed with `title`, if the annotation is ambiguous."""
+        """Build the layout for `annotation`, using `title` to identify it in errors.
+
+        Raises:
+            ConfigurationError: The annotation is ambiguous or unsupported.
+        """
         self.annotation = annotation
         try:
             self.shape: Shape = shape_of(annotation)
@@ -61,13 +65,16 @@ class Layout:
 
 
 class ValueCodec:
-    """Encodes and decodes the values of one annotation."""
+    """Validates, encodes and decodes values of one annotated type."""
 
     def __init__(self, annotation: Any, title: str, *, is_stored: bool = True) -> None:
-        """Build the codec; raise ConfigurationError, prefixed with `title`, if the type cannot be encoded.
+        """Build the codec for `annotation`, using `title` to identify it in errors.
 
-        With `is_stored`, values must keep their types after a round trip. Otherwise they only have to be valid for the
+        If `is_stored` is true, values must keep their types after a round trip. Otherwise they only have to match the
         annotation.
+
+        Raises:
+            ConfigurationError: The type cannot be encoded.
         """
         require_encodable(annotation, title)
         self._title = title
@@ -84,11 +91,14 @@ class ValueCodec:
         """A scalar type whose values can skip validation, or None."""
         self.layout: Layout = Layout(annotation, title)
         self.decode: Callable[[bytes], Any] = self.layout.decode
-        """Decode a value into a new object; raise `DECODE_ERRORS` if it does not match the annotation."""
+        """Decodes a value into a new object, raising one of `DECODE_ERRORS` on a type mismatch."""
         self._decode_wire = self.layout.decode_wire if self.layout.has_objects else None
 
     def restricted(self, shape: Shape) -> "ValueCodec":
-        """Return a codec that encodes as an earlier shape does: it drops new attributes, and refuses new values."""
+        """Return a codec that is restricted to an earlier `shape` of the type.
+
+        The codec drops attributes and rejects values that were added since.
+        """
         if shape == self.layout.shape:
             return self
         codec = copy_of(self)
@@ -102,20 +112,26 @@ class ValueCodec:
         return self.decode(data)
 
     def encode(self, value: Any) -> bytes:
-        """Encode a value; raise TypeError if it does not match the annotation."""
+        """Encode a value.
+
+        Raises:
+            TypeError: The value does not match the annotation.
+        """
         encode = self.layout.encode
         try:
             data = encode(value)
             if type(value) is self._simple:
                 return data
             if self._may_nest and is_nested_too_deep(data):
-                raise ValueError(f"it is nested more than {MAX_DEPTH} deep")
+                raise ValueError(f"the value is nested more than {MAX_DEPTH} deep")
             copy = self.decode(data)
             if not (self._equality_is_whole and _is_equal(copy, value)):
                 _require_same_types(value, copy, is_strict=self._is_stored)
                 data = encode(copy)  # includes any changes made by `__post_init__`
                 if self._is_stored and encode(self.decode(data)) != data:
-                    raise ValueError("its `__post_init__` would change it each time it is read")
+                    raise ValueError(
+                        "`__post_init__` would change the value each time it is read: make the method idempotent"
+                    )
             if self._has_post_init and self._is_stored:
                 self.decode(data := encode(copy))  # `__post_init__` may have left another type, such as 1.0 for 1
             return dump(copy if self._decode_wire is None else self._decode_wire(data))
@@ -153,15 +169,18 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
     while waiting:
         one, other = waiting.pop()
         if isinstance(one, set | frozenset):
-            raise TypeError("every replica iterates a set in a different order")
+            raise TypeError("every replica iterates a set in a different order: use a sorted list or a dict")
         if not is_strict and _is_object(one) and not _is_object(other):
             # The schema would not describe the object, so a new attribute would change the result's bytes.
-            raise TypeError(f"its annotation does not name the class {type(one).__name__}")
+            raise TypeError(f"the annotation does not name the class {type(one).__name__}")
         inner, inner_copy = contents_of(one), contents_of(other)
         is_alike = isinstance(one, type(other)) if not _is_object(one) else type(one) is type(other)
         is_alike |= isinstance(one, list | tuple) and isinstance(other, list | tuple)
         if is_strict and not is_alike and (type(one), type(other)) != (int, float):
-            raise TypeError(f"{type(one).__name__} would be decoded as {type(other).__name__}")
+            raise TypeError(
+                f"{type(one).__name__} would be decoded as {type(other).__name__}: convert the value or change the "
+                "annotation"
+            )
         if is_strict and len(inner) != len(inner_copy):
             raise TypeError("the value has keys that its type does not declare")
         if _is_object(other) or (isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys()):
@@ -190,7 +209,7 @@ def require_unchanged(sent: Any, arrived: Any) -> None:
 
 
 def _paired_contents(sent: Any, arrived: Any) -> list[tuple[Any, Any]] | None:
-    """Pair each direct child of `sent` with its decoded copy; return None if the values differ at this level."""
+    """Pair each direct child of `sent` with its decoded copy and return None if the values differ at this level."""
     if _is_object(arrived) and (isinstance(sent, dict) or _is_object(sent)):
         given, found = sent if isinstance(sent, dict) else _attributes_of(sent), _attributes_of(arrived)
         return [(item, found[name]) for name, item in given.items()] if given.keys() <= found.keys() else None
@@ -231,7 +250,10 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 def refuse_decimal_nan(value: Any) -> None:
-    """Raise TypeError if a value contains a Decimal NaN. Comparing one can raise, and it can repeat as a key."""
+    """Raise TypeError if a value contains a Decimal NaN.
+
+    NaNs are unsafe because comparing them can raise, and because they allow duplicate dictionary keys.
+    """
     if isinstance(value, Decimal) and value.is_nan():
         raise TypeError("a Decimal argument cannot be NaN")
     for item in contents_of(value):
@@ -240,7 +262,7 @@ def refuse_decimal_nan(value: Any) -> None:
 
 
 def equality_is_whole(annotation: Any) -> bool:
-    """Return whether `==` compares all attributes of all objects in the values of a type."""
+    """Return whether `==` compares every attribute of this type, including those of nested objects."""
     return not any(map(_may_ignore_attributes, _parts(annotation)))
 
 
@@ -280,9 +302,12 @@ def with_defaults(value: Any) -> Any:
 
 
 def type_hints(owner: Any, title: str, names: dict[str, Any] | None = None) -> dict[str, Any]:
-    """Return the annotations of a class or a method; raise ConfigurationError if a name in them is unknown.
+    """Return the annotations of a class or a method.
 
     Names are looked up in the module, and in `names` instead of the body of the class.
+
+    Raises:
+        ConfigurationError: An annotation refers to an undefined name.
     """
     try:
         return get_type_hints(owner, localns=names, include_extras=True)
@@ -316,7 +341,7 @@ def require_encodable(annotation: Any, title: str) -> None:
 
 
 def _parts(annotation: Any) -> Iterator[types.Type]:
-    """Yield the description of a type and of all types in it."""
+    """Yield the msgspec type information for `annotation` and for every type nested in it."""
     waiting: list[Any] = [(types.type_info(annotation), ())]
     while waiting:
         part, around = waiting.pop()

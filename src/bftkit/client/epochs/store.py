@@ -1,4 +1,4 @@
-"""Store the newest verified epoch in the client's directory, so that the next run does not trust an earlier one."""
+"""Persist verified epochs in the client's directory, so that a restarted client does not trust an older epoch."""
 
 import logging
 from collections.abc import Sequence
@@ -23,7 +23,10 @@ class EpochStore:
     """Appends verified epochs to a `chain.json` file, which several processes may share."""
 
     def __init__(self, path: Path, first: Genesis, links: Sequence[EpochTransition], book: AddressBook | None) -> None:
-        """`links` is the list to which the client appends the transitions that it verifies."""
+        """Create a store for the chain file at `path`.
+
+        The client appends each verified transition to `links`, and the store saves it from there.
+        """
         self._path = path
         self._first = first
         self._links = links
@@ -32,7 +35,7 @@ class EpochStore:
         self._changed = anyio.Event()
 
     def on_epoch(self) -> None:
-        """Schedule a save of the new transitions."""
+        """Schedule a save of the new epoch transitions."""
         self._changed.set()
 
     async def run(self) -> None:
@@ -47,7 +50,10 @@ class EpochStore:
             await self.save()
 
     async def save(self) -> None:
-        """Write any unsaved transitions. A failure is only logged, since the client still has them in memory."""
+        """Write any unsaved epoch transitions.
+
+        A failure is only logged, since the client still has them in memory.
+        """
         links = tuple(self._links)
         if len(links) == self._stored:
             return

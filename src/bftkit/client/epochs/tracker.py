@@ -35,16 +35,22 @@ from bftkit.protocol.reconfig.lease import EpochLease
 from bftkit.protocol.wire.auth import verify
 
 POLL_S = 0.1
-"""Pause before members that have not sent their epoch history are polled again; some may still be starting."""
+"""Initial delay in seconds before polling members again for their epoch history.
+
+Polls are repeated because some members may still be starting.
+"""
 
 LONGEST_POLL_S = 1.0
-"""Maximum polling interval. The interval doubles after each unanswered poll."""
+"""Maximum polling interval.
+
+The interval doubles after each unanswered poll.
+"""
 
 RELAY_AFTER_S = 0.4
-"""Once the polling interval exceeds this value, the client also asks members to relay confirmations."""
+"""Polling interval in seconds above which the client also asks members to relay epoch confirmations."""
 
 SETTLE_S = 0.5
-"""How long a tool waits for the histories of all members."""
+"""Maximum time in seconds to wait for the epoch histories of all members."""
 
 FollowMembers = Callable[[Sequence[Member], Sequence[int]], None]
 """Callback that receives a new epoch's members and the indices whose member or key changed."""
@@ -75,7 +81,9 @@ class EpochTracker:
         links: Sequence[EpochTransition] = (),
         observer: Member | None = None,
     ) -> None:
-        """Start from the first genesis and the known transitions. Without a genesis, `quorum` never changes.
+        """Start from the first genesis and the known transitions.
+
+        Without a genesis, `quorum` never changes.
 
         `on_quorum` is called when the thresholds change, and `on_members` when the membership changes. A trusted
         `observer` replaces the members in every epoch.
@@ -85,7 +93,7 @@ class EpochTracker:
         self._on_quorum = on_quorum
         self._on_members = on_members
         self.genesis = genesis
-        """Genesis of the first epoch; None if the client cannot follow epochs."""
+        """Genesis of the first epoch, or None if the client cannot follow epochs."""
         self.links: list[EpochTransition] = list(links)
         """All verified epoch transitions since the genesis."""
         self._newest = links[-1].genesis() if links else genesis
@@ -99,16 +107,22 @@ class EpochTracker:
         self._due: set[int] = set()
         """Members to poll immediately."""
         self._relayed = Counter[int]()
-        """How many relayed confirmations each member may still send. Each costs a verification."""
+        """Number of epoch confirmations that each member may still relay.
+
+        The number is limited because each confirmation costs a signature verification.
+        """
         self._connected: set[int] = set()
         self._unreachable: set[int] = set()
         self._confirmed: set[int] = set()
-        """Connected members that know of no later epoch than this client."""
+        """Connected members whose latest epoch is not newer than this client's."""
         self._unresponsive: set[int] = set()
-        """Members that timed out in `wait_until_known`. The next call does not wait for them."""
+        """Members that timed out in `wait_until_known`.
+
+        The next call does not wait for them.
+        """
         self._changed = anyio.Event()
         self.quorum: Quorum = self._thresholds()
-        """The thresholds for replies."""
+        """The reply thresholds for the latest known epoch."""
         lease.enter_epoch(len(links), self.quorum.quorum)
 
     def is_crash_tolerant(self) -> bool:
@@ -121,7 +135,7 @@ class EpochTracker:
         return Quorum.of(self._newest.config.fault_model, len(self._members))
 
     def _update(self) -> None:
-        """Recompute the thresholds, and wake all waiting tasks."""
+        """Recompute the reply thresholds and wake all waiting tasks."""
         quorum = self._thresholds()
         if quorum != self.quorum:
             self.quorum = quorum
@@ -138,7 +152,10 @@ class EpochTracker:
         self._update()
 
     def on_down(self, replica: int) -> None:
-        """Record that a member is unreachable; it has to confirm the epoch again when it returns."""
+        """Record that a member is unreachable.
+
+        The member must confirm the epoch again when it reconnects.
+        """
         self._unreachable.add(replica)
         self._connected.discard(replica)
         self._confirmed.discard(replica)
@@ -147,7 +164,11 @@ class EpochTracker:
         self._update()
 
     def on_history(self, replica: int, answer: AdminResponse) -> None:
-        """Verify and apply a member's epoch history; raise `MalformedMessage` if the chain is invalid."""
+        """Verify and apply a member's epoch history.
+
+        Raises:
+            MalformedMessage: The chain is invalid.
+        """
         newest = self._newest
         if newest is None or answer.refusal is not None:
             return
@@ -184,14 +205,18 @@ class EpochTracker:
                 self._due.add(replica)
 
     def on_confirmation(self, replica: int, answer: AdminResponse) -> None:
-        """Count a confirmation that a member has relayed; raises `MalformedMessage` if it is forged."""
+        """Count an epoch confirmation that a member has relayed.
+
+        Raises:
+            MalformedMessage: The confirmation is malformed or forged.
+        """
         if self._newest is None or answer.refusal is not None or self._relayed[replica] <= 0:
             return
         self._relayed[replica] -= 1
         message, members = CONFIRMATIONS.decode(answer.body), self._newest.config.membership()
         if message.epoch == self.epoch:
             if not message.is_signed(members, self._newest.domain(), verify):
-                raise MalformedMessage("the signature of an epoch confirmation is not valid")
+                raise MalformedMessage(f"the signature of an epoch confirmation is not valid for epoch {message.epoch}")
             self.gate.lease.add(self._members.index(members.members[message.signer]), message.nonce)
             self._update()
 
@@ -216,7 +241,7 @@ class EpochTracker:
                 indices.difference_update(changed)
 
     async def poll(self, send: Callable[[int, AdminRequest], bool]) -> None:
-        """Request the epoch history and confirmations whenever they are needed; runs until cancelled."""
+        """Request epoch histories and confirmations as needed, until cancelled."""
         lease, renewals, reminders = self.gate.lease, _Backoff(), _Backoff()
         while self._newest is not None:
             changed, now, relays = self._changed, self._clock.now_ms(), False
@@ -247,11 +272,11 @@ class EpochTracker:
 
     @property
     def epoch(self) -> int | None:
-        """Return the newest known epoch; None if the client cannot follow epochs."""
+        """Return the newest known epoch, or None if the client cannot follow epochs."""
         return None if self._newest is None else self._newest.config.epoch
 
     def is_in(self, epoch: int | None) -> bool:
-        """Return whether an epoch is still the newest known one."""
+        """Return whether `epoch` is still the latest known epoch."""
         return self.epoch == epoch
 
     async def wait_until_known(self, *, by_all: bool = True) -> None:

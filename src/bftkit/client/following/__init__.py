@@ -1,1 +1,4 @@
-"""Subscriptions to blocks, events and query results, for clients and nodes. Start with `subscriptions.py`."""
+"""Subscriptions to blocks, events and query results, for clients and nodes.
+
+Start with `subscriptions.py`.
+"""

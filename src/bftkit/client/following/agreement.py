@@ -1,8 +1,10 @@
-"""Decide which blocks a subscriber accepts and when it stops waiting (decision 0075). Sans-I/O.
+"""Decide which blocks a subscriber accepts and when it stops waiting (decision 0075).
 
 A block summary is accepted once f + 1 members list it at the same height. At least one of them is correct, so f faulty
 members cannot forge a block. Nor can they hide one, because the subscriber asks all members and accepts only
 consecutive heights.
+
+This module performs no I/O.
 """
 
 import math
@@ -20,7 +22,10 @@ MORE_BLOCKS_S = 0.25
 LAST_MEMBERS_S = 1.0
 """Seconds to wait for the remaining members once a quorum lacks the next block."""
 DOUBT_S = 10.0
-"""Seconds to wait once f + 1 members lack the next block. Possibly only one correct member skipped it."""
+"""Seconds to wait once f + 1 members lack the next block.
+
+The wait is long because f of them may be lying, in which case other members may still have the block.
+"""
 
 
 class BlockVerdict(msgspec.Struct, frozen=True):

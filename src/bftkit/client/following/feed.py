@@ -21,7 +21,10 @@ from bftkit.core.epoch import Genesis
 from bftkit.errors import HistoryLost, HistoryTrimmed, Rejected
 
 BODIES_S = 1.0
-"""Initial timeout for one `GetBodies` request. It doubles whenever no member delivers in time."""
+"""Initial timeout for one `GetBodies` request.
+
+The timeout doubles whenever no member delivers in time.
+"""
 LONGEST_BODIES_S = 32.0
 
 
@@ -31,13 +34,20 @@ class Feed:
     def __init__(
         self, queries: AdminQueries, send: SendQuery, require_open: Callable[[], object], first: Genesis | None = None
     ) -> None:
-        """`require_open` raises NotReady once the owner is closed; `first` is the genesis of epoch 0, if known."""
+        """Create a feed that sends its requests through `queries`.
+
+        `require_open` must raise NotReady once the client or node is closed. `first` is the genesis of epoch 0, if
+        known.
+        """
         self._start = None if first is None else first.start.height
         self._queries = queries
         self._send = send
         self._require_open = require_open
         self._spent_s = defaultdict[int, float](float)
-        """Total download time per member. The member with the lowest total is asked next, which avoids slow members."""
+        """Total download time per member.
+
+        The member with the lowest total is asked next, which avoids slow members.
+        """
 
     def refuse_later_generation(self, after: int) -> None:
         """Raise HistoryLost if the height belongs to a later generation, according to the local genesis."""
@@ -45,7 +55,10 @@ class Feed:
             raise HistoryLost(after + 1, self._start + 1, block_count(self._start))
 
     async def blocks_after(self, after: int, most: int = MAX_SUMMARIES) -> list[tuple[BlockSummary, bytes]]:
-        """Wait for at least one new block and return summaries with bodies. See `Subscriptions.blocks` for errors."""
+        """Wait for at least one new block and return summaries with bodies.
+
+        See `Subscriptions.blocks` for errors.
+        """
         self.refuse_later_generation(after)
         timeout = BODIES_S
         while True:
@@ -84,7 +97,11 @@ class Feed:
             await anyio.sleep(MAX_RETRY_S)
 
     async def _bodies(self, member: int, summaries: Sequence[BlockSummary], timeout: float) -> list[bytes]:
-        """Download block bodies from one member; return an empty list on a timeout or a digest mismatch."""
+        """Download block bodies from one member.
+
+        Returns:
+            The bodies, or an empty list after a timeout or a digest mismatch.
+        """
         data, ends = bytearray(), list(accumulate(summary.body_bytes for summary in summaries))
         while len(data) < ends[-1]:
             request = GetBodies(summaries[0].header.height, len(data), min(BODIES_BYTES, ends[-1] - len(data)))
@@ -100,7 +117,10 @@ class Feed:
         return bodies if is_intact else []
 
     async def await_change(self, query: bytes, answer: bytes) -> None:
-        """Wait until a correct member's answer to a query differs from `answer`. Its answer may be an older one."""
+        """Wait until a correct member's answer to a query differs from `answer`.
+
+        If that member is lagging, the differing answer may be older than `answer`.
+        """
         queries, request = self._queries, AwaitChange(query, sha256(answer).digest())
         await queries.gather(
             request, self._send, self._require_open, lambda some: 0 if len(some) >= queries.quorum.weak else math.inf

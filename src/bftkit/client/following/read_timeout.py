@@ -1,4 +1,7 @@
-"""An adaptive timeout for retried reads. With a fixed timeout, a slow read would never succeed."""
+"""An adaptive timeout for retried reads.
+
+With a fixed timeout, a slow read would never succeed.
+"""
 
 import logging
 import math
@@ -27,7 +30,7 @@ _log = logging.getLogger("bftkit")
 class ReadTimeout:
     """A timeout of twice the last attempt's duration, between `shortest_s` and `LONGEST_S`.
 
-    Failures never shorten it.
+    Failures never shorten the timeout.
     """
 
     def __init__(self, shortest_s: float = 5.0) -> None:
@@ -36,7 +39,10 @@ class ReadTimeout:
 
     @contextmanager
     def attempt(self) -> Iterator[float]:
-        """Yield the timeout in seconds for one attempt, and measure its duration. Exceptions propagate."""
+        """Yield the timeout in seconds for one attempt, and measure its duration.
+
+        Exceptions propagate.
+        """
         began, least_s = anyio.current_time(), self._next_s
         self._warn_at = min(self._warn_at, began + WARN_S)
         try:

@@ -27,7 +27,10 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.5
-"""Backoff range for a watch whose answer is unchanged. A lagging member would otherwise cause a busy loop."""
+"""Backoff range for a watch whose answer is unchanged.
+
+Without a backoff, a lagging member would cause a busy loop.
+"""
 
 _decode_body = msgspec.msgpack.Decoder(BlockBody).decode
 
@@ -87,7 +90,11 @@ class Subscriptions(Routed, ABC):
 
     @abstractmethod
     def _feed(self) -> Feed:
-        """Return the feed; raise NotReady unless this object is open."""
+        """Return the subscription feed.
+
+        Raises:
+            NotReady: The client or node is not open.
+        """
 
     @abstractmethod
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
@@ -168,7 +175,9 @@ class Subscriptions(Routed, ABC):
                 yield block
 
     async def emitted(self, kind: type[R], *, after: int = 0) -> AsyncGenerator[R, None]:
-        """Follow the events of one type. This raises the same exceptions as `blocks`.
+        """Follow the events of one type.
+
+        This raises the same exceptions as `blocks`.
 
         A program that must resume after a restart needs heights, and should use `blocks` with `Block.emitted`.
 

@@ -1,1 +1,4 @@
-"""Node status reports and cluster diagnosis. Start with `node_status.py`."""
+"""Node status reports and cluster diagnosis.
+
+Start with `node_status.py`.
+"""

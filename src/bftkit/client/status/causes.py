@@ -24,9 +24,9 @@ class Cause(NamedTuple):
     """A problem found in a cluster."""
 
     text: str
-    """A human-readable clause that leads with the problem."""
+    """A human-readable description that starts with the problem."""
     members: tuple[str, ...]
-    """The members that this problem prevents from voting; may be empty."""
+    """The members that this problem prevents from voting, if any."""
 
 
 class Diagnosis(NamedTuple):
@@ -52,7 +52,10 @@ class Survey:
         self.running: dict[str, NodeStatus] = {status.id: status for status in self.answering if status.frozen is None}
         """The members that answer and are not frozen."""
         self.stalls: dict[str, str] = {name: status.stall for name, status in self.running.items() if status.stall}
-        """Stall reasons by member name. A member with a blocked event loop sends the reason instead of its status."""
+        """Stall reasons by member name.
+
+        A member with a blocked event loop sends the reason instead of its status.
+        """
         self.stalls |= {status.id: status.error for status in self.silent if status.cause is Silence.STALLED}
         heard = {peer for status in self.running.values() for peer in set(status.peers) - set(status.silent_peers)}
         self.heard: set[str] = {each.id for each in self.silent if each.id in heard and each.id not in self.stalls}
@@ -72,7 +75,7 @@ class Survey:
 
 
 def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
-    """Diagnose whether a cluster can make progress and, if not, why; `statuses` has one entry per member."""
+    """Diagnose whether a cluster can make progress, given one status per member."""
     survey = Survey(statuses)
     found = [cause for find in FINDERS for cause in find(survey)]
     # The sort is stable, so the order of `FINDERS` holds within both groups.
@@ -95,7 +98,10 @@ def diagnose(statuses: Sequence[NodeStatus | SilentNode]) -> Diagnosis:
 
 
 def tolerance_in(statuses: Sequence[NodeStatus | SilentNode]) -> Tolerance | None:
-    """Return the most advanced tolerance that a correct member reports; None if too few members answer to tell."""
+    """Return the most up-to-date fault tolerance report that a correct member supports.
+
+    The result is None if too few members respond.
+    """
     survey = Survey(statuses)
     reports = sorted(
         (status.tolerance for status in survey.answering if status.tolerance is not None),
@@ -156,7 +162,10 @@ def grouped(values: Iterable[tuple[str, K]]) -> dict[K, list[str]]:
 
 
 def _different_states(survey: Survey) -> Iterator[Cause]:
-    """Report divergence in which no state has a quorum, naming the members outside the largest group if possible."""
+    """Report that the members' states have diverged so that no state has a quorum.
+
+    If possible, the report names the members that differ from the most common state.
+    """
     stopped = {name: status for name, status in survey.running.items() if status.different_states}
     if not stopped:
         return
@@ -230,7 +239,10 @@ def _cut_off(survey: Survey) -> Iterator[Cause]:
 
 
 def _catching_up(survey: Survey) -> Iterator[Cause]:
-    """Report members that are catching up. They may vote, but cannot answer clients or sign checkpoints."""
+    """Report members that are catching up.
+
+    They may vote, but cannot answer clients or sign checkpoints.
+    """
     for name, status in survey.running.items():
         if status.activity is not None and status.activity.code in CATCHING_UP and not status.awaits_confirmation:
             yield Cause(f"{name} is still catching up ({status.activity.text})", ())
@@ -266,9 +278,9 @@ def _silent(survey: Survey) -> Iterator[Cause]:
 
 
 def _unconfirmed(survey: Survey, causes: Sequence[Cause]) -> Iterator[Cause]:
-    """Report members that have started but do not vote yet.
+    """Report members that have started but are not voting yet.
 
-    This is listed last because it is a symptom or transient.
+    This cause is listed last, because it is either transient or a symptom of another problem.
     """
     named = {name for cause in causes for name in cause.members}
     waiting = [status for name, status in survey.running.items() if status.awaits_confirmation and name not in named]
@@ -319,7 +331,11 @@ def _frozen_members(survey: Survey) -> list[NodeStatus]:
 
 
 def _cut_off_members(survey: Survey) -> dict[str, tuple[str, str]]:
-    """Map each member that lacks a quorum and a connection to a running peer to ("refused" or "cut off", reason)."""
+    """Find the members that cannot reach a quorum and are disconnected from a running peer.
+
+    Returns:
+        A label ("refused" or "cut off") and a reason for each such member, by name.
+    """
     found: dict[str, tuple[str, str]] = {}
     for name, status in survey.running.items():
         # A missing connection is ascribed to the end that has fewer peers.

@@ -15,7 +15,10 @@ from bftkit.protocol.reconfig.tolerance import Tolerance
 
 
 class GroupRow(msgspec.Struct, frozen=True, kw_only=True):
-    """Summary of one group. Engine, epoch and height are null if no member answers."""
+    """Summary of one group.
+
+    Engine, epoch and height are null if no member answers.
+    """
 
     group: int
     health: Literal["healthy", "degraded", "no_quorum"]
@@ -24,12 +27,12 @@ class GroupRow(msgspec.Struct, frozen=True, kw_only=True):
     tolerates: int
     """How many more members can fail without the group losing its quorum."""
     tolerance: Tolerance | None
-    """The group's current Byzantine fault tolerance; null if too few members answer."""
+    """The group's current Byzantine fault tolerance, or null if too few members answer."""
     engine: str | None
     epoch: int | None
     height: int | None
     leader: str | None
-    """The leader's name; null if there is no quorum or leaders rotate."""
+    """The leader's name, or null if there is no quorum or leaders rotate."""
     leaders_rotate: bool
     members: list[str]
     answering: list[str]
@@ -45,7 +48,7 @@ class MachineRow(msgspec.Struct, frozen=True):
 
 
 def group_row(group: int, statuses: Sequence[NodeStatus | SilentNode]) -> GroupRow:
-    """Summarize a group; `statuses` has one entry per member."""
+    """Summarize a group, given one status per member."""
     survey, diagnosis = Survey(statuses), diagnose(statuses)
     answering = survey.answering
     kinds = [(status.engine, status.epoch, status.view_for_each_position) for status in answering]

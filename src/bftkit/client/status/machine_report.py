@@ -23,10 +23,10 @@ class MachineReport(msgspec.Struct, frozen=True, kw_only=True):
     host: LongText
     """A digest that identifies the machine, even across containers."""
     failure_domain: LongText
-    """The node's `failure_domain` setting; empty if unset."""
+    """The node's `failure_domain` setting, or empty if unset."""
     certificate_days: Integer | None
-    """Whole days until the certificate in use expires; None without TLS."""
+    """Whole days until the certificate in use expires, or None without TLS."""
     max_log_bytes: Integer | None
-    """The node's `max_log_bytes` setting; None if it is automatic."""
+    """The node's `max_log_bytes` setting, or None if it is automatic."""
     disk: DiskUse | None
-    """Disk usage; None if the node does not measure it."""
+    """Disk usage, or None if the node does not measure it."""

@@ -25,7 +25,10 @@ Outcome = Literal["certified", "frozen", "other"]
 
 
 class Stage(msgspec.Struct, frozen=True, kw_only=True):
-    """Statistics for one pipeline stage. All but `depth` are totals since startup; None means not measured."""
+    """Statistics for one pipeline stage.
+
+    All values except `depth` are totals since startup. A value is None if it is not measured.
+    """
 
     name: LongText
     """The stage's name, such as "workers"."""
@@ -42,13 +45,16 @@ class Stage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FirstDifference(msgspec.Struct, frozen=True, kw_only=True):
-    """The earliest divergence of a frozen node's state; `str` returns a sentence for operators."""
+    """The earliest divergence of a frozen node's state.
+
+    `str()` describes the divergence in one sentence.
+    """
 
     outcome: Outcome | Literal["unknown"]
     first_height: Integer = 0
     """Lowest height at which the divergence may have begun."""
     last_height: Integer = 0
-    """Highest height at which the divergence may have begun; often equal to `first_height`."""
+    """Highest height at which the divergence may have begun, which is often equal to `first_height`."""
     key: LongText | None = None
     """The first differing key, if the state machine has `digests`."""
     problem: LongText = ""
@@ -68,7 +74,10 @@ class FirstDifference(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Freeze(msgspec.Struct, frozen=True, kw_only=True):
-    """Why a node is frozen: its state has diverged, or its disk was rolled back (`forgot`)."""
+    """Details of why a node is frozen.
+
+    Either the node's state has diverged or, if `forgot` is set, its disk was rolled back.
+    """
 
     forgot: bool = False
     """Whether the log lacks votes that the node has cast."""
@@ -77,7 +86,7 @@ class Freeze(msgspec.Struct, frozen=True, kw_only=True):
     records: Integer | None = None
     """Number of records that the incarnation in `life` had written."""
     position: Integer | None = None
-    """The position at which the state differs from the certified one."""
+    """The log position at which the node's state differs from the certified state."""
     height: Integer | None = None
     state_root: LongText | None = None
     certified_state_root: LongText | None = None
@@ -98,7 +107,10 @@ class AuditHead(msgspec.Struct, frozen=True):
 
 
 class Versions(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's release, protocol and file format versions; `str` formats them on one line."""
+    """A node's release, protocol and file format versions.
+
+    `str()` formats the versions on one line.
+    """
 
     release: LongText
     protocol: Integer
@@ -140,27 +152,27 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     view: Integer
     """The engine's view, term or round."""
     mode: LongText
-    """The engine's current mode, in a word or two; "frozen" for a frozen node."""
+    """A short name for the engine's current mode, or "frozen" if the node is frozen."""
     leader: LongText | None
     """The leader backed by a quorum, as of the last `LeaderChanged` event."""
     activity: Activity | None = None
-    """What the node is doing while it is not ready; None once it can serve reads."""
+    """What the node is doing while it is not ready, or None once it can serve reads."""
     tolerance: Tolerance | None = None
     """The Byzantine faults that the group tolerates right now, as far as this node knows."""
     position: Integer
-    """Last decided position of the log."""
+    """The last decided log position."""
     height: Integer
     """Height of the last decided batch."""
     applied: Integer
     """Height of the last executed batch, to which `state_root` and `sessions_root` refer."""
     stable: Integer
-    """Position of the last certified checkpoint."""
+    """Log position of the last certified checkpoint."""
     state_root: LongText
     sessions_root: LongText
     quorum: Integer
     """Number of members needed for a decision."""
     waiting_for: LongText | None
-    """What must happen before the next commit; None if nothing is pending."""
+    """What must happen before the next commit, or None if nothing is pending."""
     waiting_on: Names
     """Members whose messages the node is waiting for."""
     peers: Names
@@ -195,14 +207,17 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The most recently refused connections."""
     insecure: bool | None
     tls: bool | None
-    """Whether connections use TLS; None if the node does not use a network."""
+    """Whether connections use TLS, or None if the node does not use a network."""
     frozen: Freeze | None
     stall: LongText | None = None
-    """The disk sync or command that has been stuck for several seconds. The roots are empty if it blocks them."""
+    """The disk sync or command that has been stuck for several seconds.
+
+    If the stall prevents computing them, `state_root` and `sessions_root` are empty.
+    """
     stalled_command: tuple[Integer, Integer] | None = None
     """Height and index of the stuck command, if a command caused the stall."""
     silent_peers: Names = ()
-    """Connected members that have not answered for seconds."""
+    """Connected members that have not answered for several seconds."""
     fault_model: FaultModel = FaultModel.BYZANTINE
     """The faults that the engine tolerates."""
     view_for_each_position: bool = False
@@ -212,15 +227,15 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     deciding_ms: Integer = 0
     """Total time from creation to decision for the batches in `decided_batches`."""
     signer: LongText | None = None
-    """The remote signer's state: "ready", "silent" or "refusing"; None if the node holds its own key."""
+    """The remote signer's state ("ready", "silent" or "refusing"), or None if the node holds its own key."""
     signer_problem: LongText | None = None
-    """Why the signer is not ready."""
+    """Why the remote signer is not ready."""
     signer_refusals: Integer = 0
-    """Number of statements that the signer's guard has refused since the node started."""
+    """Number of statements that the signer's double-signing guard has refused since the node started."""
     generation: Integer = 0
-    """Increases with each restore from a backup; 0 if the cluster was never restored."""
+    """The cluster's generation, which starts at 0 and increases with each restore from a backup."""
     time_ahead_ms: Integer = 0
-    """How far the agreed time is ahead of the node's clock; 0 if it is not ahead."""
+    """Milliseconds by which the agreed time is ahead of the node's clock, or 0 if it is not ahead."""
 
 
 class Silence(StrEnum):
@@ -244,4 +259,4 @@ class SilentNode(msgspec.Struct, frozen=True):
     """A human-readable description of the failure."""
     cause: Silence = Silence.OTHER
     stalled_command: tuple[int, int] | None = None
-    """Height and index of the command that does not return, if that is why the node is stalled."""
+    """Height and index of the stuck command, if a command caused the stall."""
