@@ -148,7 +148,7 @@ def test_a_forked_child_is_refused_and_closes_nothing(either):
         either.close()
         os._exit(0)
     assert os.waitpid(child, 0)[1] == 0
-    assert os.read(reader, 200).endswith(b"belongs to the parent process; open another one in this process")
+    assert os.read(reader, 200).endswith(b"belongs to the parent process; open a new instance in this process")
     os.close(reader)
     os.close(writer)
     assert either.submit(b"0").result

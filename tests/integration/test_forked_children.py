@@ -94,7 +94,7 @@ async def test_a_child_cannot_use_the_client_of_its_parent_but_its_own(tmp_path,
         writer.close()
         with anyio.fail_after(HANG_S):
             refusal, value = await anyio.to_thread.run_sync(reader.recv, abandon_on_cancel=True)
-        assert refusal == "this client belongs to the parent process; open another one in this process"
+        assert refusal == "this client belongs to the parent process; open a new instance in this process"
         assert value == b"2"
         # The child has not disturbed the connections of its parent.
         assert result(await client.query(get(b"k"))).value == b"2"

@@ -104,7 +104,7 @@ def test_windows_stores_the_files_of_a_client(windows):
 def test_windows_refers_to_wsl_for_the_rest(windows):
     windows("testnet new net --replicas 1 --engine raft")
     for line in ("demo", "up net", "node run net/n0", "doctor net", "bench run --engine raft --seconds 1"):
-        assert windows(line, code=2).endswith("needs Linux or macOS, so on Windows use WSL\n")
+        assert windows(line, code=2).endswith("needs Linux or macOS; on Windows, use WSL\n")
     program = (
         "import bftkit.batteries.dictionary\ntry: bftkit.Node.open('net/n0', bftkit.batteries.dictionary.Dict())\n"
     )

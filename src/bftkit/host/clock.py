@@ -6,7 +6,10 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """A node's source of time. The simulator provides a virtual clock, and applications can supply their own."""
+    """A node's source of time.
+
+    The simulator provides a virtual clock, and applications can supply their own.
+    """
 
     def now_ms(self) -> int:
         """Read the monotonic clock, which drives timers.
@@ -26,7 +29,10 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The operating system's clocks. Setting the system time does not affect `now_ms`."""
+    """The operating system's clocks.
+
+    Setting the system time does not affect `now_ms`.
+    """
 
     def now_ms(self) -> int:
         """Read the system's monotonic clock.

@@ -16,13 +16,19 @@ from typing import Any
 from bftkit.errors import ApplicationError, BftkitError
 
 MAX_REPEATS, REPEATS_S = 10, 60.0
-"""A message is logged at most `MAX_REPEATS` times in `REPEATS_S` seconds. Additional repeats are only counted."""
+"""A message is logged at most `MAX_REPEATS` times in `REPEATS_S` seconds.
+
+Additional repeats are only counted.
+"""
 MAX_DISTINCT = 1_000
 """Maximum number of distinct messages that the rate limiter tracks."""
 
 _NUMBER = re.compile(r"(?<![\w-])\d+")
 _ATTRIBUTES = {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"}
-"""The standard attributes of a log record. Any other attribute is a field of the logged event."""
+"""The standard attributes of a log record.
+
+Any other attribute is a field of the logged event.
+"""
 
 
 def log_event(
@@ -34,7 +40,10 @@ def log_event(
     error: BaseException | None = None,
     **fields: Any,
 ) -> None:
-    """Log a node event with a machine-readable name (`event`), a message (`detail`) and the traceback of `error`."""
+    """Log a structured node event.
+
+    `event` is the machine-readable name and `detail` is the message. If `error` is given, its traceback is included.
+    """
     if logger.isEnabledFor(level):
         extra = {"event": event, "node": node, "detail": str(detail), **fields}
         logger.log(level, "%s: %s", node, extra["detail"], extra=extra, exc_info=error)
@@ -47,7 +56,9 @@ def defect_in(error: BaseException) -> BaseException | None:
 
 
 class JsonLines(logging.Formatter):
-    """Formats each record as one line of JSON with the keys `time`, `event`, `level` and `detail`, and its fields.
+    """Formats each log record as one line of JSON.
+
+    The line has the keys `time`, `event`, `level` and `detail`, plus the record's extra fields.
 
     Records from other libraries or from the application get the event name "log" and a `logger` field.
     """

@@ -45,9 +45,13 @@ _MACOS_OPEN_MAX = 10_240  # sys/syslimits.h
 
 
 def require_posix(feature: str) -> None:
-    """Raise `ConfigurationError` on Windows, with the advice to use WSL for `feature`."""
+    """Check that the operating system is Linux or macOS.
+
+    Raises:
+        ConfigurationError: The system is Windows. The message recommends WSL for `feature`.
+    """
     if _WINDOWS:
-        raise ConfigurationError(f"{feature} needs Linux or macOS, so on Windows use WSL")
+        raise ConfigurationError(f"{feature} needs Linux or macOS; on Windows, use WSL")
 
 
 def use_utf8_streams() -> None:
@@ -61,7 +65,9 @@ def use_utf8_streams() -> None:
 
 
 def sync_file(descriptor: int, *, metadata: bool = False) -> None:
-    """Make the content and size of an open file durable, and with `metadata` also its other attributes.
+    """Make the content and size of an open file durable.
+
+    If `metadata` is true, the file's other attributes are synced too.
 
     On macOS, `fsync` leaves the data in the drive's cache, where a power failure would lose a vote that was already
     sent. This function uses `F_FULLFSYNC` there, and never falls back to a weaker call.
@@ -78,7 +84,13 @@ def sync_file(descriptor: int, *, metadata: bool = False) -> None:
 
 
 def sync_directory(path: str) -> None:
-    """Make the entries of a directory durable, or raise `OSError`. Does nothing on Windows, which lacks the call."""
+    """Make the entries of a directory durable.
+
+    This function does nothing on Windows, which cannot sync directories.
+
+    Raises:
+        OSError: The sync failed.
+    """
     if not _WINDOWS:
         with _opened_directory(path) as descriptor:
             sync_file(descriptor, metadata=True)
@@ -94,7 +106,11 @@ def _opened_directory(path: str | Path) -> Iterator[int]:
 
 
 def try_lock(descriptor: int, *, shared: bool = False) -> None:
-    """Lock an open file until it is closed, or raise `BlockingIOError` if it is already locked (POSIX only)."""
+    """Lock an open file until the file is closed (POSIX only).
+
+    Raises:
+        BlockingIOError: The file is already locked.
+    """
     fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
@@ -117,7 +133,10 @@ def directory_lock(path: Path) -> Iterator[None]:
 
 
 def rename_over(source: Path, target: Path) -> None:
-    """Replace `target` with `source`. Windows refuses while a reader has `target` open, so retry there for a second."""
+    """Replace `target` with `source`.
+
+    On Windows the rename is retried for one second, because it fails while a reader has `target` open.
+    """
     for _ in range(50 if _WINDOWS else 0):
         with suppress(PermissionError):
             source.replace(target)
@@ -127,7 +146,10 @@ def rename_over(source: Path, target: Path) -> None:
 
 
 def copy_permissions(status: os.stat_result, path: Path) -> None:
-    """Give a file the mode in `status` and, if this user is allowed to, the owner and group."""
+    """Apply the mode in `status` to a file.
+
+    The owner and group are applied too, if the current user is allowed to change them.
+    """
     if not _WINDOWS:
         with suppress(PermissionError):
             os.chown(path, status.st_uid, status.st_gid)
@@ -135,12 +157,15 @@ def copy_permissions(status: os.stat_result, path: Path) -> None:
 
 
 def private_file_problem(path: Path, status: os.stat_result) -> tuple[str, str] | None:
-    """Return why a file that holds a secret is not private and the command that fixes it, or None if it is private.
+    """Check the owner and permissions of a file that holds a secret.
 
     The file must belong to this user or to root, and other users must have no access. Its group may read it if root
     owns it or if it is read-only, because container platforms mount secrets that way.
 
     Every file passes on Windows: modes are meaningless there, and access control lists are not inspected.
+
+    Returns:
+        An error message and a shell command that fixes the problem, or None if the file is private.
     """
     if _WINDOWS:
         return None
@@ -169,7 +194,10 @@ def file_system(path: Path) -> str:
 
 
 def open_file_limits() -> tuple[int, int]:
-    """Return the soft and hard limits on open files. `sys.maxsize` means unlimited."""
+    """Return the soft and hard limits on open files.
+
+    `sys.maxsize` means unlimited.
+    """
     soft, hard = (-1, -1) if _WINDOWS else resource.getrlimit(resource.RLIMIT_NOFILE)
     return (sys.maxsize if soft < 0 else soft), (sys.maxsize if hard < 0 else hard)
 
@@ -256,19 +284,29 @@ def die_with_parent(parent: int) -> None:
 
 
 def block_sigint(blocked: bool) -> bool:
-    """Block or unblock SIGINT in this thread, and return whether it was blocked before. Does nothing on Windows."""
+    """Block or unblock SIGINT in this thread, and return whether the signal was previously blocked.
+
+    This function does nothing on Windows.
+    """
     if _WINDOWS:
         return False
     return signal.SIGINT in signal.pthread_sigmask(signal.SIG_BLOCK if blocked else signal.SIG_UNBLOCK, {signal.SIGINT})
 
 
 def use_one_heap() -> None:
-    """Make all threads share one heap. glibc keeps one per thread, and each would grow to fit the largest commit."""
+    """Make all threads share one heap.
+
+    This saves memory, because each of glibc's per-thread heaps would otherwise grow to fit the largest commit.
+    """
     _call_libc("mallopt", _M_ARENA_MAX, 1)
 
 
 def _call_libc(name: str, *arguments: int | bytes) -> int:
-    """Call a function of the C library, passing bytes as writable buffers. Return -1 if the function is missing."""
+    """Call a C library function, passing bytes as writable buffers.
+
+    Returns:
+        The function's result, or -1 if the function is missing.
+    """
     import ctypes
 
     function = None if _WINDOWS else getattr(ctypes.CDLL(None), name, None)

@@ -1,4 +1,7 @@
-"""Integration with systemd: status notifications, watchdog keep-alives and SIGHUP. See sd_notify(3)."""
+"""Integration with systemd: status notifications, watchdog keep-alives and SIGHUP.
+
+See sd_notify(3).
+"""
 
 import logging
 import os
@@ -41,7 +44,10 @@ def watchdog_s() -> float:
 
 
 async def feed_watchdog(name: str, check: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint) -> None:
-    """Send periodic watchdog keep-alives, awaiting `check` between them. Return if the watchdog is disabled."""
+    """Send periodic watchdog keep-alives, awaiting `check` between them.
+
+    This function returns immediately if the watchdog is disabled.
+    """
     while (period_s := watchdog_s()) and notify(name, WATCHDOG=1):
         await anyio.sleep(period_s / 4)
         await check()

@@ -1,4 +1,6 @@
-"""The HTTP gateway, which lets programs in any language call a cluster. Requires the `web` extra.
+"""The HTTP gateway, which lets programs in any language call a cluster.
+
+This package requires the `web` extra.
 
 ::
 

@@ -42,7 +42,11 @@ def json_response(document: Any) -> Response:
 
 
 def named_call(calls: Mapping[str, JsonCalls], request: HTTPConnection, *, is_query: bool) -> JsonCalls:
-    """Return the command or query named in the request path; raise HttpProblem if it does not exist."""
+    """Return the command or query named in the request path.
+
+    Raises:
+        HttpProblem: The command or query does not exist.
+    """
     name = request.path_params["name"]
     if name not in calls or calls[name].procedure.is_query != is_query:
         known = ", ".join(other for other, each in calls.items() if each.procedure.is_query == is_query)
@@ -82,7 +86,7 @@ class CallRoutes:
         """Execute a command signed with the key of the request's token."""
         token = require(request, Right.WRITE).token
         if token is None:
-            raise HttpProblem(ProblemCode.UNAUTHORIZED, "a command needs a token")
+            raise HttpProblem(ProblemCode.UNAUTHORIZED, "a command needs a token; send `Authorization: Bearer TOKEN`")
         calls, keys = named_call(self._calls, request, is_query=False), request.headers.getlist("idempotency-key")
         if len(keys) > 1 or not all(re.fullmatch(KEY_PATTERN, key) for key in keys):
             raise HttpProblem(
@@ -110,7 +114,10 @@ class CallRoutes:
             return json_response(await self._answer(group, calls, call))
 
     async def query_all(self, request: Request) -> Response:
-        """Run a query on every group; the request fails if any group fails."""
+        """Run a query on every group.
+
+        The request fails if any group fails.
+        """
         calls, call = await self._query_in(request)
         if calls.procedure.shard_by:
             raise HttpProblem(ProblemCode.NOT_FOUND, "this query is sharded by key and cannot run on all groups")
@@ -132,7 +139,7 @@ class CallRoutes:
         return {"result": result_json(calls.procedure, found.answer)} | at_height(group, found.height)
 
     async def block(self, request: Request) -> Response:
-        """Return one block."""
+        """Return the block at the height given in the request path."""
         require(request, Right.BLOCKS)
         text, timeout = request.path_params["height"], self._settings.timeout_s
         if not re.fullmatch("[1-9][0-9]{0,18}", text):
@@ -143,7 +150,10 @@ class CallRoutes:
         if height > self._newest[group]:
             self._newest[group] = max(await group.newest_height(timeout=timeout), self._newest[group])
         if height > self._newest[group]:
-            raise HttpProblem(ProblemCode.NOT_FOUND, f"the newest block is at height {self._newest[group]}")
+            raise HttpProblem(
+                ProblemCode.NOT_FOUND,
+                f"block {height} does not exist yet; the newest block is at height {self._newest[group]}",
+            )
         try:
             block = await group.block_at(height, timeout=timeout)
             schema = await ClientInternals(group).schema_check.schema(timeout)
@@ -195,7 +205,10 @@ class CallRoutes:
         except (TimeoutError, ClientDisconnect):
             raise HttpProblem(ProblemCode.TOO_SLOW, f"the request body did not arrive within {timeout_s:g} s") from None
         if body and request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
-            raise HttpProblem(ProblemCode.NOT_JSON, "send the arguments with `Content-Type: application/json`")
+            raise HttpProblem(
+                ProblemCode.NOT_JSON,
+                "unsupported content type; send the arguments with `Content-Type: application/json`",
+            )
         return bytes(body)
 
 
@@ -210,10 +223,13 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> R
     match outcome.state:
         case KeyState.REUSED:
             raise HttpProblem(
-                ProblemCode.KEY_REUSED, "this token already used this Idempotency-Key for a different call"
+                ProblemCode.KEY_REUSED,
+                "this token already used this Idempotency-Key for a different call; use a new key",
             )
         case KeyState.NO_ROOM:
-            raise HttpProblem(ProblemCode.TOO_MANY, "too many idempotency keys are in use", retry_after=NO_ROOM_S)
+            raise HttpProblem(
+                ProblemCode.TOO_MANY, "too many idempotency keys are in use; retry later", retry_after=NO_ROOM_S
+            )
         case KeyState.LATE:
             detail = (
                 f"the call was ordered over {DELAY_MS // 1000} s after it was sent: is the gateway's clock right, "

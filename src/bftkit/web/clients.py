@@ -16,7 +16,7 @@ PENDING_BYTES = 8 << 20
 
 
 class _Slot:
-    """The client of one token."""
+    """A pool entry that holds the client for one token."""
 
     def __init__(self) -> None:
         self.client: Client | None = None
@@ -42,7 +42,10 @@ class TokenClients:
         self._is_closed = False
 
     async def submit(self, token: Token, command: bytes) -> Receipt:
-        """Submit a command signed with the token's key; raises the same errors as `Client.submit`."""
+        """Submit a command signed with the token's key.
+
+        This method raises the same errors as `Client.submit`.
+        """
         evicted = None if token.seed in self._slots else self._make_room()
         slot = self._slots.setdefault(token.seed, _Slot())
         self._slots.move_to_end(token.seed)
@@ -62,12 +65,16 @@ class TokenClients:
             slot.calls -= 1
 
     def _make_room(self) -> _Slot | None:
-        """If the pool is full, evict and return an idle slot; raise Overloaded if no slot is idle."""
+        """Evict and return an idle slot if the pool is full.
+
+        Raises:
+            Overloaded: The pool is full and no slot is idle.
+        """
         if len(self._slots) < self._settings.clients:
             return None
         idle = next((seed for seed, slot in self._slots.items() if not slot.calls), None)
         if idle is None:
-            raise Overloaded(f"the gateway already has commands in flight for {len(self._slots)} tokens")
+            raise Overloaded(f"the gateway already has commands in flight for {len(self._slots)} tokens; retry later")
         return self._slots.pop(idle)
 
     async def _opened(self, slot: _Slot, token: Token) -> Client:
@@ -82,7 +89,7 @@ class TokenClients:
                     await slot.close()
                     raise NotReady("the gateway is closed")
                 return slot.client
-        raise NotReady(f"the cluster was not reached within {timeout_s:g} s")
+        raise NotReady(f"the cluster could not be reached within {timeout_s:g} s")
 
     async def close(self) -> None:
         """Close all clients, and refuse new commands."""

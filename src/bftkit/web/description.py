@@ -70,7 +70,10 @@ _STREAM = "text/event-stream", _TEXT | {"description": "A stream of JSON objects
 def describe(
     interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_open: bool, groups: int = 1
 ) -> dict[str, Any]:
-    """Return the OpenAPI document; `is_open` means that reading requires no token."""
+    """Return the OpenAPI document.
+
+    If `is_open` is true, the document states that reads require no token.
+    """
     tables = {
         name: get_args(each.annotation) for name, each in (interface.fields if interface else {}).items() if each.keys
     }
@@ -122,7 +125,7 @@ def describe(
 
 
 def _sharded(paths: dict[str, Any], calls: Mapping[str, JsonCalls], groups: int) -> Iterator[tuple[str, Any]]:
-    """Yield the paths of a sharded cluster, given those of one group."""
+    """Derive a sharded cluster's OpenAPI paths from the paths for a single group."""
     number = _INTEGER | {"minimum": 0, "maximum": groups - 1}
     parameter = {"name": "group", "in": "path", "required": True, "schema": number}
     for path, operations in paths.items():
@@ -156,7 +159,10 @@ def _variant(operations: dict[str, Any], name: str, parameters: list[Any]) -> di
 
 
 def _split_docstring(docstring: str) -> tuple[str, dict[str, str]]:
-    """Return a docstring's prose and its dedented sections by title. Markdown would render them as run-on text."""
+    """Split a docstring into its prose and its dedented sections, keyed by title.
+
+    The sections are extracted because Markdown would render them as run-on text.
+    """
     sections = {title: textwrap.dedent(body) for title, body in _SECTION.findall(docstring)}
     return _SECTION.sub("", docstring).strip(), sections
 

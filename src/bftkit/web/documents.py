@@ -1,4 +1,7 @@
-"""JSON encoding of calls, results, events and blocks. Application bytes use base64; hashes and keys use hex."""
+"""JSON encoding of calls, results, events and blocks.
+
+Application bytes use base64; hashes and keys use hex.
+"""
 
 import logging
 from collections.abc import Callable, Iterable
@@ -41,7 +44,10 @@ _log = logging.getLogger("bftkit")
 
 
 def result_json(procedure: Procedure, result: bytes) -> msgspec.Raw:
-    """Return an encoded result as JSON; raises the same errors as `value_in`."""
+    """Convert an encoded result to JSON.
+
+    This function raises the same errors as `value_in`.
+    """
     return value_as_json(value_in(procedure, result), procedure.results.layout)
 
 
@@ -56,7 +62,11 @@ class JsonCalls:
     """Converts named JSON or URL arguments into encoded calls of one procedure."""
 
     def __init__(self, procedure: Procedure, interface: Interface) -> None:
-        """Create the converter; raise TypeError if the argument types are ambiguous in JSON."""
+        """Create the converter for a procedure.
+
+        Raises:
+            TypeError: The argument types are ambiguous in JSON.
+        """
         self.procedure: Procedure = procedure
         attributes = procedure.schema.arguments.attributes
         self.fields: dict[str, msgspec.structs.FieldInfo] = {
@@ -70,7 +80,11 @@ class JsonCalls:
         self._plain = {each.name: each.shape for each in attributes if not is_composite(self.fields[each.name].type)}
 
     def from_body(self, body: bytes) -> bytes:
-        """Encode a call from a JSON request body; raise HttpProblem if the arguments are invalid."""
+        """Encode a call from a JSON request body.
+
+        Raises:
+            HttpProblem: The arguments are invalid.
+        """
         return self._encode(lambda: parse_json(body or b"{}"))
 
     def _encode(self, arguments: Callable[[], Any]) -> bytes:
@@ -90,7 +104,11 @@ class JsonCalls:
         return call
 
     def from_parameters(self, parameters: Iterable[tuple[str, str]]) -> bytes:
-        """Encode a call from URL query parameters; raise HttpProblem if the arguments are invalid."""
+        """Encode a call from URL query parameters.
+
+        Raises:
+            HttpProblem: The arguments are invalid.
+        """
         arguments: dict[str, Any] = {}
         for name, text in parameters:
             if name in arguments or name not in self.fields:
@@ -110,7 +128,10 @@ class JsonCalls:
 
 
 def json_calls_of(interface: Interface | None) -> dict[str, JsonCalls]:
-    """Return a converter for each procedure, by name; log and skip procedures that JSON cannot represent."""
+    """Return a converter for each procedure, by name.
+
+    Procedures that JSON cannot represent are logged and skipped.
+    """
     if interface is None:
         return {}
     found = {}
@@ -123,7 +144,10 @@ def json_calls_of(interface: Interface | None) -> dict[str, JsonCalls]:
 
 
 class CommandDocument(msgspec.Struct, omit_defaults=True):
-    """A command in a block, with its result or exception. If it cannot be decoded, `data` holds its raw bytes."""
+    """A command in a block, with its result or exception.
+
+    If the command cannot be decoded, `data` holds its raw bytes.
+    """
 
     caller: str
     name: str | None = None
@@ -135,11 +159,17 @@ class CommandDocument(msgspec.Struct, omit_defaults=True):
     skipped: str | None = None
     """Why the idempotency check skipped the command."""
     mismatch: str | None = None
-    """How the gateway's schema differs from the cluster's. If set, the command and its result are raw bytes."""
+    """How the gateway's schema differs from the cluster's.
+
+    If set, the command and its result are raw bytes.
+    """
 
 
 class EventDocument(msgspec.Struct):
-    """An event emitted by a command. `kind` is the event's class name, or empty for raw bytes."""
+    """An event emitted by a command.
+
+    `kind` is the event's class name, or empty for raw bytes.
+    """
 
     command: int
     kind: str
@@ -165,7 +195,7 @@ class BlockDocuments:
         self._interface = interface
 
     def block(self, block: Block, schema: Schema | None) -> BlockDocument:
-        """Return the document of a block, given the schema of its group."""
+        """Convert a block to a JSON document, using the group's schema."""
         commands = list(map(partial(self._command, schema), block.callers, block.commands, block.results))
         events = list(map(self.event, block.events))
         return BlockDocument(
@@ -173,7 +203,10 @@ class BlockDocuments:
         )
 
     def event(self, event: BlockEvent) -> EventDocument:
-        """Return the document of an event. The event carries its shape, so the program is not needed."""
+        """Convert an event to a JSON document.
+
+        The application class is not needed, because the event carries its own type description.
+        """
         with suppress(TypeError, *DECODE_ERRORS):
             if event.kind:
                 value = fill_defaults(decode_plain(event.data), decode_shape(event.shape))

@@ -49,7 +49,9 @@ class Gateway:
         routes: Sequence[BaseRoute],
         owner: ClusterOwner | None = None,
     ) -> None:
-        """Assemble a gateway; most programs should call `app` instead.
+        """Assemble a gateway.
+
+        Most programs should call `app` instead.
 
         Args:
             client: The open client used for reads.
@@ -106,7 +108,7 @@ class Gateway:
         ]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle a request, or the server's lifespan."""
+        """Handle an ASGI request or lifespan event."""
         await (self._routes if scope["type"] == "lifespan" else self._entrance)(scope, receive, send)
 
     async def start(self) -> None:
@@ -114,7 +116,10 @@ class Gateway:
         await self._page.start()
 
     async def close(self) -> None:
-        """Close all streams and per-token clients. An application that mounts the gateway must call this."""
+        """Close all streams and per-token clients.
+
+        An application that mounts the gateway must call this.
+        """
         await self._page.close()
         await self._streams.close()
         await self._calls.close()
@@ -124,7 +129,10 @@ class Gateway:
         return json_response(self._description | {"servers": [{"url": request.scope.get("root_path") or "/"}]})
 
     async def _readiness(self, _: Request) -> Response:
-        """Report readiness. This route is unauthenticated, so it uses cached status and reveals no member names."""
+        """Report readiness.
+
+        This route is unauthenticated, so it uses cached status and reveals no member names.
+        """
         if ClientInternals(self._client.groups[0]).has_ready_observer:
             return PlainTextResponse("ok\n")
         with suppress(NotReady):

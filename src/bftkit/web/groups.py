@@ -15,7 +15,13 @@ IN_GROUP, IN_ALL_GROUPS = "/groups/{group}", "/groups/all"
 
 
 def group_for(client: Client, request: HTTPConnection, key: Any = None) -> Client:
-    """Return the client for the group in the path, or else for the key's group; raise HttpProblem if none."""
+    """Return the client for the group that a request targets.
+
+    A group number in the path takes precedence over the shard key.
+
+    Raises:
+        HttpProblem: The group does not exist, or the cluster is sharded and the request selects no group.
+    """
     named: str | None = request.path_params.get("group")
     if named is None and key is None:
         if len(client.groups) == 1:

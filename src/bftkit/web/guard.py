@@ -16,7 +16,10 @@ ADMISSION = "bftkit.admission"
 """Key of a request's `Admission` in its ASGI scope."""
 
 TOKEN_PARAMETER = "access_token"
-"""Query parameter for a stream's token (RFC 6750 §2.3); browsers cannot set headers on EventSource or WebSocket."""
+"""Name of the query parameter that carries a stream's token (RFC 6750 §2.3).
+
+The parameter is needed because browsers cannot set headers on an EventSource or a WebSocket.
+"""
 
 LOCAL_RIGHTS = frozenset({Right.READ, Right.EVENTS, Right.BLOCKS})
 """Rights granted to loopback clients without a token."""
@@ -35,9 +38,13 @@ class ConcurrencyLimit:
         self._by_user: Counter[str] = Counter()
 
     def take(self, user: str) -> None:
-        """Acquire a slot for a user; raise HttpProblem if a limit is reached."""
+        """Acquire a slot for `user`.
+
+        Raises:
+            HttpProblem: The per-user limit or the total limit is reached.
+        """
         if 2 * self._by_user[user] >= self._most:
-            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has too many {self._what}", retry_after=1)
+            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has too many {self._what}; retry later", retry_after=1)
         if self.taken >= self._most:
             raise HttpProblem(
                 ProblemCode.UNAVAILABLE, f"the gateway is at its limit of {self._most} {self._what}", retry_after=1
@@ -65,7 +72,11 @@ class Admission:
         self._limit = limit
 
     def move_to(self, limit: ConcurrencyLimit) -> None:
-        """Move the request to another concurrency limit; raise HttpProblem if that limit is reached."""
+        """Count the request against `limit` instead of its current concurrency limit.
+
+        Raises:
+            HttpProblem: The new limit is reached.
+        """
         limit.take(self.user)
         self.end()
         self._limit = limit
@@ -76,7 +87,13 @@ class Admission:
 
 
 def require(request: HTTPConnection, right: Right) -> Admission:
-    """Return the admitted request, or raise HttpProblem if it lacks `right`. Every data route must call this."""
+    """Check that a request has `right`, and return its `Admission`.
+
+    Every route that serves data must call this function.
+
+    Raises:
+        HttpProblem: The request lacks the right.
+    """
     admission: Admission = request.scope[ADMISSION]
     if right in admission.rights:
         return admission
@@ -95,7 +112,10 @@ class Guard:
     def __init__(self, tokens: Tokens, settings: GatewaySettings) -> None:
         self.calls: ConcurrencyLimit = ConcurrencyLimit(settings.calls, "requests in flight")
         self._without_rights = ConcurrencyLimit(settings.calls, "unauthenticated requests in flight")
-        """A separate limit, because a peer that never reads its response holds a slot until disconnected."""
+        """The concurrency limit for unauthenticated requests.
+
+        The limit is separate because a peer that never reads its response holds a slot until it is disconnected.
+        """
         self._tokens = tokens
         self._settings = settings
         self._hosts = {"localhost", *map(host_key, settings.hosts)}
@@ -103,7 +123,13 @@ class Guard:
         """When each user's rate limit is fully replenished, least recently active user first."""
 
     def admit(self, request: HTTPConnection) -> Admission:
-        """Admit a request or raise HttpProblem. The caller must call `end` on the result."""
+        """Authenticate and admit a request.
+
+        The caller must call `end` on the result.
+
+        Raises:
+            HttpProblem: The host, origin or token is not accepted, or a limit is reached.
+        """
         headers = request.headers
         authority, origin = headers.get("host", ""), headers.get("origin")
         host = _host_in(authority)
@@ -135,7 +161,11 @@ class Guard:
         return Admission(user, token, rights, self.calls if rights else self._without_rights)
 
     def _count(self, user: str) -> None:
-        """Charge a request to the user's rate limit; raise HttpProblem if the limit is exceeded."""
+        """Charge a request to the user's rate limit.
+
+        Raises:
+            HttpProblem: The limit is exceeded.
+        """
         now, rate = time.monotonic(), self._settings.rate
         paid_until = max(self._paid_until.get(user, now), now)
         if (early := paid_until - now - 2) >= 0:
@@ -162,7 +192,7 @@ def _host_in(authority: str) -> str:
 
 
 def is_among_origins(origin: str, allowed: Iterable[str]) -> bool:
-    """Return whether an origin has the scheme, host and port of an allowed one."""
+    """Return whether an origin matches any allowed origin in scheme, host and port."""
     parts = (each.partition("://") for each in (origin, *allowed))
     own, *others = ((scheme, address_key(authority)) for scheme, _, authority in parts)
     return own in others

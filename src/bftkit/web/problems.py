@@ -1,4 +1,7 @@
-"""Error responses as RFC 9457 problem details. `code` is machine-readable; `detail` is human-readable."""
+"""Error responses as RFC 9457 problem details.
+
+`code` is machine-readable; `detail` is human-readable.
+"""
 
 import math
 from enum import Enum
@@ -56,14 +59,20 @@ class HttpProblem(Exception):
     """Raised by a route to fail the request with a problem response."""
 
     def __init__(self, code: ProblemCode, detail: str, *, retry_after: float | None = None, **members: Any) -> None:
-        """Create a problem; `retry_after` is in seconds, and `members` are additional JSON fields."""
+        """Create a problem.
+
+        `retry_after` is in seconds, and `members` are additional JSON fields.
+        """
         super().__init__(detail)
         self.code: ProblemCode = code
         self._retry_after = None if retry_after is None else max(1, math.ceil(retry_after))
         self._members = members
 
     def document(self) -> dict[str, Any]:
-        """Return the JSON object. Its `type` is left out, which means about:blank."""
+        """Return the problem as a JSON object.
+
+        The `type` field is omitted, so it defaults to about:blank.
+        """
         status = self.code.status
         known = {"status": status, "title": HTTPStatus(status).phrase, "code": self.code.name.lower()}
         wait = {} if self._retry_after is None else {"retry_after": self._retry_after}
@@ -78,9 +87,10 @@ class HttpProblem(Exception):
         return Response(msgspec.json.encode(self.document()), self.code.status, headers, PROBLEM_JSON)
 
     def response_to(self, request: HTTPConnection) -> Response:
-        """Return the response; for an EventSource, a temporary problem is a stream with this one message.
+        """Return the problem as a response that suits the requesting client.
 
-        An EventSource reconnects when its stream ends, but gives up after any status other than 200.
+        An EventSource receives a temporary problem as a single-message stream, because it reconnects when a stream ends
+        but gives up after any status other than 200.
         """
         is_event_source = request.scope["type"] == "http" and request.headers.get("accept") == EVENT_STREAM
         if self._retry_after is None or not is_event_source:
@@ -116,5 +126,8 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
 
 
 def block_problem(error: BftkitError) -> HttpProblem:
-    """Convert an error from fetching a block or proof; `Rejected` means that the gateway's certificate lacks access."""
+    """Convert an error from fetching a block or proof.
+
+    `Rejected` means that the gateway's certificate lacks access.
+    """
     return HttpProblem(ProblemCode.FORBIDDEN, error.reason) if isinstance(error, Rejected) else problem_of(error)

@@ -35,11 +35,17 @@ from bftkit.web.upstream import WRITE_FRAMES
 
 MAX_CONNECTIONS = 16_384
 MAX_TLS_HANDSHAKES = 256
-"""Maximum number of concurrent TLS handshakes; each needs a 256 KiB buffer."""
+"""Maximum number of concurrent TLS handshakes, each of which needs a 256 KiB buffer."""
 RECEIVE_BYTES = 32_768
-"""Socket receive buffer size, which also bounds each read. Linux doubles this value."""
+"""Socket receive buffer size, which also bounds each read.
+
+Linux doubles this value.
+"""
 STALL_TIMEOUTS = 3
-"""Timeout periods after which a peer that stops reading is disconnected. Until then it can still read the error."""
+"""Number of timeout periods after which a peer that has stopped reading is disconnected.
+
+The delay gives the peer a chance to read the error message.
+"""
 CLOSE_S = 2.0
 """Grace period, in seconds, for in-flight requests at shutdown."""
 
@@ -48,14 +54,20 @@ _log = logging.getLogger("bftkit")
 
 MAX_HEAD_BYTES = 16_384
 READER_RATE, READER_BURST_S = 1_024, 16
-"""Inbound WebSocket rate limit in bytes per second, and its burst in seconds. Readers only need to send pings."""
+"""Inbound WebSocket rate limit in bytes per second, and its burst length in seconds.
+
+The limit is low because stream readers only need to send pings.
+"""
 
 _errors = logging.getLogger("bftkit.web.server")
 _errors.setLevel(logging.ERROR)
 
 
 class _Flow(FlowControl):
-    """Keeps reading paused while pipelined requests are queued; uvicorn would resume for every request body."""
+    """Flow control that keeps reading paused while pipelined requests are queued.
+
+    By default, uvicorn would resume reading for every request body.
+    """
 
     def __init__(self, transport: Any, parser: h11.Connection) -> None:
         super().__init__(transport)
@@ -98,20 +110,27 @@ class ReaderConnection(WebSocketsSansIOProtocol):
         super().connection_made(transport)
 
     async def run_asgi(self) -> None:
-        """Run the application, and offer it `write_frames` as an extension."""
+        """Run the application with `write_frames` available as an ASGI extension."""
         extensions: Any = self.scope["extensions"]
         extensions[WRITE_FRAMES] = self.write_frames
         await super().run_asgi()
 
     def write_frames(self, frames: bytes) -> bool:
-        """Send whole frames without waiting; return False instead if the connection is full or closing."""
+        """Send complete WebSocket frames without waiting.
+
+        Returns:
+            True on success, or False if the send buffer is full or the connection is closing.
+        """
         if self.close_sent or not self.writable.is_set() or self.transport.is_closing():
             return False
         self.transport.write(frames)
         return True
 
     def data_received(self, data: bytes) -> None:
-        """Process incoming bytes; disconnect a peer that exceeds the rate limit or fragments a message."""
+        """Process incoming bytes.
+
+        The peer is disconnected if it exceeds the rate limit or fragments a message.
+        """
         now = time.monotonic()
         if self.handshake_initiated:
             self._paid_until = max(self._paid_until, now) + len(data) / READER_RATE
@@ -150,7 +169,9 @@ async def serving(
         raise ConfigurationError("uvicorn needs asyncio: on trio, serve `app(client)` with another ASGI server")
     host, port = split_address(listen)
     if not (is_loopback(host) or gateway.settings.require_token):
-        raise ConfigurationError(f"{host} is not loopback, so the gateway needs `GatewaySettings(require_token=True)`")
+        raise ConfigurationError(
+            f"{host} is not a loopback address, so the gateway needs `GatewaySettings(require_token=True)`"
+        )
     context = None if tls is None else _tls_context(*tls)
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -178,7 +199,11 @@ async def serving(
 
 
 def split_address(listen: str) -> tuple[str, int]:
-    """Return the host and the port in "host:port"; raises ConfigurationError."""
+    """Split a "host:port" address into its host and port.
+
+    Raises:
+        ConfigurationError: The address is malformed.
+    """
     with suppress(ValueError):
         parts = urlsplit(f"//{listen}")
         if parts.hostname and parts.port is not None and parts.netloc == listen:
@@ -253,7 +278,11 @@ class _Server:
             self._handshakes.release()
 
     async def _cut_off_stalled(self) -> None:
-        """Close connections that send no complete request for one timeout period, or read nothing for several."""
+        """Close stalled connections.
+
+        A connection is stalled if the peer sends no complete request for one timeout period, or reads nothing for
+        `STALL_TIMEOUTS` periods.
+        """
         before: dict[Any, tuple[object, int, int]] = {}
         while True:
             await anyio.sleep(self._timeout_s)

@@ -6,10 +6,16 @@ from bftkit.errors import ConfigurationError
 
 
 class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
-    """A gateway's access rules and limits. One token may use at most half of `calls`, `streams` and `watches`."""
+    """A gateway's access rules and limits.
+
+    One token may use at most half of `calls`, `streams` and `watches`.
+    """
 
     require_token: bool = False
-    """Whether loopback clients also need a token to read. Enable this behind a proxy."""
+    """Whether loopback clients also need a token to read.
+
+    Enable this behind a proxy.
+    """
     hosts: tuple[str, ...] = ()
     """Allowed `Host` names, in addition to localhost and IP addresses."""
     origins: tuple[str, ...] = ()
@@ -17,7 +23,10 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
     max_body_bytes: int = 131_072
     """Maximum size of a request body, in bytes."""
     rate: float = 1_000.0
-    """Requests per second per token, or per address without a token. Bursts may be twice as large."""
+    """Maximum number of requests per second for each token.
+
+    Requests without a token are limited per address. Bursts may be twice as large.
+    """
     calls: int = 512
     """Maximum number of concurrent requests, excluding streams."""
     streams: int = 12_000
@@ -25,12 +34,19 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
     watches: int = 1_024
     """Maximum number of distinct queries being watched."""
     clients: int = 32
-    """Maximum number of per-token clients. Each client has a session and a connection to every member."""
+    """Maximum number of per-token clients.
+
+    Each client has a session and a connection to every member.
+    """
     timeout_s: float = 10.0
     """Timeout, in seconds, for receiving a request body, for the group's reply, and for sending a stream message."""
 
     def __post_init__(self) -> None:
-        """Raise ConfigurationError for a limit that is not positive, or an origin without a scheme."""
+        """Validate the settings.
+
+        Raises:
+            ConfigurationError: A limit is not positive, or an origin is malformed.
+        """
         for name in ("max_body_bytes", "rate", "calls", "streams", "watches", "clients", "timeout_s"):
             if not getattr(self, name) > 0:
                 raise ConfigurationError(f"{name} must be greater than 0, not {getattr(self, name)}")

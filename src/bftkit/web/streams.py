@@ -35,14 +35,26 @@ from bftkit.web.upstream import (
 )
 
 TICK_S = 0.5
-"""Seconds between checks for stalled readers. A per-message timer would cost as much as sending the message."""
+"""Seconds between checks for stalled stream readers.
+
+The check is periodic because a per-message timer would cost as much as sending the message.
+"""
 QUIET_TICKS = 30
-"""Idle ticks after which a reader is sent its position, which also serves as a keepalive for proxies."""
+"""Number of idle ticks after which a reader is sent its stream position.
+
+The message also serves as a keepalive for proxies.
+"""
 LINGER_TICKS = 20
-"""Ticks for which an unused subscription stays open. Members cannot be told to unsubscribe, so churn must be low."""
+"""Number of ticks for which an unused subscription stays open.
+
+Subscriptions are kept for reuse because the gateway cannot cancel them on the members.
+"""
 MESSAGES_PER_PUSH = 64
 CATCHING_UP = 32
-"""Maximum number of readers fetching old blocks concurrently; one user may hold at most half of these slots."""
+"""Maximum number of readers fetching old blocks concurrently.
+
+One user may hold at most half of these slots.
+"""
 FAREWELL_TIMEOUTS = 3
 """Number of timeout periods allowed for sending the final error to a dropped reader."""
 
@@ -68,7 +80,7 @@ class _Reader:
     def __init__(self, request: HTTPConnection, admission: Admission, send: Send, cursor: Cursor) -> None:
         self.admission = admission
         self.cursor = cursor
-        """The position up to which all messages have been sent."""
+        """The stream position up to which all messages have been sent."""
         self.kinds: frozenset[str] = frozenset()
         self.scope = anyio.CancelScope()
         self.problem: HttpProblem | None = None
@@ -90,7 +102,10 @@ class _Reader:
         self.has_begun = True
 
     async def push(self, messages: list[PushMessage], end: Cursor, tick: int) -> None:
-        """Send the messages that match the filter and advance to `end`; when idle, periodically send the position."""
+        """Send the messages that match the reader's filter, and advance the cursor to `end`.
+
+        An idle reader is periodically sent its stream position instead.
+        """
         self.is_sending, is_quiet, last_tick, self.tick = True, True, self.tick, tick
         if not self.has_begun:
             await self.begin()
@@ -108,7 +123,7 @@ class _Reader:
         self.is_sending = False
 
     async def await_news(self, backlog: Backlog, news: anyio.Event) -> None:
-        """Wait until this task has work.
+        """Wait until the reader's task has messages to send.
 
         Meanwhile the backlog may write directly, which is cheaper than waking the task.
         """
@@ -164,13 +179,16 @@ class _Shared:
     def __init__(self, upstream: Upstream, payer: str | None) -> None:
         self.upstream = upstream
         self.payer = payer
-        """The user whose quota the watch counts against; None for blocks."""
+        """The user whose quota the watch counts against, or None for a block subscription."""
         self.readers = 0
         self.idle_ticks = 0
 
 
 class _Turns:
-    """Limits concurrent readers. A stalled reader keeps its slot, so one user may hold at most half."""
+    """Limits the number of stream readers that fetch old blocks concurrently.
+
+    One user may hold at most half of the slots, because a stalled reader keeps its slot.
+    """
 
     def __init__(self, most: int) -> None:
         self._all = anyio.Semaphore(most)
@@ -192,7 +210,10 @@ class _Turns:
 
 
 _Subject = tuple[Client, bytes]
-"""A subscription's key: a group and an encoded query, which is empty for blocks."""
+"""A subscription key, which consists of a group's client and an encoded query.
+
+The query is empty for a block subscription.
+"""
 
 
 class StreamRoutes:
@@ -225,7 +246,7 @@ class StreamRoutes:
         await self._follow("block", require(request, Right.BLOCKS), request, receive, send)
 
     async def events(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
-        """Stream the events after a given position."""
+        """Stream the events that follow the request's resume position."""
         await self._follow("event", require(request, Right.EVENTS), request, receive, send)
 
     async def _follow(
@@ -270,11 +291,17 @@ class StreamRoutes:
             await self._push(reader, *joined)
 
     async def _push(self, reader: _Reader, upstream: Upstream, backlog: Backlog) -> None:
-        """Send a backlog's messages as they arrive, until cancelled; raise HttpProblem if the stream fails."""
+        """Send a backlog's messages as they arrive, until cancelled.
+
+        Raises:
+            HttpProblem: The subscription failed, or the reader fell behind.
+        """
         while True:
             news = backlog.news
             if reader.cursor < backlog.floor:
-                raise HttpProblem(ProblemCode.TOO_SLOW, "the reader fell behind the gateway's backlog")
+                raise HttpProblem(
+                    ProblemCode.TOO_SLOW, "the reader fell behind the gateway's backlog; reconnect to resume"
+                )
             messages = backlog.after(reader.cursor, MESSAGES_PER_PUSH)
             has_more = len(messages) == MESSAGES_PER_PUSH
             problem = upstream.problem
@@ -288,7 +315,10 @@ class StreamRoutes:
 
     @asynccontextmanager
     async def _reading(self, reader: _Reader, request: HTTPConnection, receive: Receive) -> AsyncIterator[None]:
-        """Run the `with` body until the reader disconnects, is dropped or fails; then send it the reason."""
+        """Run the `with` body until the reader disconnects, is dropped or fails.
+
+        If the stream ends with an error, the error is sent to the reader.
+        """
         if request.scope.get("method") == "HEAD":
             raise HttpProblem(ProblemCode.MALFORMED, "streams do not support HEAD; use GET")
         reader.admission.move_to(self._limit)
@@ -339,7 +369,9 @@ class StreamRoutes:
             if upstream.problem is not None:
                 raise upstream.problem.with_traceback(None)
             if backlog is None:
-                raise HttpProblem(ProblemCode.UNAVAILABLE, "the cluster did not respond in time", retry_after=1)
+                raise HttpProblem(
+                    ProblemCode.UNAVAILABLE, f"the cluster did not respond within {self._timeout_s:g} s", retry_after=1
+                )
             backlog.readers += 1
             try:
                 yield upstream, backlog
@@ -355,7 +387,7 @@ class StreamRoutes:
         return shared
 
     async def _check_readers(self, *, task_status: TaskStatus[None]) -> None:
-        """Drop readers that are slow or have lost their token, and end the subscriptions without readers."""
+        """Periodically drop readers that have stalled or whose token was withdrawn, and close unused subscriptions."""
         task_status.started()
         while self._shared:
             await anyio.sleep(TICK_S)
@@ -390,7 +422,10 @@ class StreamRoutes:
 
 
 def _resume_cursor(request: HTTPConnection, after: str | None) -> Cursor | None:
-    """Return the resume position. `Last-Event-ID` overrides `after`, because an EventSource reuses its first URL."""
+    """Return the resume position.
+
+    `Last-Event-ID` overrides `after`, because an EventSource reuses its first URL.
+    """
     text = request.headers.get("last-event-id", after)
     if text is None:
         return None

@@ -1,4 +1,7 @@
-"""Gateway access tokens. Each token has a set of rights and its own key for signing commands."""
+"""Gateway access tokens.
+
+Each token has a set of rights and its own key for signing commands.
+"""
 
 import logging
 import re
@@ -48,10 +51,16 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: str
     digest: bytes
-    """SHA-256 of the bearer secret. The secret is random, so a slow hash is unnecessary."""
+    """SHA-256 of the bearer secret.
+
+    The secret is random, so a slow hash is unnecessary.
+    """
     rights: tuple[Right, ...]
     seed: Annotated[bytes, msgspec.Meta(min_length=SEED_BYTES, max_length=SEED_BYTES)]
-    """Seed of the token's signing key. The holder never sees it, and so cannot sign after the token is withdrawn."""
+    """Seed of the token's signing key.
+
+    The token's holder never sees the seed, and therefore cannot sign after the token is withdrawn.
+    """
 
     def __repr__(self) -> str:
         return f"<Token {self.name}>"
@@ -126,7 +135,10 @@ class Tokens:
         return self._by_digest.get(digest) or self._lent.get(digest)
 
     def refresh(self) -> None:
-        """Reload the file if it changed. If it is invalid, log an error and reject its tokens until it is fixed."""
+        """Reload the token file if it has changed.
+
+        If the file is invalid, an error is logged and all stored tokens are rejected until the file is fixed.
+        """
         stamp = self._stamp
         try:
             self._load()
@@ -188,7 +200,10 @@ class Tokens:
 
     @contextmanager
     def _changing(self) -> Iterator[dict[bytes, Token]]:
-        """Yield the tokens, and write them back. Without the lock, an addition could undo a withdrawal."""
+        """Yield the tokens for modification, then save them.
+
+        The directory is locked throughout, because a concurrent addition could otherwise undo a withdrawal.
+        """
         if self.path is None:
             yield self._by_digest
             return
@@ -214,7 +229,7 @@ class Tokens:
             return
         self._stamp = stamp
         if (problem := private_file_problem(self.path, status)) is not None:
-            raise ConfigurationError(": ".join(problem))
+            raise ConfigurationError("; run: ".join(problem))
         try:
             file = msgspec.json.decode(read_json_file(self.path, "bftkit tokens 1"), type=_File)
         except (ValueError, RecursionError) as error:

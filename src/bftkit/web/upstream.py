@@ -1,4 +1,7 @@
-"""The gateway's subscriptions to the cluster. Readers share them, so each message is encoded only once."""
+"""The gateway's subscriptions to the cluster.
+
+Stream readers share subscriptions, so each message is encoded only once.
+"""
 
 import logging
 from abc import ABC, abstractmethod
@@ -25,18 +28,25 @@ from bftkit.web.documents import BlockDocuments, result_json
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 
 BACKLOG_BYTES = 4 << 20
-"""Size to which a backlog is trimmed once it grows twice as large. A reader that falls behind it is dropped."""
+"""Target size of a stream's backlog, in bytes.
+
+A backlog is trimmed to this size when it grows twice as large. Readers that still need the trimmed messages are
+dropped.
+"""
 MESSAGE_BYTES = 512
 """Estimated memory overhead per message, in addition to its payload."""
 PAGE_BLOCKS, PAGE_BYTES = 256, 512 << 10
-"""Maximum number of blocks, and target size, of one catch-up page."""
+"""Maximum block count and target byte size for one page of old blocks."""
 WATCH_BYTES = 1 << 20
 """Maximum size of a watched query's answer."""
 
 DIRECT_WRITE_BYTES = 16 << 10
-"""Maximum bytes per height written directly to idle readers. Larger updates go through the readers' tasks."""
+"""Maximum number of bytes per block that are written directly to idle readers.
+
+Larger updates go through the readers' tasks.
+"""
 WRITE_FRAMES = "bftkit.write_frames"
-"""The ASGI extension by which our own server lets one task write to many WebSockets."""
+"""Name of the ASGI extension that lets one task write to many WebSockets in the built-in server."""
 
 WHOLE = 1 << 62
 """Sentinel event index for the position after all events in a block."""
@@ -48,7 +58,10 @@ _log = logging.getLogger("bftkit")
 
 
 def id_of(cursor: Cursor) -> str:
-    """Format a position as a message id: "12" is after all of block 12, and "12.0" is after its first event."""
+    """Format a stream position as a message ID.
+
+    For example, "12" is the position after all of block 12, and "12.0" is the position after that block's first event.
+    """
     return str(cursor[0]) if cursor[1] == WHOLE else f"{cursor[0]}.{cursor[1]}"
 
 
@@ -62,7 +75,7 @@ class PushMessage:
         data = msgspec.json.encode(head | members)
         self.cursor: Cursor = cursor or (0, 0)
         self.kind: str | None = members.get("kind")
-        """The event's kind; None for other messages."""
+        """The event's kind, or None for other messages."""
         self.size: int = len(data) + MESSAGE_BYTES
         # Data messages have no SSE event name, so that `onmessage` receives them.
         lines = "" if cursor is None else f"id: {head['id']}\n"
@@ -81,26 +94,26 @@ class Backlog:
 
     def __init__(self, height: int) -> None:
         self.floor: Cursor = (height, WHOLE)
-        """The backlog holds every message after this position."""
+        """The stream position after which the backlog holds every message."""
         self.top: Cursor = self.floor
-        """The position up to which the backlog is complete."""
+        """The stream position up to which the backlog is complete."""
         self.news: anyio.Event = anyio.Event()
-        """Set and then replaced to wake the readers."""
+        """The event that wakes the readers, which is replaced after each use."""
         self.idle: dict[Callable[[bytes, Cursor], bool], anyio.Event] = {}
         """Maps each caught-up reader's direct write callback to the event that wakes its task."""
         self.readers: int = 0
         self.quiet_ticks: int = 0
-        """Ticks since the readers were last woken; incremented by `StreamRoutes`."""
+        """Number of `StreamRoutes` ticks since the readers were last woken."""
         self._messages: list[PushMessage] = []
         self._bytes = 0
 
     def after(self, cursor: Cursor, most: int) -> list[PushMessage]:
-        """Return up to `most` messages after a position."""
+        """Return up to `most` messages that follow `cursor`."""
         start = bisect_right(self._messages, cursor, key=lambda message: message.cursor)
         return self._messages[start : start + most]
 
     def append(self, height: int, messages: list[PushMessage]) -> None:
-        """Add the messages of the next height."""
+        """Append the messages for the block at `height`."""
         self.top = (height, WHOLE)
         if not messages:
             return
@@ -116,7 +129,10 @@ class Backlog:
         self.wake(b"".join(message.frame() for message in messages) if is_short else b"")
 
     def prepend(self, floor: Cursor, messages: list[PushMessage], end: Cursor) -> None:
-        """Cache older messages if they are contiguous and fit; after a restart, all readers need the same ones."""
+        """Cache older messages if they are contiguous with the backlog and there is room.
+
+        Caching helps because all readers request the same messages after a gateway restart.
+        """
         if floor < self.floor <= end and self._bytes < BACKLOG_BYTES:
             self._insert(0, [message for message in messages if floor < message.cursor <= self.floor])
             self.floor = floor
@@ -146,11 +162,11 @@ class Upstream(ABC):
         self.backlogs: dict[str, Backlog] = {}
         """The backlog for each message type."""
         self.problem: HttpProblem | None = None
-        """Why the subscription ended; None while it is running."""
+        """Why the subscription ended, or None while it is running."""
         self.task: BackgroundTask = BackgroundTask(self._run)
         self._client = client
         self._current = anyio.Event()
-        """Set once the backlogs are up to date for the readers that wait to join."""
+        """Event that is set once the backlogs are up to date for readers that are waiting to join."""
 
     async def _run(self, *, task_status: TaskStatus[None]) -> None:
         task_status.started()
@@ -173,7 +189,10 @@ class Upstream(ABC):
 
     @abstractmethod
     async def join(self, name: str) -> Backlog:
-        """Return the backlog for a new reader; the caller must then check `problem`."""
+        """Return the backlog for a new reader.
+
+        The caller must then check `problem`.
+        """
 
 
 class BlockUpstream(Upstream):
@@ -187,7 +206,7 @@ class BlockUpstream(Upstream):
         self._schema: Schema | None = None
 
     async def join(self, name: str) -> Backlog:
-        """Return the backlog of "block" or "event"."""
+        """Return the backlog for the message type `name`, which is "block" or "event"."""
         await self._current.wait()
         return self.backlogs.setdefault(name, Backlog(self._height))
 
@@ -220,7 +239,11 @@ class BlockUpstream(Upstream):
             _log.debug("cannot check block access: the members do not have the newest block")
 
     async def page(self, name: str, cursor: Cursor) -> tuple[list[PushMessage], Cursor]:
-        """Fetch a page of messages that are older than the backlog; return them and their end position."""
+        """Fetch a page of messages that are older than the backlog.
+
+        Returns:
+            The messages, and the stream position at which the page ends.
+        """
         backlog, messages, size = self.backlogs[name], list[PushMessage](), 0
         after = height = cursor[0] - (cursor[1] != WHOLE)
         try:
@@ -264,7 +287,10 @@ class WatchUpstream(Upstream):
         self._has_changed = True
 
     async def join(self, name: str) -> Backlog:
-        """Wait for a read that starts after this call, so the first answer is linearizable; return the backlog."""
+        """Return the backlog once it holds a fresh answer.
+
+        This method waits for a read that starts after the call, so that the reader's first answer is linearizable.
+        """
         self._wanted.set()
         if self.problem is None:
             await self._current.wait()

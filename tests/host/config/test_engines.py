@@ -99,7 +99,7 @@ slots_per_epoch = 32
     ("slots", "entry", "key", "word"),
     [
         ("", "from_slot = 64", "epochs[0].from_slot", "set slots.origin"),
-        (SLOTS, "from_slot = 65", "epochs[0].from_slot", "the next begins at 96"),
+        (SLOTS, "from_slot = 65", "epochs[0].from_slot", "the next slot epoch begins at 96"),
         (SLOTS, "from_slot = 3200000000000", "epochs[0].from_slot", "after the year 9999"),
         (SLOTS, "from_slot = 0", "epochs[0].from_slot", "at least 1"),
         (SLOTS, "from_slot = 64\nfrom_height = 9", "epochs[0]", "not from_height and from_slot"),

@@ -50,7 +50,7 @@ def test_a_forked_child_is_refused():
             os.write(writer, str(error).encode())
         os._exit(0)
     os.waitpid(child, 0)
-    assert os.read(reader, 200) == b"this node belongs to the parent process; open another one in this process"
+    assert os.read(reader, 200) == b"this node belongs to the parent process; open a new instance in this process"
     os.close(reader)
     os.close(writer)
     assert threading.active_count()

@@ -64,7 +64,7 @@ FOREIGN = issue(create_authority("demo"), "node", "n0")
 UNUSABLE = {
     "does not contain a certificate": Credentials(NEW.certificate_pem[:300], NEW.key_pem, NEW.authority_pem),
     "certificate.key or": Credentials(NEW.certificate_pem, NEW.key_pem[:100], NEW.authority_pem),
-    "is not the key of": Credentials(NEW.certificate_pem, FOREIGN.key_pem, NEW.authority_pem),
+    "does not match the certificate": Credentials(NEW.certificate_pem, FOREIGN.key_pem, NEW.authority_pem),
     "is for node n1": issue(AUTHORITY, "node", "n1"),
     "expired on": issue(AUTHORITY, "node", "n0", now=SystemClock().wall_time() - timedelta(days=9), valid_days=1),
     "was not issued by": Credentials(NEW.certificate_pem, NEW.key_pem, FOREIGN.authority_pem),

@@ -308,7 +308,7 @@ def test_an_authority_with_the_wrong_key_is_refused(authority, other_authority, 
     write_authority(authority, tmp_path / "ca")
     write_authority(other_authority, tmp_path / "other")
     (tmp_path / "ca" / AUTHORITY_KEY_FILE).write_bytes((tmp_path / "other" / AUTHORITY_KEY_FILE).read_bytes())
-    with pytest.raises(ConfigurationError, match="is not the key of"):
+    with pytest.raises(ConfigurationError, match="does not match the certificate"):
         read_authority(tmp_path / "ca")
     (tmp_path / "ca" / AUTHORITY_KEY_FILE).write_bytes(b"rubbish")
     with pytest.raises(ConfigurationError, match="does not contain an unencrypted private key"):
@@ -318,7 +318,7 @@ def test_an_authority_with_the_wrong_key_is_refused(authority, other_authority, 
 def test_a_certificate_with_the_wrong_key_is_refused(authority, files_of):
     files, other = files_of("node", "n0"), files_of("node", "n1")
     files.key.write_bytes(other.key.read_bytes())
-    with pytest.raises(ConfigurationError, match="is not the key of"):
+    with pytest.raises(ConfigurationError, match="does not match the certificate"):
         server_context(files)
 
 

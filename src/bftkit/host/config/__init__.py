@@ -1,1 +1,4 @@
-"""Load, validate and write configuration files such as `bftkit.toml` and `genesis.toml`. Read `loader.py` first."""
+"""Load, validate and write configuration files such as `bftkit.toml` and `genesis.toml`.
+
+Read `loader.py` first.
+"""

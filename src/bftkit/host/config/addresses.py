@@ -59,7 +59,7 @@ def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any
 
 
 def peer_problem(name: str, address: object) -> str | None:
-    """Return why an entry of `[peers]` is not valid, or None.
+    """Return an error message if a `[peers]` entry is invalid, otherwise None.
 
     The name may refer to a future member or to the node itself, so that all nodes can share the same table.
     """
@@ -69,7 +69,10 @@ def peer_problem(name: str, address: object) -> str | None:
 
 
 def address_hints(genesis: GenesisConfig) -> dict[str, tuple[str, str]]:
-    """Return the peer address and the client address that the genesis file has for each member; either may be empty."""
+    """Return each member's peer address and client address from the genesis file.
+
+    Either address may be empty.
+    """
     return {
         member.name: (member.peer_address, member.client_address or next_port(member.peer_address))
         for member in genesis.machines()
@@ -77,7 +80,10 @@ def address_hints(genesis: GenesisConfig) -> dict[str, tuple[str, str]]:
 
 
 def next_port(address: str) -> str:
-    """Increment the port in "host:port"; return "" if the address is empty or the port is 65535."""
+    """Return a "host:port" address with its port incremented by one.
+
+    The result is empty if the address is empty or the port is 65535. Port 0 is left unchanged.
+    """
     host, _, port = address.rpartition(":")
     if port == "0":
         return address  # the system chooses both ports

@@ -44,14 +44,20 @@ AddressHints = Annotated[dict[Name, tuple[Text, Text]], Meta(max_length=MAX_EPOC
 
 
 class ChainFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An exported epoch chain. In JSON, bytes are encoded as base64."""
+    """An exported epoch chain.
+
+    In JSON, bytes are encoded as base64.
+    """
 
     genesis: Genesis
     """The genesis of the first epoch."""
     links: WholeChain
     format: Literal["bftkit chain 1"] = CHAIN_FORMAT
     addresses: AddressHints = {}
-    """Each member's peer and client address when the file was written. These hints are not signed."""
+    """Each member's peer and client address when the file was written.
+
+    These hints are not signed.
+    """
 
 
 class ChainVerdict(msgspec.Struct, frozen=True):
@@ -59,20 +65,26 @@ class ChainVerdict(msgspec.Struct, frozen=True):
 
     ok: bool
     problem: str | None
-    """The first verification error, or None."""
+    """The first verification error, or None if the chain is valid."""
     epoch: int
-    """The newest epoch that the valid links lead to."""
+    """The newest epoch that the valid epoch transitions reach."""
     engine: str
     height: int
     """The last height before `epoch` began."""
     links: int
     """Number of valid epoch transitions."""
     weakest_link: str
-    """The weakest fault model of any epoch. With "crash", a single faulty member could have forged the chain."""
+    """The weakest fault model of any epoch.
+
+    If the value is "crash", a single faulty member could have forged the chain.
+    """
     genesis: str
     """Digest of the first genesis, in hexadecimal digits."""
     anchored: bool
-    """Whether the first genesis was compared with a genesis file. If not, the user has to compare the digest."""
+    """Whether the first genesis was compared with a genesis file.
+
+    If false, the user must check the genesis digest manually.
+    """
 
 
 def write_chain(
@@ -81,12 +93,18 @@ def write_chain(
     links: Sequence[EpochTransition],
     addresses: Mapping[str, tuple[str, str]] | None = None,
 ) -> None:
-    """Write a chain to a file; raise ConfigurationError if that fails."""
+    """Write an epoch chain to a file.
+
+    Raises:
+        ConfigurationError: The file cannot be written.
+    """
     write_json(path, ChainFile(genesis, tuple(links), addresses=dict(addresses or {})))
 
 
 def advance_chain(path: Path, chain: ChainFile) -> None:
-    """Write a verified chain unless the file already has a later epoch. Many processes may do so at the same time.
+    """Write a verified epoch chain unless the file already contains a later epoch.
+
+    Several processes may call this function concurrently.
 
     Raises:
         ConfigurationError: The file cannot be read or written, or it holds a different chain.
@@ -96,7 +114,9 @@ def advance_chain(path: Path, chain: ChainFile) -> None:
             stored = read_chain(path)
             common = min(len(stored.links), len(chain.links))
             if len({TrustAnchor.of(each.genesis, each.links[:common]) for each in (stored, chain)}) > 1:
-                raise ConfigurationError(f"{path} disagrees with the cluster about epoch {common}")
+                raise ConfigurationError(
+                    f"{path} disagrees with the cluster about epoch {common}; check that the file is from this cluster"
+                )
             chain = replace(chain, addresses=stored.addresses | chain.addresses)
             if len(stored.links) > common or (len(chain.links) == common and chain.addresses == stored.addresses):
                 return
@@ -131,18 +151,26 @@ def read_anchor(path: Path, first: Genesis) -> tuple[TrustAnchor, str | None]:
 
 
 def read_chain(path: Path) -> ChainFile:
-    """Read a chain without verifying it; raise ConfigurationError if the file is unreadable or malformed."""
+    """Read an epoch chain without verifying it.
+
+    Raises:
+        ConfigurationError: The file is unreadable or malformed.
+    """
     with decoding_file(path, "chain of epochs"):
         return msgspec.json.decode(read_json_file(path, CHAIN_FORMAT), type=ChainFile)
 
 
 def read_proved_links(path: Path, genesis_file: Path, group: int | None = None) -> tuple[EpochTransition, ...]:
-    """Like `read_proved_chain`, but return only the epoch transitions, or () if the file does not exist."""
+    """Return the verified epoch transitions in a chain file, or an empty tuple if the file does not exist."""
     return read_proved_chain(path, genesis_file, group).links if path.is_file() else ()
 
 
 def read_proved_chain(path: Path, genesis_file: Path | None, group: int | None = None) -> ChainFile:
-    """Read and verify a chain; raise ConfigurationError if it is invalid or belongs to another genesis or group."""
+    """Read and verify an epoch chain.
+
+    Raises:
+        ConfigurationError: The chain is invalid, or belongs to another genesis or group.
+    """
     chain = read_chain(path)
     verdict = verify_chain_file(chain, genesis_file, group)
     if not verdict.ok:
@@ -151,7 +179,10 @@ def read_proved_chain(path: Path, genesis_file: Path | None, group: int | None =
 
 
 def verify_chain_file(chain: ChainFile, genesis_file: Path | None, group: int | None = None) -> ChainVerdict:
-    """Verify every link and its signatures, and that the chain starts from a genesis file if one is given."""
+    """Verify every epoch transition in a chain, including the signatures.
+
+    If `genesis_file` is given, the chain must also start from the genesis in that file.
+    """
     reached, valid, problem = chain.genesis, 0, first_genesis_problem(chain.genesis, genesis_file, group)
     for link in chain.links if problem is None else ():
         try:
@@ -174,10 +205,15 @@ def verify_chain_file(chain: ChainFile, genesis_file: Path | None, group: int | 
 
 
 def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None = None) -> str | None:
-    """Return why a genesis is not the first one of the cluster that a `genesis.toml` describes, or None.
+    """Return an error message if a genesis does not match a `genesis.toml` file, otherwise None.
 
-    If `path` is None, only check that `genesis` is a valid first genesis. If `group` is None, accept any group of a
-    sharded cluster. Raise ConfigurationError if the file cannot be read.
+    Args:
+        genesis: The first genesis of a chain.
+        path: The genesis file, or None to check only that `genesis` is valid for a first epoch.
+        group: The expected group, or None to accept any group of a sharded cluster.
+
+    Raises:
+        ConfigurationError: The file cannot be read.
     """
     if group not in (None, genesis.config.group):
         return f"the chain belongs to group {genesis.config.group}, not group {group}"
@@ -203,7 +239,7 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
             "operators": file.operators.operators(),
         }
     except (OSError, ValueError) as error:
-        raise ConfigurationError(f"{path} cannot be used: {error}") from error
+        raise ConfigurationError(f"the genesis file {path} cannot be used: {error}") from error
     config = genesis.config
     first = {name: getattr(config, name) for name in described} | {"members": sorted_by_name(config.members)}
     differing = [name for name, value in first.items() if described[name] != value]

@@ -1,4 +1,4 @@
-"""Compare the genesis files of a group's members: members with different settings refuse each other."""
+"""Compare the members' genesis files, because members with different settings refuse to connect."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -19,7 +19,7 @@ KEPT_SETTINGS = (
 
 
 def differing_settings(files: Mapping[str, tuple[str, GenesisConfig]]) -> list[Problem]:
-    """Return a problem for each setting of a member that differs from what most members have.
+    """Return a problem for each setting in which a member differs from most other members.
 
     `files` maps the members' names to the path and the content of their genesis file.
     """

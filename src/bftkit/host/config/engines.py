@@ -1,4 +1,4 @@
-"""Check the engines that configuration files name: the first engine and the scheduled engines."""
+"""Validate the initial engine and the scheduled engines in a genesis file."""
 
 import re
 from collections.abc import Mapping
@@ -20,7 +20,7 @@ DEFAULT_ENGINE = ClusterSection(id="x").engine
 
 
 def check_engine(file: ConfigFile, cluster: Values, engines: Engines) -> Values:
-    """Validate the first engine's name and options; return all its options, defaults included."""
+    """Validate the initial engine's name and options, and return the options with defaults filled in."""
     name = cluster.get("engine", DEFAULT_ENGINE)
     if name not in engines:
         hint = did_you_mean(name, engines) or "no engine is installed"
@@ -30,7 +30,7 @@ def check_engine(file: ConfigFile, cluster: Values, engines: Engines) -> Values:
 
 
 def _check_options(file: ConfigFile, place: KeyPath, raw: Any, options_type: type[msgspec.Struct]) -> Values:
-    """Check the options of an engine; return all of them, defaults included."""
+    """Validate an engine's options and return them with defaults filled in."""
     before = len(file.problems)
     found = file.table(place, raw, options_type)
     if len(file.problems) > before:
@@ -48,7 +48,7 @@ def _check_options(file: ConfigFile, place: KeyPath, raw: Any, options_type: typ
 
 
 def check_schedule(file: ConfigFile, values: Values, engines: Engines, first: EngineSpec | None, members: int) -> None:
-    """Check the engines in `[[epochs]]`, each against the one before it."""
+    """Check that each engine in `[[epochs]]` is configured correctly and can take over from its predecessor."""
     before = first
     slots = msgspec.convert(values.get("slots", {}), SlotsSection)
     last: Values = {"height": 1}
@@ -73,7 +73,9 @@ MOMENTS = ("from_height", "from_time", "from_slot")
 
 
 def _check_moment(file: ConfigFile, place: KeyPath, entry: Values, slots: SlotsSection, last: Values) -> str:
-    """Check that an entry has exactly one start point, later than previous entries; return a description of it.
+    """Validate the start point of an `[[epochs]]` entry and return its description.
+
+    An entry must have exactly one start point, which must be later than those of the previous entries.
 
     `last` holds the latest height and time seen so far, and is updated in place.
     """
@@ -104,7 +106,7 @@ def _check_moment(file: ConfigFile, place: KeyPath, entry: Values, slots: SlotsS
 def _check_successor(
     file: ConfigFile, place: KeyPath, entry: Values, engines: tuple[EngineSpec, EngineSpec], members: int
 ) -> None:
-    """Report a change that the group would reject because it would tolerate fewer faults afterwards."""
+    """Report a scheduled hot swap that would reduce the group's fault tolerance."""
     before, after = engines
     model = after.fault_model
     if (before.fault_model, model) == (FaultModel.BYZANTINE, FaultModel.CRASH) and not entry.get("allow_downgrade"):

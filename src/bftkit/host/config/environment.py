@@ -18,7 +18,11 @@ _TABLES = (*NodeFile.__struct_fields__, "observer")
 
 
 def apply_environment(content: dict[str, Any], layout: type[msgspec.Struct]) -> dict[KeyPath, str]:
-    """Apply environment overrides to unvalidated file content; return the variable that set each key path."""
+    """Apply environment overrides to unvalidated file content.
+
+    Returns:
+        The name of the environment variable that set each key path.
+    """
     tables = {field.name: field.type for field in msgspec.structs.fields(layout)}
     origins: dict[KeyPath, str] = {}
     for variable in sorted(os.environ):
@@ -46,7 +50,10 @@ def misspelled_variables(layout: type[msgspec.Struct]) -> dict[str, str]:
 
 
 def _value(text: str, section: Any, key: str) -> Any:
-    """Parse a variable's value: as a string if the key accepts it, otherwise as a TOML value."""
+    """Parse the value of an environment variable.
+
+    The value stays a string if the configuration key accepts that string. Otherwise it is parsed as TOML.
+    """
     fields = msgspec.structs.fields(section) if hasattr(section, "__struct_fields__") else ()
     try:
         return msgspec.convert(text, next((field.type for field in fields if field.name == key), str))

@@ -13,23 +13,23 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     """An error or warning in a configuration file."""
 
     file: str
-    """The path as it was opened."""
+    """Path of the file that has the problem."""
     line: int = 0
-    """1-based line number; 0 if the problem has no location."""
+    """1-based line number, or 0 if the problem has no location."""
     column: int = 0
     """1-based column, in characters."""
     width: int = 1
     """How many characters the caret underlines."""
     source: str = ""
-    """The text of the line."""
+    """The text of the offending line."""
     key: str = ""
-    """The setting concerned, such as `members[2].public_key`."""
+    """The affected setting, such as `members[2].public_key`."""
     message: str
-    """What is wrong, in one sentence."""
+    """A one-sentence description of the problem."""
     suggestion: str = ""
-    """How to fix it; empty if unknown."""
+    """A suggested fix, or an empty string if there is none."""
     severity: Severity = "error"
-    """Errors keep the node from starting, warnings do not."""
+    """Whether the problem is an error, which prevents the node from starting, or only a warning."""
 
     def render(self) -> str:
         """Format the problem as a multi-line diagnostic, without a trailing newline."""
@@ -47,7 +47,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def render(problems: Sequence[Problem]) -> str:
-    """Return all problems as text: errors first, then by file and line."""
+    """Format problems as text, sorted by severity, file and line."""
     ordered = sorted(problems, key=lambda problem: (problem.severity != "error", problem.file, problem.line))
     return "\n".join(problem.render() for problem in ordered)
 

@@ -1,4 +1,7 @@
-"""Check a TOML or JSON file's format version first, so that another version's keys are not reported as typos."""
+"""Check the format version of a TOML or JSON file.
+
+The version is checked before the content, so that keys from another version are not reported as typos.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -21,7 +24,7 @@ class _Head(msgspec.Struct):
 
 
 def toml_format_problem(content: Mapping[str, Any]) -> str | None:
-    """Return why this release cannot read a TOML file of this version, or None."""
+    """Return an error message if a TOML file has an unsupported format version, otherwise None."""
     found = content.get(FORMAT_KEY, 1)
     if type(found) is not int:
         return f"{FORMAT_KEY} must be an integer; this bftkit reads {CONFIGURATION_FORMAT}"
@@ -31,7 +34,7 @@ def toml_format_problem(content: Mapping[str, Any]) -> str | None:
 
 
 def has_kind(path: Path, own: str) -> bool:
-    """Return whether a file is JSON of the same kind as the format `own`, in any version."""
+    """Return whether a JSON file declares the format `own`, ignoring the version number."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=_Head).format.rpartition(" ")[0] == own.rpartition(" ")[0]
     except (OSError, *DECODE_ERRORS):
@@ -39,7 +42,11 @@ def has_kind(path: Path, own: str) -> bool:
 
 
 def read_json_file(path: Path, own: str) -> bytes:
-    """Return the content of a JSON file whose key `format` should be `own`, such as "bftkit chain 1".
+    """Read a JSON file and check its format version.
+
+    Args:
+        path: The file to read.
+        own: The expected value of the `format` key, such as "bftkit chain 1".
 
     Raises:
         ConfigurationError: the file has a different format version.

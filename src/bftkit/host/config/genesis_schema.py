@@ -104,7 +104,7 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = False
 
     def required_application(self) -> str:
-        """Return the name that the application of every member must have; empty if any will do."""
+        """Return the application name that all members must use, or an empty string if any name is accepted."""
         return self.application_name or self.application.rpartition(":")[2]
 
 
@@ -226,22 +226,31 @@ class SlotsSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = 1
 
     def start_of(self, slot: int) -> datetime:
-        """Return a slot's start time; raise ValueError if a hot swap cannot be scheduled for that slot."""
+        """Return a slot's start time.
+
+        Raises:
+            ValueError: A hot swap cannot be scheduled for the slot.
+        """
         if self.origin is None:
-            raise ValueError("set slots.origin, the time at which slot 0 begins")
+            raise ValueError(f"slot {slot} has no start time: set slots.origin, the time at which slot 0 begins")
         length = self.slots_per_epoch
         if slot % length:
             following = slot - slot % length + length
-            raise ValueError(f"slot {slot} is inside a slot epoch of length {length}: the next begins at {following}")
+            raise ValueError(
+                f"slot {slot} is inside a slot epoch of length {length}: the next slot epoch begins at {following}"
+            )
         try:
             # Multiply from the origin, so that rounding errors do not accumulate.
             return self.origin.astimezone(UTC) + timedelta(milliseconds=slot * self.slot_ms)
         except OverflowError as error:
-            raise ValueError(f"slot {slot} begins after the year 9999") from error
+            raise ValueError(f"slot {slot} begins after the year 9999; choose an earlier slot") from error
 
 
 class EpochSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[[epochs]]`: a scheduled hot swap. Each entry specifies exactly one of a height, a time or a slot."""
+    """`[[epochs]]`: a scheduled hot swap.
+
+    Each entry specifies exactly one of a height, a time or a slot.
+    """
 
     from_height: Annotated[
         int | None, key("First height that the engine orders, at least 2.", AT_HEIGHT, _height_rule)
@@ -275,7 +284,7 @@ class EpochSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OperatorsSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[operators]`: the keys that may change the running cluster, such as its engine."""
+    """`[operators]`: the public keys that are authorized to reconfigure the running cluster."""
 
     keys: Annotated[
         tuple[str, ...],
@@ -297,7 +306,10 @@ _NO_DIGEST = ZERO_DIGEST.hex()
 
 
 class StartSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[start]`: the state that the cluster begins with. Only `bftkit snapshot restore` writes this table."""
+    """`[start]`: the state that the cluster begins with.
+
+    Only `bftkit snapshot restore` writes this table.
+    """
 
     height: Annotated[int, key("Height of the backup, in the new generation.", CLUSTER_CHANGE, ge=0)] = 0
     position: Annotated[int, key("Log position of the backup.", CLUSTER_CHANGE, ge=0)] = 0
@@ -322,14 +334,17 @@ def _group_rule(value: tuple[str, ...]) -> str | None:
 
 
 class GroupSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[[groups]]`: one group of a sharded cluster. Groups are numbered from 0, and their number never changes."""
+    """`[[groups]]`: one group of a sharded cluster.
+
+    Groups are numbered from 0, and the number of groups never changes.
+    """
 
     members: Annotated[
         tuple[str, ...],
         key("Names of the group's initial members; the first is the leader.", CLUSTER_CHANGE, _group_rule),
     ]
     start: StartSection = StartSection()
-    """The group's state in a restored cluster, with the keys of `[start]`."""
+    """The group's initial state in a restored cluster, in the same format as `[start]`."""
 
 
 class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -337,19 +352,31 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster: ClusterSection
     engine_options: dict[str, Any] = {}
-    """Engine options. Omitted options use their defaults."""
+    """Engine options.
+
+    Omitted options use their defaults.
+    """
     genesis_arguments: dict[str, Any] = {}
-    """Arguments of the application's `@genesis` by name, with bytes in hexadecimal digits; at most 64 KiB. All members
-    must share them, and they never change."""
+    """Keyword arguments for the application's `@genesis` method.
+
+    Bytes are written in hexadecimal, and the total size is limited to 64 KiB. The arguments must be identical on all
+    members and can never change.
+    """
     limits: LimitsSection = LimitsSection()
     operators: OperatorsSection = OperatorsSection()
     members: tuple[MemberSection, ...]
     groups: tuple[GroupSection, ...] = ()
-    """The groups of a sharded cluster. If empty, all members form one group."""
+    """The groups of a sharded cluster.
+
+    If empty, all members form one group.
+    """
     start: StartSection = StartSection()
     slots: SlotsSection = SlotsSection()
     epochs: tuple[EpochSection, ...] = ()
-    """Scheduled hot swaps. Files may differ: a node with an operator's key proposes the schedule in its own file."""
+    """Scheduled hot swaps.
+
+    Members may have different schedules, because a node with an operator's key only proposes the swaps in its own file.
+    """
 
     def machines(self) -> tuple[MemberSection, ...]:
         """Return every machine listed in the genesis file."""

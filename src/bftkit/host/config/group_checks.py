@@ -15,7 +15,7 @@ _LAST_PORT = 65_535
 
 
 def check_groups(file: ConfigFile, values: Values) -> None:
-    """Report the problems of `[[groups]]`, given the valid keys of a genesis file."""
+    """Report problems in the `[[groups]]` tables of a genesis file."""
     groups, members = values["groups"], values.get("members", [])
     if not 2 <= len(groups) <= MAX_GROUPS:
         file.note(("groups",), f"a sharded cluster must have from 2 to {MAX_GROUPS} groups", at_key=True)
@@ -36,7 +36,10 @@ def check_groups(file: ConfigFile, values: Values) -> None:
 
 
 def check_node(file: ConfigFile, node: NodeSection, groups: int) -> None:
-    """Report the keys of `[node]` that do not fit the number of groups, which is 0 without sharding."""
+    """Report `[node]` settings that are invalid for the cluster's number of groups.
+
+    `groups` is 0 if the cluster is not sharded.
+    """
     if not node.skipped_by_group().keys() <= set(range(groups) or [None]):
         form = f"GROUP:HEIGHT/INDEX, with a group from 0 to {groups - 1}" if groups else "HEIGHT/INDEX"
         file.note(("node", "skip"), f"in this cluster, a skip entry must be {form}")
@@ -51,7 +54,10 @@ def check_node(file: ConfigFile, node: NodeSection, groups: int) -> None:
 
 
 def check_ports(file: ConfigFile, pairs: Mapping[KeyPath, Sequence[str | None]], groups: int) -> None:
-    """Report machines whose port ranges overlap or exceed 65535; `pairs` holds their peer and client addresses."""
+    """Report machines whose port ranges overlap or exceed 65535.
+
+    `pairs` holds each machine's peer address and client address.
+    """
     taken: set[tuple[str, int]] = set()
     for place, (address, client_address) in pairs.items():
         if not address:

@@ -22,14 +22,20 @@ class GroupGenesis(GenesisConfig, frozen=True, kw_only=True):
     """The complete genesis file, including all groups."""
 
     def machines(self) -> tuple[MemberSection, ...]:
-        """Return all machines of the file with their addresses in this group: the group may move to any of them."""
+        """Return every machine in the genesis file, with its addresses for this group.
+
+        Non-members are included because the group may move to any machine.
+        """
         return tuple(_in_group(member, self.cluster.group) for member in self.whole.members)
 
 
 def group_genesis(genesis: GenesisConfig, group: int | None) -> GenesisConfig:
-    """Return one group's genesis; for an unsharded cluster, `group` may be None.
+    """Return the genesis settings for one group.
 
-    Raises ConfigurationError if the cluster has no such group, or several groups and `group` is None.
+    `group` may be None if the cluster is not sharded.
+
+    Raises:
+        ConfigurationError: The group does not exist, or the cluster is sharded and `group` is None.
     """
     count = len(genesis.groups)
     if not count:
@@ -56,7 +62,10 @@ def _in_group(member: MemberSection, group: int) -> MemberSection:
 
 
 def group_address(address: str, group: int) -> str:
-    """Return where a machine serves a group, given its "host:port" for group 0; an empty address stays empty."""
+    """Derive a machine's address for a group from its address for group 0.
+
+    An empty address is returned unchanged.
+    """
     host, _, port = address.rpartition(":")
     return f"{host}:{int(port) + PORTS_PER_GROUP * group}" if address else ""
 

@@ -9,7 +9,10 @@ _LONGEST_NAME = 254
 
 @lru_cache(maxsize=64)
 def ip_of(host: str) -> IPv4Address | IPv6Address | None:
-    """Parse a host as an IP address, with or without brackets; return None for a host name."""
+    """Parse a host as an IP address, or return None if it is a host name.
+
+    Enclosing brackets are optional.
+    """
     try:
         address = ip_address(host.strip("[]"))
     except ValueError:

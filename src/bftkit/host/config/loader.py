@@ -100,7 +100,10 @@ RETIRED_FILE = f"{NODE_FILE}.removed"
 
 
 class NodeConfig(NodeFile, frozen=True, kw_only=True):
-    """A node's validated settings, together with its group's genesis. All paths are absolute."""
+    """A node's validated settings, together with its group's genesis.
+
+    All paths are absolute.
+    """
 
     path: str
     """Path of the node's configuration file."""
@@ -111,9 +114,11 @@ class NodeConfig(NodeFile, frozen=True, kw_only=True):
 
 @reading_files()
 def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = True) -> NodeConfig:
-    """Load a node's configuration file and its genesis file; `path` may be the node's directory.
+    """Load a node's configuration file and its genesis file.
 
-    Without `check_keys`, the key files may be missing or open to other users.
+    `path` may be the configuration file or the node's directory.
+
+    If `check_keys` is false, the key files may be missing or accessible to other users.
 
     Raises:
         ConfigurationError: a file has errors. `problems` lists all problems, and the message shows them.
@@ -129,7 +134,11 @@ def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = T
 
 
 def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
-    """Return the settings of a machine's node in one group; raises the same errors as `group_genesis`."""
+    """Return a machine's node settings for one group.
+
+    Raises:
+        ConfigurationError: The group does not exist, or the cluster is sharded and `group` is None.
+    """
     genesis, replace = group_genesis(config.genesis, group), msgspec.structs.replace
     if genesis is config.genesis:
         return config
@@ -149,7 +158,7 @@ def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
 
 
 def load_genesis(path: str | Path, engines: Engines) -> GenesisConfig:
-    """Return the settings of a genesis file.
+    """Load and validate a genesis file.
 
     Raises:
         ConfigurationError: the file has errors. `problems` lists all problems, and the message shows them.
@@ -173,7 +182,9 @@ def check_files(
     engines: Engines,
     compare: Callable[[Sequence[NodeConfig]], list[Problem]] = _differing_members,
 ) -> list[Problem]:
-    """Validate configuration files and return their problems; directories are searched one level deep.
+    """Validate configuration files and return their problems.
+
+    Directories are searched one level deep.
 
     `compare` is called with the valid nodes under each directory, and once with the nodes that `paths` names directly.
     """
@@ -204,7 +215,7 @@ def refuse_retired(directory: Path) -> None:
 
 
 def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
-    """Return the options of the engine as its own Struct.
+    """Convert the engine options in a genesis file to the engine's options type.
 
     Raises:
         ConfigurationError: the engine does not accept these options.
@@ -212,7 +223,7 @@ def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
     try:
         return msgspec.convert(genesis.engine_options, engine.options_type)
     except msgspec.ValidationError as error:
-        raise ConfigurationError(f"engine options: {error}") from error
+        raise ConfigurationError(f"invalid engine options: {error}") from error
 
 
 def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> EpochConfig:
@@ -236,7 +247,11 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
 
 
 def first_genesis(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
-    """Build the first epoch's `Genesis` from a genesis file; raises the same errors as `group_genesis`."""
+    """Build the first epoch's `Genesis` from a genesis file.
+
+    Raises:
+        ConfigurationError: The cluster is sharded and no group was selected, or the engine options are invalid.
+    """
     first = _first_alone(group_genesis(genesis, None), engine)
     if not isinstance(genesis, GroupGenesis):
         return first
@@ -256,7 +271,11 @@ def _errors(problems: Sequence[Problem]) -> int:
 
 
 def _check_file(path: Path, engines: Engines, problems: list[Problem]) -> NodeConfig | None:
-    """Add the problems of a file to the list; return the settings if it is a node's file without errors."""
+    """Validate a configuration file and append its problems to `problems`.
+
+    Returns:
+        The node's settings if the file is a valid node configuration, otherwise None.
+    """
     # The file may have any name, so tell genesis files from node files by their tables.
     content = ConfigFile(path, []).content
     if "members" in content or "cluster" in content or (not content and path.name == GENESIS_FILE):
@@ -273,7 +292,11 @@ def _check_file(path: Path, engines: Engines, problems: list[Problem]) -> NodeCo
 
 
 def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> GenesisConfig | None:
-    """Return the settings of a genesis file, or None if it has errors; add all problems to the list."""
+    """Read a genesis file and append its problems to `problems`.
+
+    Returns:
+        The settings, or None if the file has errors.
+    """
     # The list may hold errors of other files, which must not count for this one.
     before = _errors(problems)
     file = ConfigFile(path, problems)
@@ -334,7 +357,7 @@ def _member_values(members: Sequence[Values], keys: Sequence[str]) -> Iterator[t
 
 
 def _check_operators(file: ConfigFile, operators: Values) -> None:
-    """Report a key that is listed twice, and a threshold above the number of operators."""
+    """Report a duplicate operator key, or a threshold that exceeds the number of operators."""
     keys, threshold = [key.lower() for key in operators.get("keys", ())], operators.get("threshold", 1)
     twice = next((key for key in keys if keys.count(key) > 1), None)
     if twice is not None:
@@ -385,7 +408,11 @@ def _check_membership(
 
 
 def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_keys: bool = True) -> NodeConfig | None:
-    """Return the settings of a node, or None if one of its files has errors; add all problems to the list."""
+    """Read a node's configuration files and append their problems to `problems`.
+
+    Returns:
+        The settings, or None if any file has errors.
+    """
     before = _errors(problems)
     file = ConfigFile(path, problems)
     if not file.is_readable:
@@ -441,7 +468,7 @@ _PRIVATE_KEYS = ("consensus", "tls_key", "operator")
 
 
 def _check_key_files(file: ConfigFile, keys: Mapping[str, str], *, insecure: bool) -> None:
-    """Report key files that are missing, and private ones that other users may read.
+    """Report missing key files, and private key files that other users can read.
 
     TLS files are not required in insecure mode.
     """

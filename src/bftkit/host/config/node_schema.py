@@ -15,9 +15,12 @@ DATA_DIR: Final = "data"
 UNIX: Final = "unix:"
 """Prefix of a Unix socket address."""
 MAX_WORKERS: Final = 256
-"""Maximum number of worker processes per machine, enough for one per group. One group can keep about four busy."""
+"""Maximum number of worker processes per machine.
+
+The limit allows one process per group. A single group can keep about four processes busy.
+"""
 MAX_CLIENTS: Final = 2_000
-"""Default for `runtime.max_clients`: 1,000 workers plus their replacements during a rolling restart."""
+"""Default for `runtime.max_clients`, sized for 1,000 clients and their replacements during a rolling restart."""
 _PLACE = re.compile(r"((0|[1-9][0-9]{0,2}):)?[0-9]{1,18}/(-?[0-9]{1,9}|batch|reads)")
 
 
@@ -28,14 +31,14 @@ def _workers_rule(value: int | str) -> str | None:
 
 
 def log_limit_rule(value: int | str) -> str | None:
-    """Validate a log size limit; return an error message or None."""
+    """Return an error message if a log size limit is invalid, otherwise None."""
     if isinstance(value, str) or MIN_LOG_BYTES <= value <= 1 << 50:
         return None
     return f'the log limit must be at least {MIN_LOG_BYTES} bytes (16 MiB) and at most 1 PiB, or "auto"'
 
 
 def skip_rule(value: str) -> str | None:
-    """Validate a list of log entries to skip; return an error message or None."""
+    """Return an error message if the `skip` setting is malformed, otherwise None."""
     if all(_PLACE.fullmatch(place.strip()) for place in value.split(",") if place.strip()):
         return None
     return (
@@ -45,7 +48,7 @@ def skip_rule(value: str) -> str | None:
 
 
 def file_rule(value: str) -> str | None:
-    """Validate a file path; return an error message or None."""
+    """Return an error message if a file path is invalid, otherwise None."""
     return None if value and "\0" not in value else "a path must not be empty or contain NUL"
 
 
@@ -54,7 +57,7 @@ def _optional_file_rule(value: str) -> str | None:
 
 
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[node]`: which member this node is, where it is reached, and where its files are."""
+    """`[node]`: the node's name, addresses and file locations."""
 
     name: Annotated[str, key("This node's member name.", RESTART, name_problem)]
     address: Annotated[
@@ -139,14 +142,17 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = False
 
     def skipped_by_group(self) -> dict[int | None, list[str]]:
-        """Return the commands in `skip` as HEIGHT/INDEX, by their group; None stands for no group."""
+        """Return the entries in `skip` as HEIGHT/INDEX strings, keyed by group.
+
+        Entries without a group prefix have the key None.
+        """
         found: dict[int | None, list[str]] = {}
         for group, _, place in (each.strip().rpartition(":") for each in self.skip.split(",") if each.strip()):
             found.setdefault(int(group) if group else None, []).append(place)
         return found
 
     def skipped_commands(self) -> frozenset[tuple[int, int]]:
-        """Return height and index of each command in `skip` that names no group."""
+        """Return the height and index of each entry in `skip` that has no group prefix."""
         return frozenset(map(parse_entry, self.skipped_by_group().get(None, ())))
 
     def skipped_text(self) -> str:
@@ -155,7 +161,10 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[keys]`: paths of keys and certificates. Private keys need mode 600, or 440 for mounted secrets."""
+    """`[keys]`: paths of keys and certificates.
+
+    Private keys need mode 600, or 440 for mounted secrets.
+    """
 
     consensus: Annotated[str, key("Private key for consensus messages.", RESTART, file_rule)] = "keys/consensus.key"
     tls_key: Annotated[str, key("Private key for TLS connections.", RESTART, file_rule)] = "keys/certificate.key"
@@ -176,7 +185,7 @@ class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def signer_address_rule(value: str) -> str | None:
-    """Validate a signer's listen address, unix:PATH or host:port; return an error message or None."""
+    """Return an error message if a signer's listen address is neither unix:PATH nor host:port, otherwise None."""
     return file_rule(value.removeprefix(UNIX)) if value.startswith(UNIX) else address_rule(value)
 
 
@@ -186,12 +195,18 @@ def dialled_signer_rule(value: str) -> str | None:
 
 
 def signer_address_in(directory: Path, address: str) -> str:
-    """Resolve a Unix socket address against a directory; return other addresses unchanged."""
+    """Resolve a Unix socket address relative to a directory.
+
+    Other addresses are returned unchanged.
+    """
     return f"{UNIX}{directory.absolute() / address.removeprefix(UNIX)}" if address.startswith(UNIX) else address
 
 
 class SignerSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[signer]`: the signer that holds this member's keys; `bftkit signer init` fills it in."""
+    """`[signer]`: the signer that holds this member's keys.
+
+    `bftkit signer init` writes this table.
+    """
 
     address: Annotated[
         str,
@@ -208,7 +223,7 @@ class SignerSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[runtime]`: processes, queues and connections of this node."""
+    """`[runtime]`: the node's process, queue and connection settings."""
 
     workers: Annotated[
         int | Literal["auto"],
@@ -254,7 +269,7 @@ class MetricsSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuditSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[audit]`: the audit log, in the data directory."""
+    """`[audit]`: settings for the audit log in the data directory."""
 
     enabled: Annotated[bool, key("Record changes to the cluster and to this node in the audit log.", RESTART)] = True
     keep_files: Annotated[
@@ -276,7 +291,7 @@ class StorageSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = "auto"
 
     def log_limit(self) -> int | None:
-        """Return `max_log_bytes`; None for auto."""
+        """Return `max_log_bytes`, or None if it is set to "auto"."""
         return None if self.max_log_bytes == "auto" else self.max_log_bytes
 
 
@@ -298,12 +313,15 @@ class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
     ] = 0
 
     def limit(self) -> int | None:
-        """Return `max_bytes`; None for all."""
+        """Return `max_bytes`, or None if it is set to "all"."""
         return None if self.max_bytes == "all" else self.max_bytes
 
 
 class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of `bftkit.toml`; paths are relative to the file."""
+    """The contents of `bftkit.toml`.
+
+    Paths are relative to the file.
+    """
 
     node: NodeSection
     peers: Annotated[

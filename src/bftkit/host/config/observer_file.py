@@ -20,7 +20,7 @@ OBSERVER_FILE = "observer.toml"
 
 
 def dialled_address_rule(value: str) -> str | None:
-    """Validate a required address that other machines must dial; return an error message or None."""
+    """Return an error message if an address is empty, malformed or a wildcard, otherwise None."""
     return address_rule(value) or reachable_address_rule(value)
 
 
@@ -29,7 +29,7 @@ def _seeds_rule(values: tuple[str, ...]) -> str | None:
 
 
 class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[observer]`: where this observer is, which nodes it follows, and where its files are."""
+    """`[observer]`: the observer's addresses, upstream nodes and file locations."""
 
     name: Annotated[str, key("Name of the observer; must match its TLS certificate.", RESTART, name_problem)]
     address: Annotated[
@@ -68,7 +68,10 @@ class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ObserverFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of `observer.toml`; paths are relative to the file."""
+    """The contents of `observer.toml`.
+
+    Paths are relative to the file.
+    """
 
     observer: ObserverSection
     metrics: MetricsSection = MetricsSection()
@@ -82,7 +85,11 @@ def is_observer(path: Path) -> bool:
 
 
 def refuse_observer(path: Path) -> None:
-    """Raise ConfigurationError if `path` is an observer; for commands that support only members."""
+    """Reject an observer's path in a command that supports only members.
+
+    Raises:
+        ConfigurationError: `path` is an observer's directory or configuration file.
+    """
     if is_observer(path):
         raise ConfigurationError(
             f"{path} is an observer, but this command is for members only: `bftkit node run {path}` runs it until "
@@ -92,7 +99,13 @@ def refuse_observer(path: Path) -> None:
 
 @reading_files()
 def load_observer_file(path: Path) -> ObserverFile:
-    """Load an observer's file or directory, making paths absolute; raise ConfigurationError with all problems."""
+    """Load an observer's configuration and make its paths absolute.
+
+    `path` may be the configuration file or the observer's directory.
+
+    Raises:
+        ConfigurationError: The file has errors. The exception lists all of them.
+    """
     path = path / OBSERVER_FILE if path.is_dir() else path
     problems: list[Problem] = []
     file = ConfigFile(path, problems)

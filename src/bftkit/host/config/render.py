@@ -24,7 +24,11 @@ WIDTH = 100
 
 
 def toml_value(value: Any) -> str:
-    """Format a value as inline TOML; raise TypeError for a value that TOML cannot represent, such as None."""
+    """Format a value as inline TOML.
+
+    Raises:
+        TypeError: TOML cannot represent the value, for example None.
+    """
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):
@@ -38,7 +42,7 @@ def toml_value(value: Any) -> str:
         return f"[{', '.join(toml_value(item) for item in value)}]"
     if isinstance(value, Mapping):
         return f"{{{', '.join(f'{toml_key(name)} = {toml_value(item)}' for name, item in value.items())}}}"
-    raise TypeError(f"TOML cannot represent {type(value).__name__}")
+    raise TypeError(f"TOML cannot represent a value of type {type(value).__name__}")
 
 
 def toml_key(name: str) -> str:
@@ -51,7 +55,10 @@ def _comment(text: str) -> list[str]:
 
 
 def _section(header: str, section: msgspec.Struct, *, comments: bool = True) -> list[str]:
-    """Return the lines of one table. A key without a value is written as a comment."""
+    """Return the lines of one table.
+
+    A key without a value is written as a comment.
+    """
     lines = [header]
     for field in msgspec.structs.fields(section):
         value, meta = getattr(section, field.name), meta_of(field.type)
@@ -68,7 +75,7 @@ def _section(header: str, section: msgspec.Struct, *, comments: bool = True) -> 
 
 
 def render_genesis(genesis: GenesisConfig) -> str:
-    """Return a commented `genesis.toml` that loads as the same settings."""
+    """Render genesis settings as a commented `genesis.toml` file."""
     lines = _comment("Settings that all members of the group must agree on. Give every member the same file.")
     lines += _comment(
         f'Members refuse to connect if they disagree on a key marked "{CLUSTER_CHANGE}", and report the '
@@ -97,22 +104,26 @@ def render_genesis(genesis: GenesisConfig) -> str:
 
 
 def render_start(start: StartSection) -> str:
-    """Render the `[start]` table that ends a restored cluster's `genesis.toml`; return "" for other clusters."""
+    """Render the `[start]` table, or return an empty string if the cluster was not restored from a backup."""
     return "" if start == StartSection() else "\n".join(["", *_section("[start]", start), ""])
 
 
 def with_table(text: str, name: str, table: msgspec.Struct) -> str:
-    """Add or replace a table in a TOML document; raise ConfigurationError if it cannot be replaced safely."""
+    """Add or replace a table in a TOML document.
+
+    Raises:
+        ConfigurationError: The existing table cannot be replaced safely.
+    """
     rest = re.sub(rf"^\[{name}\].*(\n(?![ \t]*\[).*)*\n?", "", text, flags=re.MULTILINE)
     new = "\n".join([rest.rstrip(), "", *_section(f"[{name}]", table), ""])
     with suppress(tomllib.TOMLDecodeError):
         if tomllib.loads(new) == tomllib.loads(text) | {name: msgspec.to_builtins(table)}:
             return new
-    raise ConfigurationError(f"the table [{name}] cannot be replaced as it is written: remove it from the file")
+    raise ConfigurationError(f"the table [{name}] cannot be replaced automatically; remove it from the file and retry")
 
 
 def render_node(node: msgspec.Struct) -> str:
-    """Return a commented `bftkit.toml` or `observer.toml` that loads as the same settings."""
+    """Render a node's settings as a commented `bftkit.toml` or `observer.toml` file."""
     lines = [*_comment("This node's own settings; paths are relative to this file."), "", *FORMAT_LINES]
     for field in msgspec.structs.fields(node):
         table, meta = getattr(node, field.name), meta_of(field.type)
@@ -128,7 +139,7 @@ def render_node(node: msgspec.Struct) -> str:
 
 
 def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
-    """Return the settings that all members must share, as pairs of key and value in TOML, sorted by key.
+    """Return the settings that all members must share, as sorted (key, TOML value) pairs.
 
     Two members compare them when they connect. Addresses and the application's import path are left out because
     members and classes may move, and scheduled epochs because they are only proposals.

@@ -12,7 +12,7 @@ import msgspec
 from bftkit.host.config.hosts import for_resolver, host_key
 
 CONFIGURATION_FORMAT: Final = 1
-"""Version of the keys in `genesis.toml`, `bftkit.toml` and `client.toml`."""
+"""Format version of `genesis.toml`, `bftkit.toml` and `client.toml`."""
 
 Applies = Literal["reload", "restart", "cluster change", "at its height"]
 RELOAD: Final = "reload"
@@ -26,7 +26,7 @@ In a running cluster, only a reconfiguration can change such a value: see `bftki
 `bftkit keys rotate`. Some keys can never be changed.
 """
 AT_HEIGHT: Final = "at its height"
-"""The value is read shortly before the height or time that it belongs to, and may be edited until then."""
+"""The value may be edited until shortly before the scheduled height or time, when the node reads it."""
 
 
 Rule = Callable[[Any], str | None]
@@ -34,7 +34,14 @@ Rule = Callable[[Any], str | None]
 
 
 def key(text: str, applies: Applies, rule: Rule | None = None, **bounds: Any) -> msgspec.Meta:
-    """Build a key's metadata from its description, when changes apply, a validator, and bounds (`ge`, `le`)."""
+    """Build the metadata for a configuration key.
+
+    Args:
+        text: The key's description.
+        applies: When a change takes effect.
+        rule: An optional validator.
+        **bounds: Numeric bounds, such as `ge` and `le`.
+    """
     return msgspec.Meta(description=text, extra={"applies": applies, "rule": rule}, **bounds)
 
 
@@ -67,7 +74,13 @@ _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^\s:\[\]/]+):([0-9]{1,5})")
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Split "host:port", with an IPv6 host in brackets; raise ValueError if it is malformed."""
+    """Split a "host:port" address into its host and port.
+
+    An IPv6 host must be enclosed in brackets.
+
+    Raises:
+        ValueError: The address is malformed.
+    """
     found = _ADDRESS.fullmatch(address)
     if (
         found is None
@@ -80,7 +93,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def address_rule(value: str) -> str | None:
-    """Validate a "host:port" address; return an error message or None."""
+    """Return an error message if a "host:port" address is malformed, otherwise None."""
     try:
         split_address(value)
     except ValueError as error:

@@ -19,7 +19,7 @@ TLS_DIR = "keys/tls"
 
 
 class ServiceSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[service]`: whose keys this signer holds, and where that member's node reaches it."""
+    """`[service]`: the member that this signer signs for, and the signer's listen address."""
 
     member: Annotated[str, key("Name of the member. The guard is bound to it.", RESTART, name_problem)]
     groups: Annotated[tuple[int, ...], key("The groups to sign for; each has a guard.", RESTART)]
@@ -30,14 +30,21 @@ class ServiceSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SignerFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of `signer.toml`; paths are relative to the file."""
+    """The contents of `signer.toml`.
+
+    Paths are relative to the file.
+    """
 
     service: ServiceSection
 
 
 @reading_files()
 def load_signer_file(directory: Path) -> ServiceSection:
-    """Return the settings in a signer's directory; raises ConfigurationError with all problems."""
+    """Load `signer.toml` from a signer's directory.
+
+    Raises:
+        ConfigurationError: The file has problems. The exception lists all of them.
+    """
     problems: list[Problem] = []
     file = ConfigFile(directory / SIGNER_FILE, problems)
     values = file.table((), file.content, SignerFile) if file.is_readable else {}

@@ -21,7 +21,7 @@ Values = dict[str, Any]
 
 
 class ConfigFile:
-    """One TOML file: its content, and the list to which its problems are added."""
+    """A parsed TOML file that collects validation problems."""
 
     def __init__(self, path: Path, problems: list[Problem]) -> None:
         self.path = path
@@ -55,7 +55,11 @@ class ConfigFile:
     def note(
         self, path: KeyPath, message: str, suggestion: str = "", *, severity: Severity = "error", at_key: bool = False
     ) -> None:
-        """Record a problem at a value, at its key (`at_key`), or at the environment variable that overrode it."""
+        """Record a problem with the setting at `path`.
+
+        The diagnostic points to the value, or to the key if `at_key` is true. If an environment variable overrode the
+        setting, the diagnostic names the variable instead.
+        """
         if variable := self._variables.get(path[:2]):
             self.problems.append(
                 Problem(
@@ -93,7 +97,7 @@ class ConfigFile:
         return self.table((), self.content, layout)
 
     def table(self, path: KeyPath, raw: Any, layout: type[msgspec.Struct]) -> Values:
-        """Return the valid keys of a table with their values, and add a problem for each of the others."""
+        """Return the valid entries of a table, and record a problem for each invalid or missing entry."""
         if not isinstance(raw, dict):
             self.note(path, f"[{dotted(path)}] must be a table")
             return {}
@@ -154,12 +158,12 @@ class ConfigFile:
 
 
 def dotted(path: KeyPath) -> str:
-    """Return a path as text, such as `members[2].name`."""
+    """Format a key path as a string, such as `members[2].name`."""
     return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path).lstrip(".")
 
 
 def _header(path: KeyPath) -> str:
-    """Return the header of the table at a path, such as `[[members]]` for any of its elements."""
+    """Return the TOML table header for a key path, such as `[cluster]` or `[[members]]`."""
     is_element = isinstance(path[-1], int)
     name = ".".join(str(part) for part in path if not isinstance(part, int))
     return f"[[{name}]]" if is_element else f"[{name}]"
@@ -174,13 +178,13 @@ def _quoted(value: Any) -> str:
 
 
 def _nearest(annotation: Any, raw: Any) -> str:
-    """Suggest the allowed word that is most similar to a misspelt one."""
+    """Suggest the closest valid choice for a misspelt value."""
     inner = get_args(annotation)[0] if meta_of(annotation) else annotation
     choices = [choice for choice in get_args(inner) if isinstance(choice, str)]
     return did_you_mean(raw, choices) if choices and isinstance(raw, str) else ""
 
 
 def _section_type(annotation: Any) -> type[msgspec.Struct] | None:
-    """Return the Struct of a table, or of the elements of an array of tables; None for other types."""
+    """Return the Struct type for a table or an array of tables, or None for any other annotation."""
     inner = get_args(annotation)[0] if get_origin(annotation) is tuple else annotation
     return inner if isinstance(inner, type) and issubclass(inner, msgspec.Struct) else None

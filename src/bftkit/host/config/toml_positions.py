@@ -36,7 +36,7 @@ class Position(NamedTuple):
 
 
 class _UnknownSyntax(Exception):
-    """The text has syntax that the scanner does not know."""
+    """Raised when the scanner encounters unrecognized TOML syntax."""
 
 
 class TomlPositions:
@@ -58,7 +58,10 @@ class TomlPositions:
             self._at = len(text)
 
     def key(self, path: KeyPath) -> Position:
-        """Return the position of a key or table header; for a missing key, that of the nearest enclosing table."""
+        """Return the position of a key or table header.
+
+        If the key is missing, return the position of the nearest enclosing table.
+        """
         while path and path not in self._keys and path not in self._values:
             path = path[:-1]
         if not path:
@@ -100,7 +103,7 @@ class TomlPositions:
         return path
 
     def _inside_arrays(self, names: tuple[str, ...], *, is_element: bool) -> KeyPath:
-        """Insert the number of the current element after each name that is an array of tables."""
+        """Convert a table header to a key path by inserting the current index after each array of tables."""
         path: KeyPath = ()
         for depth, name in enumerate(names, start=1):
             path = (*path, name)

@@ -49,9 +49,15 @@ class BackgroundTask:
     def __init__(self, function: Callable[..., Awaitable[Any]]) -> None:
         """Wrap `function`, which must accept the keyword argument `task_status` and call its `started` method once."""
         self.failure: BaseException | None = None
-        """The exception that the function raised, if any. Cancellation is not a failure."""
+        """The exception that the function raised, if any.
+
+        Cancellation is not a failure.
+        """
         self.ended: anyio.Event = anyio.Event()
-        """Set when the function has finished. Unlike `wait`, waiting for this event can be cancelled."""
+        """Set when the function has finished.
+
+        Unlike `wait`, waiting for this event can be cancelled.
+        """
         self._function = function
         self._scope = anyio.CancelScope()
         self._started = anyio.Event()
@@ -88,7 +94,10 @@ class BackgroundTask:
         await self.wait()
 
     async def wait(self) -> None:
-        """Wait for the function to finish, even if the caller is cancelled. Does not raise `failure`."""
+        """Wait for the function to finish, even if the caller is cancelled.
+
+        This method does not raise the exception stored in `failure`.
+        """
         cancellation: BaseException | None = None
         with anyio.CancelScope(shield=True):
             while not self.ended.is_set():

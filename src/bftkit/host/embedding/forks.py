@@ -17,12 +17,19 @@ _private: set[tuple[int, int]] = set()
 
 
 def fork_count() -> int:
-    """Return the number of forks in this process's ancestry. A change shows that the caller is in a forked child."""
+    """Return the number of forks in this process's ancestry.
+
+    If the result differs from an earlier result, the caller is running in a forked child.
+    """
     return len(_ancestors)
 
 
 def close_in_children(descriptor: int) -> tuple[int, int]:
-    """Arrange for forked children to close a descriptor and its duplicates. Return a handle for `forget`."""
+    """Arrange for forked children to close a descriptor and its duplicates.
+
+    Returns:
+        A handle to pass to `forget`.
+    """
     # Track the inode, because the event loop may close the descriptor at any time and its number may be reused.
     with suppress(OSError):  # on Windows, a socket is not a file descriptor
         status = os.fstat(descriptor)
@@ -33,7 +40,7 @@ def close_in_children(descriptor: int) -> tuple[int, int]:
 
 
 def forget(file: tuple[int, int]) -> None:
-    """Undo `close_in_children`; call it when the file is closed."""
+    """Undo `close_in_children` for a file that has been closed."""
     _private.discard(file)
 
 

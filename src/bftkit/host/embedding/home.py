@@ -13,7 +13,10 @@ class Home:
     __slots__ = ("_forks", "_loop", "_name", "_thread")
 
     def __init__(self, name: str) -> None:
-        """Record the running event loop. `name` describes the object in error messages, such as "this client"."""
+        """Record the running event loop.
+
+        `name` describes the object in error messages, such as "this client".
+        """
         self._name = name
         self._forks = fork_count()
         self._thread = threading.get_ident()
@@ -28,7 +31,7 @@ class Home:
         """Raise `NotReady` if called in a forked child."""
         if not self.is_this_process:
             raise NotReady(
-                f"{self._name} belongs to the parent process; open another one in this process", is_final=True
+                f"{self._name} belongs to the parent process; open a new instance in this process", is_final=True
             )
 
     def require(self) -> None:

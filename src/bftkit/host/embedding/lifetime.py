@@ -31,7 +31,9 @@ class Openable(ABC):
         return self.__aenter__().__await__()
 
     async def close(self) -> None:
-        """Close the object. It is safe to call this method repeatedly, or before the object is open.
+        """Close the object.
+
+        It is safe to call this method repeatedly, or before the object is open.
 
         If the object failed while it was running, that exception is raised here.
         """
@@ -39,7 +41,10 @@ class Openable(ABC):
 
 
 class BackgroundNode(Openable):
-    """Base class of members, observers and sharded nodes. A node runs in a background task and cannot be restarted."""
+    """Base class of members, observers and sharded nodes.
+
+    A node runs in a background task and cannot be restarted.
+    """
 
     def __init__(self, name: str, run: Callable[..., Awaitable[None]]) -> None:
         """Create a node that executes `run` in a `BackgroundTask` when it is opened."""
@@ -53,7 +58,10 @@ class BackgroundNode(Openable):
         return f"<{type(self).__name__} {self.name}>"
 
     async def __aenter__(self) -> Self:
-        """Start the node and wait until it is listening. It may not be `ready` yet. Startup errors propagate."""
+        """Start the node and wait until it is listening.
+
+        The node may not be `ready` when this method returns. Startup errors propagate to the caller.
+        """
         if self._task is not None:
             raise NotReady(f"node {self.name} can be started only once; open a new node to restart it")
         self._home, self._task = Home("this node"), BackgroundTask(self._function)
@@ -63,7 +71,10 @@ class BackgroundNode(Openable):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Stop the node, wait until its storage is closed, and raise the exception that made it fail, if any."""
+        """Stop the node and wait until its storage is closed.
+
+        If the node failed while running, its exception is raised here.
+        """
         if self._task is None or self._home is None:
             return
         self._home.require()
@@ -94,4 +105,7 @@ class BackgroundNode(Openable):
 
     @abstractmethod
     def stop(self) -> None:
-        """Request a graceful shutdown. This method may also be called before or during startup."""
+        """Request a graceful shutdown.
+
+        This method may also be called before or during startup.
+        """

@@ -11,13 +11,18 @@ from bftkit.host.embedding.background import asyncio_loop, callback_context, is_
 
 
 class ScheduledCall:
-    """A deferred function call. Repeated requests are coalesced, and calls happen only while `run` is active.
+    """A deferred function call.
+
+    Repeated requests are coalesced, and calls happen only while `run` is active.
 
     On asyncio and uvloop, the function runs as a callback outside any task. On trio, it runs in the task of `run`.
     """
 
     def __init__(self, function: Callable[[], None], delay_s: float = 0.0) -> None:
-        """Wrap `function`, to be called `delay_s` seconds after `schedule`, or in the next loop iteration if 0."""
+        """Wrap `function` so that it runs `delay_s` seconds after a call to `schedule`.
+
+        If `delay_s` is 0, the function runs in the next event loop iteration.
+        """
         self._function = function
         self._delay_s = delay_s
         self._is_scheduled = False
@@ -28,7 +33,7 @@ class ScheduledCall:
         self._call_later: Callable[[float], Any] | None = None
         self._timer: Any = None
         self._deadline = math.inf
-        """The deadline set by `schedule_after`. Used only when event loop timers are not available."""
+        """The deadline set by `schedule_after` when event loop timers are not available."""
         self._waiting: anyio.CancelScope | None = None
         self.is_delayed: bool = False
         """Whether a timer started by `schedule_after` is pending."""
@@ -52,7 +57,10 @@ class ScheduledCall:
         self._timer = self._call_later(seconds)
 
     async def run(self) -> NoReturn:
-        """Execute scheduled calls until cancelled, including a pending one. The function's exceptions propagate."""
+        """Execute scheduled calls until cancelled.
+
+        Calls that were scheduled earlier are included. Exceptions from the function propagate to the caller.
+        """
         loop = None if is_trio() else asyncio_loop()
         if loop is not None:
             call = partial(loop.call_later, self._delay_s) if self._delay_s else loop.call_soon

@@ -45,8 +45,10 @@ from bftkit.protocol.wire.framing import (
 from bftkit.protocol.wire.handshake import NONCE_BYTES, ChannelIdentity, Handshake, LocalIdentity, refuse_frame
 
 HelloFactory = Callable[[], LocalIdentity]
-"""Returns the identity of this side in its *current* epoch. `Authenticator` fills in the nonce and certificate
-digest."""
+"""A callable that returns the local identity for the *current* epoch.
+
+`Authenticator` fills in the nonce and the certificate digest.
+"""
 
 _FRAMES_OF_ROLE: Final[Mapping[str, frozenset[FrameType]]] = {
     "peer": PEER_FRAMES,
@@ -57,7 +59,10 @@ _FRAMES_OF_ROLE: Final[Mapping[str, frozenset[FrameType]]] = {
 """The frames that a replica accepts from each role."""
 _REPLICAS: Final = frozenset({"peer", "observer"})
 ADDRESSES_KEPT: Final = 1_024
-"""Maximum number of known addresses per port, and of addresses whose failed handshakes are tracked."""
+"""Maximum number of remote addresses tracked per port.
+
+The limit applies separately to known addresses and to addresses with failed handshakes.
+"""
 HANDSHAKE_BYTES: Final = 64 * 1024
 """Maximum number of bytes to read from an unauthenticated peer."""
 
@@ -84,18 +89,23 @@ class Authenticator:
         clock: Clock | None = None,
         checks_members: bool = True,
     ) -> None:
-        """Create an authenticator; `members` maps names to public keys.
+        """Create an authenticator.
+
+        `members` maps names to public keys.
 
         TLS is disabled if `credentials` is None. `checks_members` is passed to `Handshake`.
         """
         self.hello = hello
-        """Returns the current identity of this side."""
+        """A callable that returns the current local identity."""
         self.members = members
-        """The members that may connect as peers: name to public key. Assign a new mapping when the epoch changes."""
+        """The public keys of the members that may connect as peers, by name.
+
+        Assign a new mapping when the epoch changes.
+        """
         self.tuning: NetworkTuning = tuning or NetworkTuning()
-        """Limits and deadlines."""
+        """Connection limits and timeouts."""
         self.clock: Clock | SystemClock = clock or SystemClock()
-        """The clock for the deadlines of connections."""
+        """The clock used for connection timeouts."""
         self.known_hosts: frozenset[str] = frozenset()
         """The latest outbound and inbound address of each member, and the addresses of recent clients."""
         self._hosts: dict[tuple[str, str], str] = {}
@@ -104,14 +114,17 @@ class Authenticator:
         self._checks_members = checks_members
         self._newest_runs: dict[bytes, int] = {}
         self._refused_keys: dict[str, bytes] = {}
-        """The local public key that each member last refused; "" stands for members not yet identified."""
+        """The local public key that each member last refused.
+
+        The empty name stands for members that have not been identified yet.
+        """
         self._paused_until: dict[str, float] = {}
         """Event loop time until which each member's inbound handshakes are delayed."""
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
         self._digest = b""
         self._own_certificate = ""
-        """Certificate details to append to TLS errors, which do not identify the rejected certificate."""
+        """Certificate details to append to TLS errors, because OpenSSL does not identify the rejected certificate."""
         if credentials is not None:
             self.use_credentials(credentials)
 
@@ -121,7 +134,11 @@ class Authenticator:
         return self._client is not None
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
-        """Reload the credentials for new connections; on ConfigurationError, the old ones stay in use."""
+        """Reload the credentials for new connections.
+
+        Raises:
+            ConfigurationError: The new credentials are invalid. The previous credentials stay in use.
+        """
         client = client_context(credentials)
         # TLS accepts only a node's certificate at the listening end (extended key usage).
         server = server_context(credentials) if credentials.role in SERVER_ROLES else None
@@ -141,7 +158,9 @@ class Authenticator:
         expected_name: str | None = None,
         on_failed: Callable[[], None] = lambda: None,
     ) -> FramedConnection:
-        """Authenticate the other side and return the connection; `initiator` is true on the side that dialled.
+        """Authenticate the other side and return the connection.
+
+        `initiator` is true on the side that dialled.
 
         `on_failed` is called if the handshake fails or is cancelled after the other side has sent something.
 
@@ -236,10 +255,10 @@ class Authenticator:
         return connection
 
     async def _wait_for_turn(self, peer: str) -> None:
-        """Throttle a recently accepted member: its handshakes proceed one at a time, each after a delay.
+        """Delay the handshake if `peer` was accepted recently, so that its handshakes proceed one at a time.
 
         A waiting handshake keeps its listener slot, which limits how often a member can reconnect. At this point only
-        TLS has identified the member, so an attacker with its TLS key competes with it for turns.
+        TLS has identified the member, so an attacker who holds the member's TLS key shares the member's rate limit.
         """
         has_waited = False
         while anyio.current_time() < self._paused_until.get(peer, -math.inf):
@@ -264,7 +283,7 @@ class Authenticator:
     ) -> tuple[TlsStream, ChannelIdentity]:
         context = self._client if initiator else self._server
         if context is None:
-            raise HandshakeRefused("this side has no certificate for this end of a connection")
+            raise HandshakeRefused("cannot accept TLS connections without a node or observer certificate")
         claim = server_name(local, self._digest + self._own_certificate.encode()) if initiator else None
         tls = TlsStream(stream, context, server_side=not initiator, server_name=claim)
         try:
@@ -282,7 +301,11 @@ class Authenticator:
 
 
 async def _shake_hands(stream: ByteStream, handshake: Handshake, decoder: FrameDecoder) -> None:
-    """Exchange handshake frames until both sides are authenticated; raise the reason if one refuses."""
+    """Exchange handshake frames until both sides are authenticated.
+
+    Raises:
+        HandshakeRefused: Either side refused the connection.
+    """
     answers = handshake.start()
     while True:
         if answers:

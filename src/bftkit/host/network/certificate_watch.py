@@ -1,4 +1,4 @@
-"""Watch a running node's certificate files: reload them when renewed, and warn before expiry."""
+"""Watch a running node's certificate files for renewal and approaching expiry."""
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -20,7 +20,10 @@ EXPIRY_WARNING_DAYS: Final = 30
 """Number of days before expiry at which the node starts warning."""
 DAY_S: Final = 86_400
 LOOK_S: Final = 1.0
-"""Polling interval in seconds. File notifications would miss mounts that are updated by swapping a symlink."""
+"""Seconds between checks of the certificate files.
+
+The files are polled because notifications would miss mounts that are updated by swapping a symlink.
+"""
 
 
 class CertificateWatch:
@@ -29,7 +32,10 @@ class CertificateWatch:
     def __init__(
         self, files: CredentialFiles, users: Sequence[Callable[[CredentialFiles], None]], clock: Clock
     ) -> None:
-        """Watch `files`; after a renewal, each callback in `users` receives the new credentials."""
+        """Watch `files`.
+
+        After a renewal, each callback in `users` receives the new credentials.
+        """
         self.files: CredentialFiles = files
         """The credentials in use."""
         self._users = users
@@ -37,7 +43,10 @@ class CertificateWatch:
         self._contents = _contents(files)
 
     def days_left(self) -> int:
-        """Return the number of whole days until the certificate in use expires; negative afterwards."""
+        """Return the number of whole days until the current certificate expires.
+
+        The result is negative if the certificate has expired.
+        """
         return (self.files.expires_at - self._clock.wall_time()).days
 
     async def warn(self, report: Callable[[datetime], None]) -> None:
@@ -78,7 +87,11 @@ class CertificateWatch:
         self.files, self._contents = files, contents
 
     def _read_changed(self) -> tuple[CredentialFiles, tuple[bytes, ...]] | None:
-        """Return the new credentials and contents, or None if unchanged; raise ConfigurationError if invalid."""
+        """Return the new credentials and file contents, or None if the files are unchanged.
+
+        Raises:
+            ConfigurationError: The new files are invalid.
+        """
         old, contents = self.files, _contents(self.files)
         if contents == self._contents:
             return None
@@ -98,7 +111,10 @@ class CertificateWatch:
 
 
 def is_issued_by(certificate_pem: bytes, authorities_pem: bytes) -> bool:
-    """Return whether any of the authorities signed the certificate; False if either PEM is malformed."""
+    """Return whether any of the given authorities signed the certificate.
+
+    The result is False if either PEM input is malformed.
+    """
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)
         authorities = x509.load_pem_x509_certificates(authorities_pem)
@@ -117,7 +133,11 @@ def has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bo
 
 
 def _contents(files: CredentialFiles) -> tuple[bytes, ...]:
-    """Return the certificate, a digest of the key, and the authority; raises ConfigurationError."""
+    """Read the certificate, a digest of the private key, and the CA certificate.
+
+    Raises:
+        ConfigurationError: A file cannot be read.
+    """
     return _read(files.certificate), sha256(_read(files.key)).digest(), _read(files.authority)
 
 

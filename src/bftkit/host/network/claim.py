@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from bftkit.protocol.wire.handshake import LocalIdentity
 
 CLAIM_WITHIN_BYTES: Final = 1_024
-"""Number of bytes at the start of a connection that are searched for a claim."""
+"""Number of bytes at the start of a connection that are searched for a role claim."""
 NO_ROOM_ALERT: Final = bytes([21, 3, 3, 0, 2, 2, 80])
 """The fatal TLS alert `internal_error` (RFC 8446 §6.2), sent to a client when no handshake slot is free."""
 NO_ROOM: Final = "no room"
@@ -27,7 +27,10 @@ class Claim(NamedTuple):
 
 
 def server_name(local: LocalIdentity, credentials: bytes) -> str | None:
-    """Return the claim of a client or observer, else None; `credentials` identifies its certificate and authority."""
+    """Return the TLS server name that carries a client's or observer's role claim, or None for a member.
+
+    `credentials` identifies the local certificate and its authority.
+    """
     if local.role == "peer":
         return None
     tag = sha256(credentials + local.genesis + local.cluster.encode()).hexdigest()[:16]
@@ -35,6 +38,6 @@ def server_name(local: LocalIdentity, credentials: bytes) -> str | None:
 
 
 def claim_in(first_bytes: bytes) -> Claim | None:
-    """Return the claim in the first bytes of a connection, if there is one."""
+    """Return the role claim in the first bytes of a connection, or None if there is no claim."""
     found = _SERVER_NAME.search(first_bytes)
     return None if found is None else Claim(found[1], found[2] == b"admin")

@@ -1,4 +1,4 @@
-"""A framed, authenticated connection: it sends, receives, pings and enforces deadlines until it ends."""
+"""An authenticated connection that exchanges frames, sends pings and enforces timeouts."""
 
 import math
 import ssl
@@ -21,43 +21,58 @@ from bftkit.protocol.wire.framing import Frame, FrameDecoder, FrameType, frame_h
 from bftkit.protocol.wire.handshake import Handshake, PeerIdentity, refuse_frame
 
 SILENT_INTERVALS: Final = 3
-"""The peer counts as dead after this many ping intervals without a byte from it."""
+"""Number of ping intervals without incoming data after which a peer is considered dead."""
 DIRECT_WRITE_BYTES: Final = 64 * 1024
-"""Maximum bytes that a sender writes directly while the writer task is idle, which saves a task switch."""
+"""Maximum number of bytes that a sender may write directly while the writer task is idle.
+
+A direct write saves a task switch.
+"""
 STALLED_WRITE_MS: Final = 1_000
-"""If the send queue has overflowed and a write is blocked for this long, the queued messages are too old to be sent."""
+"""Milliseconds that a write may block after a send queue overflow before queued messages are dropped as stale."""
 SIGNAL_PAUSE_S: Final = 0.002
-"""Read delay per PING, PONG or ADDRESSES frame. The owner never sees these frames, so it cannot rate-limit them."""
+"""Seconds to pause reading for each PING, PONG or ADDRESSES frame.
+
+The connection rate-limits these frames itself because its owner never sees them.
+"""
 SIGNAL_BYTES: Final = 2 * 1024
-"""Payload size that incurs one additional `SIGNAL_PAUSE_S`; decoding the largest frame takes milliseconds."""
+"""Payload size, in bytes, that incurs one additional `SIGNAL_PAUSE_S`.
+
+Large frames cost more because decoding them can take milliseconds.
+"""
 MAX_SIGNAL_PAUSE_S: Final = 1.0
-"""Maximum delay, in seconds, that the frames of one read can incur."""
+"""Maximum pause, in seconds, after a read that contains PING, PONG or ADDRESSES frames."""
 FAREWELL_TIMEOUT_S: Final = 0.5
 """Timeout, in seconds, for sending the final frames before closing a connection."""
 _PING: Final = (frame_header(FrameType.PING, 0),)
 _PONG: Final = (frame_header(FrameType.PONG, 0),)
 _FIRST_MESSAGE: Final = FrameType.CONTROL
-"""Frames of a lower type belong to the connection itself and are not passed on."""
+"""The lowest frame type that is passed to the connection's owner.
+
+The connection handles lower frame types itself.
+"""
 
 OnFrames = Callable[[list[Frame]], None]
-"""Callback that receives the frames of one read (at least one), in the order sent."""
+"""Callback that receives a non-empty list of frames, in the order in which they were sent."""
 OnAddresses = Callable[[tuple[AddressRecord, ...]], object]
 """Callback that receives the address records sent by a replica."""
 
 
 class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
-    """Limits and deadlines of connections; the defaults suit a local network."""
+    """Connection limits and timeouts, with defaults that suit a local network."""
 
     handshake_timeout_ms: int = 5_000
-    """How long authentication may take, TLS included."""
+    """Timeout for authentication, including the TLS handshake."""
     frame_timeout_ms: int = 10_000
-    """How long a frame may take from its first to its last byte."""
+    """Timeout for receiving the rest of a frame after its first byte."""
     ping_interval_ms: int = 5_000
-    """Idle time before a PING is sent. A peer is dropped after `SILENT_INTERVALS` silent intervals."""
+    """Idle time before a PING is sent.
+
+    A peer is dropped after `SILENT_INTERVALS` silent intervals.
+    """
     write_timeout_ms: int = 30_000
-    """How long one write may be blocked by a peer that does not read."""
+    """Timeout for a write that is blocked because the peer is not reading."""
     dial_timeout_ms: int = 3_000
-    """How long resolving a name and connecting may take."""
+    """Timeout for resolving a host name and connecting."""
     outbox_bytes: int = OUTBOX_BYTES
     """Maximum number of bytes in the send queue of one connection."""
     outbox_messages: int = OUTBOX_MESSAGES
@@ -67,11 +82,17 @@ class NetworkTuning(msgspec.Struct, frozen=True, kw_only=True):
     max_unauthenticated: int = 64
     """Maximum number of unauthenticated connections per port."""
     max_unauthenticated_per_address: int = 8
-    """Maximum number of unauthenticated connections per remote address; 127.0.0.1 and ::1 are exempt."""
+    """Maximum number of unauthenticated connections per remote address.
+
+    127.0.0.1 and ::1 are exempt.
+    """
     unauthenticated_grace_ms: int = 1_000
     """Minimum age at which an unauthenticated connection may be evicted for a new one."""
     reconnect_pause_ms: int = 500
-    """Delay between a member's inbound handshakes; must be well below `handshake_timeout_ms`."""
+    """Minimum delay between a member's inbound handshakes.
+
+    The value must be well below `handshake_timeout_ms`.
+    """
 
 
 class _Uptime:
@@ -89,11 +110,14 @@ class _Uptime:
         """The value at which the uptime stops advancing until the next tick."""
 
     def now_ms(self) -> int:
-        """Return the uptime."""
+        """Return the uptime in milliseconds."""
         return min(self._clock.now_ms() - self.offset_ms, self.limit_ms)
 
     def tick(self) -> int:
-        """Record that the process is running and return the uptime; call this every `tick_ms`."""
+        """Record that the process is running, and return the uptime.
+
+        Call this method every `tick_ms` milliseconds.
+        """
         by_clock = self._clock.now_ms()
         now = min(by_clock - self.offset_ms, self.limit_ms)
         self.offset_ms, self.limit_ms = by_clock - now, now + self._overdue_ms
@@ -123,9 +147,12 @@ class FramedConnection:
         self.address = address
         """The peer's network address, for logs and errors."""
         self.reason: str | None = None
-        """Why the connection ended; None while it is open."""
+        """Why the connection ended, or None while it is open."""
         self.outbox: Outbox = Outbox(tuning.outbox_bytes, tuning.outbox_messages, tuning.write_bytes)
-        """The send queue; call `flush` after a `push`."""
+        """The send queue.
+
+        Call `flush` after pushing messages to the queue.
+        """
         self._stream = stream
         self._decoder = decoder
         self._handshake = handshake
@@ -134,7 +161,7 @@ class FramedConnection:
         self._ended = anyio.Event()
         self._farewell = b""
         self._arrived: list[Frame] = []
-        """Frames that came with the handshake."""
+        """Frames that arrived together with the end of the handshake."""
         self._unread = b""
         """Bytes that the stream delivered after reading stopped."""
         self._on_frames: OnFrames = self._keep
@@ -144,15 +171,18 @@ class FramedConnection:
         self._kept: list[Frame] = []
         self._has_kept: anyio.Event | None = None
         self._written: anyio.Event | None = None
-        """Signals the next completed write; None unless a task is waiting."""
+        """Event that signals the next completed write, or None if no task is waiting."""
         self._reading: anyio.CancelScope | None = None
-        """Cancel scope of the running `deliver` call; None while not reading."""
+        """Cancel scope of the running `deliver` call, or None while not reading."""
         self._resumed: anyio.Event | None = None
-        """Signals that reading may resume; None unless reading is paused."""
+        """Event that signals when reading may resume, or None if reading is not paused."""
         self._pause_s = 0.0
-        """Pause before the next read."""
+        """Seconds to pause before the next read."""
         self._sent_at = self._clock.now_ms()
-        """Clock time of the last write. This is not an uptime: the peer keeps waiting while we are suspended."""
+        """Monotonic time of the last write.
+
+        Uptime is not used here, because the peer keeps waiting while this process is suspended.
+        """
         # With this interval, each deadline is exceeded by a quarter of its length at most.
         tick_ms = min(tuning.ping_interval_ms, tuning.frame_timeout_ms, tuning.write_timeout_ms) / 4
         self._uptime = _Uptime(self._clock, tick_ms)
@@ -167,22 +197,28 @@ class FramedConnection:
         return (failure.key or "") if isinstance(failure, HandshakeRefused) else ""
 
     def push_back(self, frames: list[Frame]) -> None:
-        """Put back frames that arrived with the end of the handshake; the owner gets them first."""
+        """Queue frames that arrived with the end of the handshake, so that they are delivered first."""
         self._arrived += frames
         if self._decoder.in_frame:
             self._frame_began = self._stopped_at
 
     def send(self, buffers: Sequence[bytes | memoryview], priority: int = CLIENTS) -> bool:
-        """Send complete frames without waiting; return False if they were dropped.
+        """Send complete frames without waiting.
 
         Pass all frames that are ready in one call, as each call may cause a write. The buffers must not change later.
+
+        Returns:
+            True if the frames were queued, False if they were dropped.
         """
         accepted = self.outbox.push(priority, buffers)
         self.flush()
         return accepted
 
     def flush(self) -> None:
-        """Write the queued messages: directly if they are short and the writer task is idle, else by that task."""
+        """Write the queued messages.
+
+        A small amount of data is written directly if the writer task is idle. Otherwise the writer task sends the data.
+        """
         outbox = self.outbox
         if outbox.idle_writer is None or outbox.waiting_bytes > DIRECT_WRITE_BYTES:
             outbox.wake()
@@ -214,13 +250,18 @@ class FramedConnection:
             self._stop_reading()
 
     def resume_reading(self) -> None:
-        """Resume reading if paused; frames are delivered in a later event loop iteration."""
+        """Resume reading if paused.
+
+        Frames are delivered in a later event loop iteration.
+        """
         if self._resumed is not None:
             self._resumed.set()
             self._resumed = None
 
     async def receive(self) -> list[Frame]:
-        """Wait for at least one frame. Requires that `run` has no frame callback; only one task may wait.
+        """Wait for at least one frame and return all received frames.
+
+        This method works only if `run` was called without a frame callback. Only one task may wait at a time.
 
         Raises:
             WireError: the connection is closed; see `reason`.
@@ -235,10 +276,15 @@ class FramedConnection:
         return frames
 
     def close(self, reason: str, *, tell: bool = False, finish: bool = False, key: str = "") -> None:
-        """End the connection and discard its send queue; only the first call has an effect.
+        """Close the connection and discard its send queue.
 
-        With `tell` the peer receives the reason and `key` in a REFUSE frame. With `finish` one more write of queued
-        messages is sent before it.
+        Only the first call has an effect.
+
+        Args:
+            reason: Why the connection is being closed.
+            tell: Whether to send `reason` and `key` to the peer in a REFUSE frame.
+            finish: Whether to make one last write of queued messages first.
+            key: The machine-readable refusal code.
         """
         if self.reason is not None:
             return
@@ -258,10 +304,14 @@ class FramedConnection:
             self._has_kept.set()
 
     async def run(self, on_frames: OnFrames | None = None, on_addresses: OnAddresses | None = None) -> None:
-        """Read, write, ping and check deadlines until the connection ends, then close the stream.
+        """Serve the connection until it ends, then close the stream.
 
-        Without `on_frames`, frames wait for `receive`; without `on_addresses`, address records are dropped. If one of
-        them raises, the connection ends: the peer is sent the text of a `WireError`, and `run` raises any other error.
+        An exception in a callback ends the connection. The message of a `WireError` is sent to the peer, and any other
+        exception propagates to the caller.
+
+        Args:
+            on_frames: Receives incoming frames. If None, frames are buffered for `receive`.
+            on_addresses: Receives address records. If None, the records are dropped.
         """
         self._on_frames, self._on_addresses = on_frames or self._keep, on_addresses
         try:
@@ -280,7 +330,10 @@ class FramedConnection:
             raise self._failure
 
     async def _read(self) -> None:
-        """Read from the stream unless paused; under asyncio, this task wakes only when a pause starts or ends."""
+        """Read from the stream unless paused.
+
+        Under asyncio, this task wakes only when a pause starts or ends.
+        """
         while self.reason is None:
             if self._resumed is not None:
                 await self._resumed.wait()
@@ -308,7 +361,10 @@ class FramedConnection:
             self._reading, self._stopped_at = None, self._uptime.now_ms()
 
     def _on_bytes(self, data: bytes) -> None:
-        """Decrypt and decode the bytes of one read, and pass the frames on; the event loop calls this."""
+        """Decrypt and decode received bytes, and deliver the resulting frames.
+
+        The event loop calls this method directly.
+        """
         if self._reading is None:
             self._unread += data
             return
@@ -350,7 +406,7 @@ class FramedConnection:
             self._has_kept.set()
 
     def _handle_signals(self, frames: list[Frame]) -> list[Frame]:
-        """Handle and rate-limit connection-level frames; return the remaining frames for the owner."""
+        """Handle and rate-limit connection-level frames, and return the remaining frames."""
         signals = [frame for frame in frames if frame.type < _FIRST_MESSAGE]
         count = sum(1 + len(frame.payload) // SIGNAL_BYTES for frame in signals)
         self._pause_s = min(count * SIGNAL_PAUSE_S, MAX_SIGNAL_PAUSE_S)
@@ -388,7 +444,10 @@ class FramedConnection:
             self.close(loss_reason(error))
 
     async def _watch(self) -> None:
-        """Ping an idle peer; close the connection if the peer is dead, does not read, or sends a frame too slowly."""
+        """Ping an idle peer and enforce the connection's timeouts.
+
+        The connection is closed if the peer is silent, stops reading, or sends a frame too slowly.
+        """
         while self.reason is None:
             await anyio.sleep(to_next_tick_s(self._uptime.tick_ms / 1_000))
             self._check(self._uptime.tick())

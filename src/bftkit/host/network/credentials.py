@@ -1,4 +1,4 @@
-"""Certificates and keys: a private certificate authority per cluster, the files, and the TLS contexts made from them.
+"""Manage a cluster's private certificate authority, credential files and TLS contexts.
 
 Every certificate names its owner in a URI, ``bftkit://<cluster>/<role>/<name>``. `peer_identity` reads it after the TLS
 handshake; host names are not checked. TLS keys are ECDSA P-256, which every TLS library supports. The keys that sign
@@ -28,26 +28,26 @@ from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.handshake import CertificateRole, ChannelIdentity
 
 AUTHORITY_FILE: Final = "authority.pem"
-"""The authority's certificate; every node and client has a copy."""
+"""File name of the CA certificate, which is copied to every node and client."""
 AUTHORITY_KEY_FILE: Final = "authority.key"
-"""The authority's private key; only the operator has it."""
+"""File name of the CA's private key, which only the operator holds."""
 CERTIFICATE_FILE: Final = "certificate.pem"
-"""The certificate of a node, client or operator."""
+"""File name of a node's, client's or operator's certificate."""
 CERTIFICATE_KEY_FILE: Final = "certificate.key"
-"""The private key for `CERTIFICATE_FILE`."""
+"""File name of the private key for `CERTIFICATE_FILE`."""
 
 ROLES: Final[tuple[str, ...]] = get_args(CertificateRole)
 """The roles that a certificate can give its owner."""
 SERVER_ROLES: Final = ("node", "observer")
-"""The roles whose owners accept connections."""
+"""The certificate roles that may accept connections."""
 AUTHORITY_DAYS: Final = 3650
-"""Default validity of an authority."""
+"""Default validity period of a CA certificate, in days."""
 CERTIFICATE_DAYS: Final = 825
-"""Default validity of a certificate."""
+"""Default validity period of a certificate, in days."""
 CLOCK_SKEW: Final = timedelta(hours=1)
 """Margin by which certificates are backdated to allow for clock skew."""
 LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
-"""The addresses in every certificate, for tools that require one."""
+"""Loopback hosts included in every certificate, for tools that require a host name or IP address."""
 
 _URI_SCHEME: Final = "bftkit://"
 _READER: Final = x509.UniformResourceIdentifier("urn:bftkit:reader")
@@ -58,7 +58,10 @@ _SEED_LINE: Final = re.compile(r"ed25519:([0-9a-f]{64})\n?")
 
 
 class Authority:
-    """The certificate authority of one cluster; its repr does not contain the key."""
+    """A cluster's certificate authority.
+
+    The repr omits the private key.
+    """
 
     __slots__ = ("certificate", "cluster_id", "key")
 
@@ -75,17 +78,20 @@ class Authority:
 
 
 class Credentials:
-    """A certificate, its private key and the authority's certificate; the repr does not contain the key."""
+    """A certificate, its private key and the CA certificate.
+
+    The repr omits the private key.
+    """
 
     __slots__ = ("authority_pem", "certificate_pem", "key_pem")
 
     def __init__(self, certificate_pem: bytes, key_pem: bytes, authority_pem: bytes) -> None:
         self.certificate_pem: bytes = certificate_pem
-        """The certificate."""
+        """The certificate, in PEM format."""
         self.key_pem: bytes = key_pem
-        """The private key."""
+        """The private key, in PEM format."""
         self.authority_pem: bytes = authority_pem
-        """The certificate of the authority that issued it."""
+        """The issuing CA's certificate, in PEM format."""
 
     def __repr__(self) -> str:
         return f"<Credentials {certificate_digest(self.certificate_pem).hex()[:16]}>"
@@ -95,19 +101,19 @@ class CredentialFiles(msgspec.Struct, frozen=True):
     """Paths of validated credentials, and the identity in the certificate."""
 
     certificate: Path
-    """The certificate."""
+    """Path of the certificate."""
     key: Path
     """Path of the certificate's private key."""
     authority: Path
-    """The certificate of the cluster's authority."""
+    """Path of the cluster's CA certificate."""
     cluster_id: str
-    """The cluster in the certificate."""
+    """The cluster ID in the certificate."""
     role: str
     """The role in the certificate."""
     name: str
     """The owner's name in the certificate."""
     digest: bytes
-    """SHA-256 of the certificate's signed part, for the handshake's hello."""
+    """SHA-256 digest of the certificate's signed part, which is sent during the handshake."""
     expires_at: datetime
     """When the certificate expires."""
 
@@ -116,14 +122,17 @@ class TLSObject(Protocol):
     """The method of `ssl.SSLObject` and `ssl.SSLSocket` that `peer_identity` needs."""
 
     def getpeercert(self, binary_form: bool = False, /) -> object:
-        """Return the peer's certificate; as DER if `binary_form` is true."""
+        """Return the peer's certificate, in DER format if `binary_form` is true."""
 
 
 # --- Issuing -------------------------------------------------------------------------------------------------------
 
 
 def create_authority(cluster_id: str, *, now: datetime | None = None, valid_days: int = AUTHORITY_DAYS) -> Authority:
-    """Create a private authority for one cluster; `now` is for tests."""
+    """Create a private certificate authority for a cluster.
+
+    Tests can pass `now` to override the current time.
+    """
     _check_name("cluster", cluster_id)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, f"bftkit {cluster_id}")])
@@ -150,9 +159,10 @@ def issue(
     valid_days: int = CERTIFICATE_DAYS,
     is_reader: bool = False,
 ) -> Credentials:
-    """Issue a certificate with a new key; `hosts` are additional addresses in it, `now` is for tests.
+    """Issue a certificate with a new private key.
 
-    With `is_reader`, a client may read blocks and proofs.
+    `hosts` lists additional host names or IP addresses to include. If `is_reader` is true, the certificate allows a
+    client to read blocks and proofs. Tests can pass `now` to override the current time.
     """
     if role not in ROLES:
         raise ConfigurationError(f"unknown certificate role {role!r}; choose from {', '.join(ROLES)}")
@@ -188,13 +198,17 @@ def issue(
 
 
 def write_authority(authority: Authority, directory: Path) -> None:
-    """Write an authority's certificate and key; existing files are never replaced."""
+    """Write a CA's certificate and private key without overwriting existing files."""
     write_private_file(directory / AUTHORITY_KEY_FILE, _private_pem(authority.key))
     create_file(directory / AUTHORITY_FILE, _pem(authority.certificate), 0o644)
 
 
 def read_authority(directory: Path) -> Authority:
-    """Read the files written by `write_authority`; raises `ConfigurationError`."""
+    """Read the files written by `write_authority`.
+
+    Raises:
+        ConfigurationError: A file is unreadable or invalid.
+    """
     certificate = _read_certificate(directory / AUTHORITY_FILE)
     path = directory / AUTHORITY_KEY_FILE
     try:
@@ -202,7 +216,7 @@ def read_authority(directory: Path) -> Authority:
     except (ValueError, TypeError):
         raise ConfigurationError(f"{path} does not contain an unencrypted private key") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
-        raise ConfigurationError(f"{path} is not the key of {directory / AUTHORITY_FILE}")
+        raise ConfigurationError(f"{path} does not match the certificate {directory / AUTHORITY_FILE}")
     organization = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
     cluster_id = str(organization[0].value).removeprefix("bftkit ") if organization else ""
     _check_name("cluster", cluster_id)
@@ -210,14 +224,16 @@ def read_authority(directory: Path) -> Authority:
 
 
 def write_credentials(credentials: Credentials, directory: Path) -> None:
-    """Write certificate, key and the authority's certificate; existing files are never replaced."""
+    """Write a certificate, its private key and the CA certificate without overwriting existing files."""
     write_private_file(directory / CERTIFICATE_KEY_FILE, credentials.key_pem)
     create_file(directory / CERTIFICATE_FILE, credentials.certificate_pem, 0o644)
     create_file(directory / AUTHORITY_FILE, credentials.authority_pem, 0o644)
 
 
 def read_credentials(directory: Path, *, now: datetime | None = None) -> CredentialFiles:
-    """Validate the credentials in a directory: the files exist, the key is private, and the certificate is valid.
+    """Validate the credentials in a directory.
+
+    All files must exist, the key file must be private, and the certificate must be valid.
 
     Args:
         directory: The directory of a node, client or operator.
@@ -235,9 +251,12 @@ def read_credentials(directory: Path, *, now: datetime | None = None) -> Credent
 
 
 def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | None = None) -> CredentialFiles:
-    """Check a certificate, its key and the authority's certificate; raises `ConfigurationError`.
+    """Validate a certificate, its private key file and the CA certificate.
 
-    `now` is the time at which the certificate must be valid; the machine's time by default.
+    The certificate must be valid at `now`, which defaults to the current time.
+
+    Raises:
+        ConfigurationError: A file is unreadable or invalid, or the certificate has expired.
     """
     certificate = _read_certificate(path)
     check_private_file(key)
@@ -266,7 +285,11 @@ def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | 
 
 
 def certificate_owner(path: Path) -> tuple[str, str]:
-    """Return the role and the name in a certificate file, even if it is expired; raises `ConfigurationError`."""
+    """Return the role and name in a certificate file, even if the certificate has expired.
+
+    Raises:
+        ConfigurationError: The file is unreadable or invalid.
+    """
     try:
         return _identity(_read_certificate(path))[1:]
     except HandshakeRefused as refusal:
@@ -274,22 +297,36 @@ def certificate_owner(path: Path) -> tuple[str, str]:
 
 
 def is_reader_certificate(path: Path) -> bool:
-    """Return whether a certificate file grants the right to read blocks and proofs; raises `ConfigurationError`."""
+    """Return whether a certificate grants the right to read blocks and proofs.
+
+    Raises:
+        ConfigurationError: The file is unreadable or invalid.
+    """
     return _is_reader(_read_certificate(path))
 
 
 def certificate_expiry(path: Path) -> datetime:
-    """Return when the certificate in a file expires, or has expired; raises `ConfigurationError`."""
+    """Return the expiry time of the certificate in a file.
+
+    Raises:
+        ConfigurationError: The file is unreadable or invalid.
+    """
     return _read_certificate(path).not_valid_after_utc
 
 
 def certificate_file_digest(path: Path) -> bytes:
-    """Read a certificate file and return the SHA-256 of its signed part; raises `ConfigurationError`."""
+    """Return the SHA-256 digest of a certificate's signed part.
+
+    Raises:
+        ConfigurationError: The file is unreadable or invalid.
+    """
     return _digest(_read_certificate(path))
 
 
 def write_signing_key(path: Path, key: SigningKey | TokenKey) -> None:
-    """Write a signing key, or a reference to a key in a PKCS#11 token; never overwrites a file.
+    """Write a signing key, or a reference to a key in a PKCS#11 token.
+
+    An existing file is never overwritten.
 
     Args:
         path: The file to create, readable only by its owner.
@@ -324,7 +361,9 @@ def read_private_key(path: Path) -> SigningKey | TokenKey:
 
 
 def read_signing_key(path: Path) -> SigningKey:
-    """Read a node's or client's key. Keys in a PKCS#11 token are rejected, as they would block the event loop.
+    """Read a node's or client's key.
+
+    Keys in a PKCS#11 token are rejected, as they would block the event loop.
 
     Args:
         path: A file written by `write_signing_key`.
@@ -337,7 +376,9 @@ def read_signing_key(path: Path) -> SigningKey:
     """
     key = read_private_key(path)
     if isinstance(key, TokenKey):
-        raise ConfigurationError(f"{path} names a key in a token, which only a signer or an operator's command can use")
+        raise ConfigurationError(
+            f"{path} refers to a key in a PKCS#11 token, which only a signer or an operator's command can use"
+        )
     return key
 
 
@@ -353,14 +394,17 @@ def move_key_to_token(path: Path, uri: str) -> TokenKey:
     """Import a key into a PKCS#11 token and, after a test signature, replace the key file with a reference."""
     key = read_private_key(path)
     if isinstance(key, TokenKey):
-        raise ConfigurationError(f"the key in {path} is already in a token")
+        raise ConfigurationError(f"the key in {path} is already in a token and cannot be moved again")
     moved = create_token_key(uri, key.seed())
     replace_file(path, _key_text(moved))
     return moved
 
 
 def write_private_file(path: Path, content: bytes) -> None:
-    """Durably create a file, and its directory if missing, that only the owner can access."""
+    """Durably create a file that only its owner can access.
+
+    The parent directory is created if it is missing.
+    """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     create_file(path, content, 0o600)
 
@@ -374,17 +418,21 @@ def check_private_file(path: Path) -> None:
 
 
 def server_context(files: CredentialFiles) -> ssl.SSLContext:
-    """Return the TLS context of a server: TLS 1.3, and clients need a certificate of the same authority."""
+    """Return a TLS 1.3 server context that requires a client certificate from the cluster's CA."""
     return _context(ssl.PROTOCOL_TLS_SERVER, files)
 
 
 def client_context(files: CredentialFiles) -> ssl.SSLContext:
-    """Return the TLS context of a client: TLS 1.3, and the server needs a node's certificate of the same authority."""
+    """Return a TLS 1.3 client context that requires a server certificate from the cluster's CA."""
     return _context(ssl.PROTOCOL_TLS_CLIENT, files)
 
 
 def peer_identity(tls: TLSObject, cluster_id: str) -> ChannelIdentity:
-    """Return the identity in the peer's certificate; raise `HandshakeRefused` unless it belongs to this cluster."""
+    """Return the identity in the peer's certificate.
+
+    Raises:
+        HandshakeRefused: The certificate is missing or malformed, or belongs to another cluster.
+    """
     der = tls.getpeercert(True)
     if not isinstance(der, bytes):
         raise HandshakeRefused("the other side presented no certificate")
@@ -392,7 +440,7 @@ def peer_identity(tls: TLSObject, cluster_id: str) -> ChannelIdentity:
         certificate = x509.load_der_x509_certificate(der)
         cluster, role, name = _identity(certificate)
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-        raise HandshakeRefused("the other side's certificate cannot be read") from None
+        raise HandshakeRefused("the other side's certificate cannot be read as X.509") from None
     if cluster != cluster_id:
         raise HandshakeRefused(f"the certificate belongs to cluster {cluster!r}; this is cluster {cluster_id!r}")
     return ChannelIdentity(role, name, _digest(certificate), _is_reader(certificate))
@@ -472,17 +520,23 @@ def _context(protocol: int, files: CredentialFiles) -> ssl.SSLContext:
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", None) or error.strerror
         if reason == "KEY_VALUES_MISMATCH":
-            raise ConfigurationError(f"{files.key} is not the key of {files.certificate}") from error
-        raise ConfigurationError(f"{files.certificate}, {files.key} or {files.authority}: {reason}") from error
+            raise ConfigurationError(f"{files.key} does not match the certificate {files.certificate}") from error
+        raise ConfigurationError(
+            f"cannot load {files.certificate}, {files.key} or {files.authority}: {reason}"
+        ) from error
     return context
 
 
 def _identity(certificate: x509.Certificate) -> tuple[str, str, str]:
-    """Return cluster, role and name from the bftkit URI of a certificate, which must have exactly one."""
+    """Return the cluster, role and name from a certificate's bftkit URI.
+
+    Raises:
+        HandshakeRefused: The certificate does not contain exactly one valid bftkit URI.
+    """
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        raise HandshakeRefused("the certificate names no owner") from None
+        raise HandshakeRefused("the certificate names no owner: it has no subject alternative name") from None
     uris = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if uri.startswith(_URI_SCHEME)]
     # With two such names, the owner would depend on which of them a program reads.
     parts = uris[0].removeprefix(_URI_SCHEME).split("/") if len(uris) == 1 else []
@@ -549,4 +603,4 @@ def _read_certificate(path: Path) -> x509.Certificate:
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
     except ValueError:
-        raise ConfigurationError(f"{path} does not contain a certificate") from None
+        raise ConfigurationError(f"{path} does not contain a certificate in PEM format") from None

@@ -19,11 +19,14 @@ class RedialDelays(msgspec.Struct, frozen=True, kw_only=True):
     """How long to wait before a lost or unreachable peer is dialled again."""
 
     first_ms: int = 50
-    """Delay before the first retry; doubles with each attempt."""
+    """Initial retry delay, which doubles after each attempt."""
     longest_ms: int = 1_000
-    """Upper bound of the delay, and how long a connection must last to reset it."""
+    """Maximum retry delay.
+
+    The backoff is reset after a connection has lasted at least this long.
+    """
     head_start_ms: int = 500
-    """How long the member whose name sorts last waits for its peer to dial before dialling itself."""
+    """How long a member waits before dialling a peer whose name sorts before its own."""
 
 
 async def keep_connected(
@@ -55,18 +58,24 @@ async def keep_connected(
 
 
 async def dial(endpoint: Authenticator, address: str, expected_name: str | None) -> FramedConnection:
-    """Return an authenticated connection to "host:port"; the name is resolved on every call.
+    """Open an authenticated connection to "host:port".
+
+    The host name is resolved on every call.
 
     Raises:
         NoHandshake: the address is unusable or unreachable, or the other side did not respond in time.
-        HandshakeRefused: the other side is another member than expected, or one side refuses the other.
+        HandshakeRefused: the other side is not the expected member, or one side refuses the other.
     """
     stream = await open_stream(address, endpoint.tuning)
     return await endpoint.authenticate(stream, address, initiator=True, expected_name=expected_name)
 
 
 async def open_stream(address: str, tuning: NetworkTuning) -> SocketStream:
-    """Resolve "host:port" and connect to it; raises `NotDialled` if that fails or takes too long."""
+    """Open a TCP connection to "host:port".
+
+    Raises:
+        NotDialled: The connection attempt failed or timed out.
+    """
     timeout_ms = tuning.dial_timeout_ms
     try:
         host, port = host_and_port(address)

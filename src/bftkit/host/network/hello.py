@@ -1,4 +1,4 @@
-"""Build the hello of a node for the handshake: its identity, and the settings of its current epoch."""
+"""Build a node's hello message, which carries its identity and current epoch settings in the handshake."""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -11,11 +11,13 @@ from bftkit.protocol.wire.handshake import LocalIdentity
 from bftkit.protocol.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
 _EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "revoked", "governed", "first_turn"})
-"""`EpochConfig` fields that a hello carries separately or covers through the configuration digest."""
+"""`EpochConfig` fields that a hello message carries separately or covers through the configuration digest."""
 
 
 class HelloFactory:
-    """Builds the hello for each handshake; the node calls `enter` for each epoch that it enters.
+    """Builds the hello message for each handshake.
+
+    The node calls `enter` at the start of each epoch.
 
     In the first epoch the settings are those of the genesis file, so that a refusal names a differing setting as the
     operator wrote it. In later epochs they are those of the signed `EpochConfig`, and the `lasting` settings, which no
@@ -31,7 +33,7 @@ class HelloFactory:
         self._identity = first
         self._lasting = dict(lasting)
         self.rotated_keys = later_keys
-        """Returns the keys created by key rotation, oldest first."""
+        """A callable that returns the keys created by key rotation, oldest first."""
         self._application, self._first_schema = "", b""
         self._without_program = first.config
 
@@ -59,7 +61,10 @@ class HelloFactory:
         return later[first:][::-1]
 
     def enter(self, config: EpochConfig, key: PrivateKey) -> None:
-        """Use this epoch's settings and key in future handshakes; open connections are unaffected."""
+        """Use this epoch's settings and key in future handshakes.
+
+        Open connections are unaffected.
+        """
         # This keeps the settings of the genesis file in the first epoch.
         if config.epoch == self._identity.epoch:
             return

@@ -1,7 +1,8 @@
-"""Ed25519 keys that stay in a hardware security module, through PKCS#11 (extra `hsm`, decision 0090).
+"""Ed25519 keys stored in a hardware security module and accessed through PKCS#11 (decision 0090).
 
-An RFC 7512 URI names a key: ``pkcs11:token=LABEL;object=LABEL?module-path=LIBRARY&pin-source=FILE``. No error repeats
-a URI that was refused, as it may hold a PIN.
+This module requires the `hsm` extra. Keys are identified by an RFC 7512 URI:
+``pkcs11:token=LABEL;object=LABEL?module-path=LIBRARY&pin-source=FILE``. Error messages never quote a rejected URI,
+because the URI may contain a PIN.
 """
 
 import os
@@ -22,29 +23,41 @@ PIN_VARIABLE: Final = "BFTKIT_PKCS11_PIN"
 """Environment variable that holds the PIN if the URI has no `pin-source`."""
 
 _OF_TOKEN: Final = {"token": "label", "serial": "serial", "model": "model", "manufacturer": "manufacturer_id"}
-"""The attributes of a URI that select a token, and their names in the library."""
+"""Maps the URI attributes that select a token to their names in the pkcs11 library."""
 _IN_PATH: Final = (*_OF_TOKEN, "object", "id", "type")
 _IN_QUERY: Final = ("module-path", "pin-source")
 _ED25519: Final = bytes.fromhex("06032b6570")
-"""The object identifier 1.3.101.112 in DER."""
+"""The DER-encoded object identifier for Ed25519, 1.3.101.112."""
 _POINT_HEAD: Final = b"\x04\x20"
-"""DER for an octet string of 32 bytes. Some tokens return a public key without it."""
+"""The DER prefix for a 32-byte octet string.
+
+Some tokens return public keys without this prefix.
+"""
 
 # PKCS#11 keeps modules and logins for the whole process, and the library sets a module up for one thread at a time.
 _lock: Final = threading.Lock()
 _sessions: Final[dict[str, dict[int, Any]]] = {}
-"""For each module, the session of each slot."""
+"""Open PKCS#11 sessions, keyed by module path and then by slot ID."""
 _handles: Final[dict[str, Any]] = {}
 """Cached private key handles, by URI."""
 _wrong_pins: Final[set[tuple[str, bytes, str]]] = set()
-"""Failed logins, which are never retried, as (module, token serial number, PIN)."""
+"""The (module, token serial number, PIN) of each failed login, so that the login is never retried."""
 
 
 class TokenKey:
-    """A `PrivateKey` in a PKCS#11 token. Calls are thread-safe and block until the token responds."""
+    """A `PrivateKey` in a PKCS#11 token.
+
+    Calls are thread-safe and block until the token responds.
+    """
 
     def __init__(self, uri: str, public_key: bytes = b"") -> None:
-        """Raise ConfigurationError for an invalid URI. The token is used now only if `public_key` is not given."""
+        """Create a reference to the key at a PKCS#11 URI.
+
+        The constructor accesses the token only if `public_key` is omitted.
+
+        Raises:
+            ConfigurationError: The URI is invalid.
+        """
         self._address = _Address(uri)
         self.uri: str = uri
         if not public_key:
@@ -54,7 +67,11 @@ class TokenKey:
         self.public_key: bytes = public_key
 
     def sign(self, statement: bytes, /) -> bytes:
-        """Return the statement's 64-byte signature; raise KeyUnavailable if the token cannot sign."""
+        """Return the statement's 64-byte signature.
+
+        Raises:
+            KeyUnavailable: The token cannot sign.
+        """
         try:
             signature = self._sign(statement)
         except KeyUnavailable:
@@ -93,7 +110,7 @@ def create_token_key(uri: str, seed: bytes | None = None) -> TokenKey:
             if list(session.get_objects(names)):
                 # With a seed this may be an import that was interrupted. The signature below decides.
                 if seed is None:
-                    raise ConfigurationError(f"{address.name} exists and is not replaced")
+                    raise ConfigurationError(f"{address.name} already exists; choose another object label or ID")
             elif seed is None:
                 session.generate_keypair(edwards, store=True, public_template=public, private_template=private)
             else:
@@ -120,12 +137,19 @@ class _Address:
         if not (self._path.get("object") or self._path.get("id")):
             raise ConfigurationError("a PKCS#11 URI must name its key by object or id")
         if not Path(self._module).is_absolute() or not Path(self._pin_file or "/").is_absolute():
-            raise ConfigurationError("a PKCS#11 URI needs a module-path; it and pin-source must be absolute paths")
+            raise ConfigurationError(
+                "a PKCS#11 URI needs a module-path, and both module-path and pin-source must be absolute paths"
+            )
         self._module = os.path.realpath(self._module)  # a module cannot be loaded twice, under two names
 
     @contextmanager
     def using(self) -> Iterator[Any]:
-        """Yield the pkcs11 library under a lock. On an error, reset the module and raise KeyUnavailable."""
+        """Yield the pkcs11 library while holding the process-wide lock.
+
+        Raises:
+            KeyUnavailable: The library is not installed, or a PKCS#11 call failed. A failed call also resets the
+                module.
+        """
         try:
             import pkcs11
         except ImportError as error:
@@ -142,16 +166,16 @@ class _Address:
                 raise KeyUnavailable(f"{self.name} cannot be used: {str(error) or type(error).__name__}") from None
 
     def key_attributes(self, pkcs11: Any) -> dict[Any, Any]:
-        """Return the attributes that both halves of the key have."""
+        """Return the PKCS#11 attributes that identify both the private key and the public key."""
         label, identity = self._path.get("object", b"").decode(errors="replace"), self._path.get("id")
         return {name: of for name, of in ((pkcs11.Attribute.LABEL, label), (pkcs11.Attribute.ID, identity)) if of}
 
     def find(self, pkcs11: Any, half: int) -> Any:
-        """Return the private or the public half of the key."""
+        """Look up the private or public key object in the token, as selected by `half`."""
         wanted = {pkcs11.Attribute.CLASS: half, pkcs11.Attribute.KEY_TYPE: pkcs11.KeyType.EC_EDWARDS}
         found = list(self.session(pkcs11).get_objects(wanted | self.key_attributes(pkcs11)))
         if len(found) != 1:
-            raise pkcs11.NoSuchKey(f"{len(found)} Ed25519 keys match, not one")
+            raise pkcs11.NoSuchKey(f"{len(found)} Ed25519 keys match the URI, but exactly one must match")
         return found[0]
 
     def session(self, pkcs11: Any) -> Any:
@@ -160,14 +184,18 @@ class _Address:
         present = list(pkcs11.lib(self._module).get_tokens(token_flags=pkcs11.TokenFlag.TOKEN_INITIALIZED))
         tokens = [each for each in present if all(os.fsencode(getattr(each, field)) == of for field, of in wanted)]
         if len(tokens) != 1:
-            labels = ", ".join(sorted(repr(each.label) for each in present)) or "none: check its configuration"
-            raise pkcs11.NoSuchToken(f"{len(tokens)} tokens match, not one; the module shows {labels}")
+            labels = ", ".join(sorted(repr(each.label) for each in present)) or "none (check the module's setup)"
+            raise pkcs11.NoSuchToken(
+                f"{len(tokens)} tokens match the URI, but exactly one must match; available tokens: {labels}"
+            )
         token, sessions = tokens[0], _sessions.setdefault(self._module, {})
         if token.slot.slot_id not in sessions:
             pin = self._pin()
             # A token locks itself after a few wrong PINs, and a signer is asked several times a second.
             if (attempt := (self._module, token.serial, pin)) in _wrong_pins:
-                raise KeyUnavailable(f"{self.name} cannot be used: the PIN is wrong, and is not tried again")
+                raise KeyUnavailable(
+                    f"{self.name} cannot be used: the PIN is wrong and will not be retried, to avoid a lockout"
+                )
             try:
                 sessions[token.slot.slot_id] = token.open(user_pin=pin)
             except (pkcs11.PinIncorrect, pkcs11.PinInvalid, pkcs11.PinLenRange):
@@ -188,14 +216,18 @@ class _Address:
 
 
 def _attributes(parts: list[str], allowed: tuple[str, ...], side: str) -> dict[str, bytes]:
-    """Parse a URI's path or query attributes. Unknown ones are errors: ignoring them could select the wrong key."""
+    """Parse a URI's path or query attributes.
+
+    Unknown attributes are rejected, because ignoring them could select the wrong key.
+    """
     found: dict[str, bytes] = {}
     for name, equals, value in (part.partition("=") for part in parts if part):
         if "pin-value" in name + value:
             raise ConfigurationError(f"a PKCS#11 URI must not contain the PIN: use pin-source=FILE, or {PIN_VARIABLE}")
         if not equals or name not in allowed or name in found or (side == "after" and "%00" in value):
             raise ConfigurationError(
-                f'{side} its "?", a PKCS#11 URI may have one value for each of {", ".join(allowed)}'
+                f'invalid attribute {side} the "?" in the PKCS#11 URI; '
+                f"use each of these at most once: {', '.join(allowed)}"
             )
         found[name] = unquote_to_bytes(value)
     return found

@@ -1,4 +1,4 @@
-"""Accept connections on a port, limit those that are not authenticated yet, and record why others were refused."""
+"""Accept connections on a port, limit pending handshakes, and record connection failures."""
 
 import errno
 import logging
@@ -31,23 +31,35 @@ ADDRESS_POLL_S: Final = 0.5
 REFUSALS_KEPT: Final = 64
 """Maximum number of distinct refusals to keep."""
 FAILURE_PAUSE_MS: Final = 250
-"""Delay charged to an address per failed handshake. Eight such delays must fit in half the handshake timeout."""
+"""Delay charged to an address per failed handshake.
+
+Eight such delays must fit in half the handshake timeout.
+"""
 FREE_FAILURES: Final = 20
 """Burst of failed handshakes that an address is allowed before its connections are delayed."""
 SUSPECT_MS: Final = 10_000
 """How long an address stays deprioritized after its accumulated delay has elapsed."""
 ATTEMPT_PAUSE_MS: Final = 50
-"""Cost charged to a rank's rate limit per admitted connection; refunded if the connection authenticates."""
+"""Milliseconds charged to the rate limit of a connection's `Rank` on admission.
+
+The charge is refunded if the connection authenticates.
+"""
 FREE_ATTEMPTS: Final = 128
-"""Burst size of a rank's rate limit, in connections; larger than the number of handshake slots."""
+"""Burst size of the rate limit for each `Rank`, in connections.
+
+The value exceeds the number of handshake slots.
+"""
 REFUSED_CLAIM_MS: Final = 600_000
-"""How long a claim counts as refused, unless a connection with it authenticates."""
+"""How long a refused role claim is remembered, unless a connection with the same claim authenticates."""
 REFUSED_CLAIMS_KEPT: Final = 4_096
-"""Number of refused claims that a port keeps."""
+"""Maximum number of refused role claims that are remembered per port."""
 ROUND_CONNECTIONS: Final = 128
 """Maximum number of connections accepted per round while handshakes are failing."""
 ROUND_PAUSE_S: Final = 0.02
-"""Seconds between accept rounds. Linux's backlog of 4,096 connections still drains in under a second."""
+"""Seconds between accept rounds.
+
+The pause is short enough to drain Linux's backlog of 4,096 connections in under a second.
+"""
 _THIS_MACHINE: Final = frozenset({"127.0.0.1", "::1", "::ffff:127.0.0.1"})
 _ACCEPT_PAUSE_S: Final = 0.1
 _LAST_PORT: Final = 65_535
@@ -73,7 +85,10 @@ class ConnectionRefusal(msgspec.Struct):
 
 
 class Refusals:
-    """Recent connection failures, for the status and the log; identical failures share one entry."""
+    """Recent connection failures, kept for status reports and logs.
+
+    Identical failures share one entry.
+    """
 
     def __init__(self) -> None:
         self._kept: OrderedDict[tuple[str, str], ConnectionRefusal] = OrderedDict()
@@ -98,7 +113,10 @@ class Refusals:
 
 
 class Rank(NamedTuple):
-    """The priority of an unauthenticated connection; a higher rank takes precedence."""
+    """The priority of an unauthenticated connection.
+
+    A higher rank takes precedence.
+    """
 
     is_known: bool
     """Whether the remote address belongs to a member or has authenticated before."""
@@ -112,9 +130,9 @@ class HandshakeSlot(NamedTuple):
     host: str
     rank: Rank
     turn: int
-    """When the handshake may begin."""
+    """Monotonic time, in milliseconds, at which the handshake may begin."""
     scope: anyio.CancelScope
-    """Cancelled if the connection is evicted."""
+    """The cancel scope that is cancelled when the connection is evicted."""
 
 
 class UnauthenticatedConnections:
@@ -131,21 +149,29 @@ class UnauthenticatedConnections:
     def __init__(
         self, tuning: NetworkTuning, clock: Clock | None = None, exempt: frozenset[str] = _THIS_MACHINE
     ) -> None:
-        """Create a pool; the per-address limit does not apply to `exempt` addresses."""
+        """Create a pool.
+
+        The per-address limit does not apply to `exempt` addresses.
+        """
         self._tuning = tuning
         self._exempt = exempt
         self._clock = clock or SystemClock()
         self._slots: list[HandshakeSlot] = []
         self._paid_at: OrderedDict[str, int] = OrderedDict()
-        """When each address's accumulated delay elapses, ordered by most recent failure, oldest first."""
+        """The time at which each address's accumulated delay elapses.
+
+        The address that failed least recently comes first.
+        """
         self._rank_paid_at = Counter[Rank]()
-        """When each rank's rate limit is fully replenished."""
+        """The time at which the rate limit for each `Rank` is fully replenished."""
 
     def __len__(self) -> int:
         return len(self._slots)
 
     def admit(self, host: str, *, is_known: bool = False, has_sent: bool = False) -> HandshakeSlot:
-        """Reserve a slot for a new connection; the caller must `release` it.
+        """Reserve a handshake slot for a new connection.
+
+        The caller must `release` the slot.
 
         If the pool is full, the oldest connection of the lowest rank is evicted. A connection of equal rank is evicted
         only after `unauthenticated_grace_ms`. An attacker therefore cannot lock out members by holding connections
@@ -184,10 +210,10 @@ class UnauthenticatedConnections:
         self._slots.remove(leaving)
 
     async def wait_for_turn(self, slot: HandshakeSlot) -> None:
-        """Wait until the handshake of a connection may begin.
+        """Wait until a connection's handshake may begin.
 
         Raises:
-            HandshakeRefused: the turn would come so late that the other side might have given up.
+            HandshakeRefused: The required delay exceeds half the handshake timeout.
         """
         wait_ms, longest_ms = slot.turn - self._clock.now_ms(), self._tuning.handshake_timeout_ms // 2
         if wait_ms > 0:
@@ -215,7 +241,9 @@ class UnauthenticatedConnections:
 
 
 class HandshakePools:
-    """Assigns a port's connections, by claim, to three pools with separate slots and rate limits.
+    """Assigns incoming connections to one of three handshake pools, based on the role that they claim.
+
+    Each pool has its own slots and rate limits.
 
     Operators, workers and repeatedly failing workers may share an address, so operators and workers each have their own
     pool. Connections with no claim or a previously refused claim use the common pool. An attacker can claim any role,
@@ -224,13 +252,16 @@ class HandshakePools:
 
     def __init__(self, tuning: NetworkTuning, clock: Clock) -> None:
         self.common: UnauthenticatedConnections = UnauthenticatedConnections(tuning, clock)
-        """The pool for connections without a usable claim; the peer port uses no other pool."""
+        """The pool for connections without a usable role claim, including all connections to the peer port."""
         self._operators = UnauthenticatedConnections(tuning, clock)
         # If a fleet of workers could take every slot, it would evict its own handshakes and be penalized for them.
         self._workers = UnauthenticatedConnections(tuning, clock, exempt=frozenset())
         self._clock = clock
         self._refused_until: OrderedDict[tuple[str, Claim], int] = OrderedDict()
-        """Expiry of each refusal, oldest first. Keyed by address too, so a copied claim cannot harm other hosts."""
+        """Expiry time of each refused role claim, oldest first.
+
+        The key includes the address, so that an attacker who copies a claim cannot harm other hosts.
+        """
 
     def choose(self, host: str, claim: Claim | None) -> UnauthenticatedConnections:
         """Return the pool for a new connection."""
@@ -240,7 +271,10 @@ class HandshakePools:
         return self._operators if claim.is_operator else self._workers
 
     def on_refused(self, host: str, claim: Claim | None) -> None:
-        """Record that one side has refused the other; a handshake that is merely late or lost does not count."""
+        """Record that a handshake with this role claim was refused.
+
+        Timeouts and lost connections do not count as refusals.
+        """
         if claim is not None:
             self._refused_until.pop((host, claim), None)
             self._refused_until[host, claim] = self._clock.now_ms() + REFUSED_CLAIM_MS
@@ -248,7 +282,7 @@ class HandshakePools:
                 self._refused_until.popitem(last=False)
 
     def on_authenticated(self, host: str, claim: Claim | None) -> None:
-        """Clear a claim's refusal, so that it uses its role's pool again."""
+        """Clear the refusal of a role claim, so that connections with this claim use their role's pool again."""
         if claim is not None:
             self._refused_until.pop((host, claim), None)
 
@@ -269,7 +303,9 @@ class Listener:
     def __init__(
         self, listen_address: str, endpoint: Authenticator, refusals: Refusals, *, reads_claims: bool = False
     ) -> None:
-        """Prepare to listen at "host:port"; with port 0 the system chooses one, host "*" means all interfaces.
+        """Create a listener for a "host:port" address.
+
+        Port 0 selects a free port, and the host "*" selects all interfaces.
 
         Set `reads_claims` on the client port; see `HandshakePools`.
         """
@@ -284,7 +320,9 @@ class Listener:
         """The listening address, which includes the actual port once bound."""
 
     async def open(self) -> None:
-        """Start listening; if the host name or address is not available yet, `run` keeps retrying.
+        """Start listening.
+
+        If the host name or address is not available yet, `run` keeps retrying.
 
         Raises:
             ConfigurationError: the address cannot be used for another reason.
@@ -312,7 +350,10 @@ class Listener:
                 listener.extra(SocketAttribute.raw_socket).setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
 
     async def run(self, serve: Callable[[FramedConnection], Awaitable[None]], on_refused: OnRefused) -> None:
-        """Accept connections until cancelled; `serve` owns each connection and returns when it closes."""
+        """Accept connections until cancelled.
+
+        `serve` takes ownership of each connection, and returns when the connection closes.
+        """
         try:
             while not self.is_open:
                 await anyio.sleep(ADDRESS_POLL_S)
@@ -328,7 +369,10 @@ class Listener:
             await self._port.aclose()
 
     async def run_on_duplicates(self, serve: Callable[[FramedConnection], Awaitable[None]]) -> None:
-        """Accept on duplicated sockets until cancelled; used by another thread while `run`'s thread is blocked."""
+        """Accept connections on duplicates of the listening sockets until cancelled.
+
+        Another thread calls this method while the thread that executes `run` is blocked.
+        """
         twin = Listener(self._listen_address, self._endpoint, Refusals(), reads_claims=self._reads_claims)
         for listener in self._listeners:
             duplicate = await SocketListener.from_socket(listener.extra(SocketAttribute.raw_socket).dup())
@@ -398,10 +442,13 @@ class Listener:
 
 @asynccontextmanager
 async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
-    """Listen at "host:port", with host "*" on all interfaces; forked children close the port.
+    """Listen on a "host:port" address while the context is open.
+
+    The host "*" selects all interfaces. The sockets are closed in forked children.
 
     Raises:
-        ConfigurationError: the address cannot be used; an `AddressMissing` if that may change by itself.
+        AddressMissing: The host name does not resolve, or the address is not assigned to this machine.
+        ConfigurationError: The address cannot be used for another reason.
     """
     host, port = host_and_port(address)
     try:
@@ -428,7 +475,9 @@ async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
 async def accept_all(
     listener: SocketListener, take: Callable[[socket.socket, tuple[str, int]], object], refusals: Refusals
 ) -> None:
-    """Accept connections until cancelled, and pass each with its address to `take`, which must close it.
+    """Accept connections until cancelled, and pass each socket and its address to `take`.
+
+    `take` is responsible for closing the socket.
 
     While handshakes are failing, connections are accepted in rounds. The delay between rounds bounds CPU time, and the
     round size keeps the kernel's backlog short so that members are not stuck behind a flood. Otherwise connections are
@@ -460,7 +509,11 @@ async def accept_all(
 
 
 async def stream_of(accepted: socket.socket) -> SocketStream:
-    """Return a stream that owns an accepted socket; raises `NoHandshake` if the other side has reset it."""
+    """Wrap an accepted socket in a stream that takes ownership of it.
+
+    Raises:
+        NoHandshake: The other side has reset the connection.
+    """
     try:
         if accepted.family != socket.AF_UNIX:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -474,10 +527,16 @@ async def stream_of(accepted: socket.socket) -> SocketStream:
 
 
 def host_and_port(address: str) -> tuple[str, int]:
-    """Split "host:port" (an IPv6 host is in brackets); raises `ConfigurationError` if it has another form."""
+    """Split a "host:port" address into its host and port.
+
+    An IPv6 host is written in brackets.
+
+    Raises:
+        ConfigurationError: The address is malformed.
+    """
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > _LAST_PORT:
-        raise ConfigurationError(f"{address!r} is not host:port")
+        raise ConfigurationError(f"invalid address {address!r}: expected host:port, such as 127.0.0.1:7000")
     return for_resolver(host), int(port)
 
 

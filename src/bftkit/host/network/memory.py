@@ -15,7 +15,7 @@ _STOPPED = "the other side stopped"
 
 
 class MemoryNetwork:
-    """Connects all transports of one process with each other, except for the pairs that were cut.
+    """An in-process network in which any pair of nodes can be disconnected.
 
     All calls must come from one event loop. Frames pass through the same outbox and the same decoder as on a socket.
     """
@@ -26,26 +26,32 @@ class MemoryNetwork:
         self._cut: set[frozenset[str]] = set()
 
     def transport(self, name: str) -> "MemoryTransport":
-        """Return a transport for the named node; it stays in the network for the duration of its `run` call."""
+        """Create a transport for the node `name`.
+
+        The transport is connected to the network while its `run` method is running.
+        """
         return MemoryTransport(self, name)
 
     def disconnect(self, one: str, other: str) -> None:
-        """Cut the link between two nodes, running or not; messages in transit are lost."""
+        """Disconnect two nodes from each other, whether or not they are running.
+
+        Messages in transit are lost.
+        """
         self._cut.add(frozenset((one, other)))
         self._end(one, other, "the network is cut")
 
     def reconnect(self, one: str, other: str) -> None:
-        """Restore the link between two nodes."""
+        """Restore the connection between two nodes."""
         self._cut.discard(frozenset((one, other)))
         self._begin(one, other)
 
     def isolate(self, name: str) -> None:
-        """Cut the links between a node and all other running nodes."""
+        """Disconnect the node `name` from all other running nodes."""
         for other in [other for other in self._running if other != name]:
             self.disconnect(name, other)
 
     def heal(self) -> None:
-        """Restore all links."""
+        """Reconnect all disconnected pairs of nodes."""
         pairs, self._cut = self._cut, set()
         # A set has no fixed order. Sorting restores the links in the same order in every run.
         for one, other in sorted(map(sorted, pairs)):
@@ -80,7 +86,7 @@ class MemoryNetwork:
 
 
 class MemoryTransport:
-    """One node's end of a `MemoryNetwork`; a `Transport`."""
+    """The `Transport` that connects one node to a `MemoryNetwork`."""
 
     def __init__(self, network: MemoryNetwork, name: str) -> None:
         self.name = name
@@ -91,13 +97,13 @@ class MemoryTransport:
         self._inward: dict[str, Outbox] = {}
         self._unflushed: dict[Outbox, None] = {}
         self._resumed: dict[str, anyio.Event] = {}
-        """The resume event of each peer whose reading is paused."""
+        """For each paused peer, the event that resumes reading."""
         self._statistics: dict[str, LinkStatistics] = {}
         self._handler: PeerHandler | None = None
         self._tasks: TaskGroup | None = None
 
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Append whole frames to the peer's outbox; return False if they were dropped."""
+        """Append complete frames to the peer's outbox, and return whether they were accepted."""
         outbox = self.peers.get(peer)
         if outbox is None:
             self._link(peer).dropped_unconnected += 1
@@ -106,7 +112,7 @@ class MemoryTransport:
         return outbox.push(priority, buffers)
 
     def change_members(self, members: Mapping[str, bytes]) -> None:
-        """Cut the links to nodes that are no longer members."""
+        """Disconnect from nodes that are no longer members."""
         for peer in [peer for peer in self.peers if peer not in members]:
             self._network.disconnect(self.name, peer)
 
@@ -142,7 +148,7 @@ class MemoryTransport:
             self._handler = self._tasks = None
 
     def statistics(self) -> dict[str, LinkStatistics]:
-        """Return the counters of each link, by peer."""
+        """Return the connection statistics for each peer."""
         for peer, link in self._statistics.items():
             outbox = self.peers.get(peer)
             link.outbox_bytes = outbox.waiting_bytes if outbox else 0
@@ -150,14 +156,20 @@ class MemoryTransport:
         return {peer: self._statistics[peer] for peer in sorted(self._statistics)}
 
     def attach(self, other: "MemoryTransport", outbox_bytes: int, outbox_messages: int) -> None:
-        """Open the direction from this node to another one; called by `MemoryNetwork`."""
+        """Open the one-way channel from this node to `other`.
+
+        Only `MemoryNetwork` calls this method.
+        """
         outbox = Outbox(outbox_bytes, outbox_messages, statistics=self._link(other.name))
         self.peers[other.name] = other._inward[self.name] = outbox
         if other._tasks is not None:
             other._tasks.start_soon(other._deliver, self.name, outbox)
 
     def mark_up(self, peer: str) -> None:
-        """Notify the node that the link is open in both directions; called by `MemoryNetwork`."""
+        """Notify the node that the connection to `peer` is open in both directions.
+
+        Only `MemoryNetwork` calls this method.
+        """
         link = self._link(peer)
         link.connected = True
         link.connects += 1
@@ -165,7 +177,10 @@ class MemoryTransport:
             self._handler.on_peer_up(peer)
 
     def detach(self, peer: str, reason: str) -> None:
-        """Close both directions at this node; called by `MemoryNetwork`."""
+        """Close this node's end of the connection to `peer`.
+
+        Only `MemoryNetwork` calls this method.
+        """
         outward, inward = self.peers.pop(peer, None), self._inward.pop(peer, None)
         if inward is not None:
             inward.close()
@@ -180,7 +195,7 @@ class MemoryTransport:
             self._handler.on_peer_down(peer, reason)
 
     async def _deliver(self, peer: str, inward: Outbox) -> None:
-        """Pass the peer's frames to this node's handler until the link is closed."""
+        """Pass the peer's frames to this node's handler until the connection closes."""
         decoder = FrameDecoder(PEER_FRAMES)
         link, handler = self._link(peer), self._handler
         while handler is not None:

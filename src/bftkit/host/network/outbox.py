@@ -1,4 +1,4 @@
-"""The bounded send queue of one connection: it orders messages by priority and combines them into few writes."""
+"""A connection's bounded send queue, which orders messages by priority and coalesces writes."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -16,16 +16,22 @@ OUTBOX_BYTES: Final = 32 * 1024 * 1024
 OUTBOX_MESSAGES: Final = 65_536
 """Default queue capacity, in messages."""
 WRITE_BYTES: Final = 1024 * 1024
-"""Default maximum size of one write, in bytes; a larger message is written on its own."""
+"""Default maximum size of one write, in bytes.
+
+A larger message is written on its own.
+"""
 FAIR_EVERY: Final = 4
-"""Every fourth full write includes the least urgent message, so that urgent ones cannot starve it."""
+"""Interval, in full writes, at which a lowest-priority message is sent first to prevent starvation."""
 
 
 class Outbox:
-    """Holds messages until the writer of a connection takes them; many senders, one writer, and senders never wait.
+    """A queue that holds messages until the connection's writer task takes them.
 
-    A full queue drops bulk messages to make room for others, the latest first, as the earliest are needed soonest. If
-    that does not free enough room, or the new message is bulk itself, the new message is dropped.
+    The queue has many senders and one writer, and senders never block.
+
+    A full queue evicts bulk messages to make room for other messages. It evicts the newest first, because the oldest
+    are needed soonest. The new message is dropped if it is itself a bulk message, or if eviction cannot free enough
+    space.
     """
 
     __slots__ = (
@@ -50,7 +56,9 @@ class Outbox:
         statistics: LinkStatistics | None = None,
     ) -> None:
         if min(max_bytes, max_messages, write_bytes) < 1:
-            raise ConfigurationError("an outbox must hold at least one byte and one message")
+            raise ConfigurationError(
+                f"outbox limits must be positive, but got {max_bytes=}, {max_messages=} and {write_bytes=}"
+            )
         self._max_bytes = max_bytes
         self._max_messages = max_messages
         self._write_bytes = write_bytes
@@ -63,16 +71,26 @@ class Outbox:
         """Number of queued messages."""
         self._full_writes = 0
         self.idle_writer: anyio.Event | None = None
-        """The writer's wake-up event, or None if it is busy. While it is idle, a sender may write directly."""
+        """The writer task's wake-up event, or None if the task is busy.
+
+        While the task is idle, a sender may write directly.
+        """
         self.closed: bool = False
-        """Whether the connection has ended; further messages are dropped."""
+        """Whether the connection has ended.
+
+        If true, new messages are dropped.
+        """
         self.has_overflowed: bool = False
-        """Whether the full queue has refused a message other than bulk, and the writer has not emptied it since."""
+        """Whether the queue has rejected a non-bulk message since the writer last drained the queue."""
         self.statistics: LinkStatistics = statistics if statistics is not None else LinkStatistics()
-        """Counters; all outboxes of one link may share them."""
+        """Traffic counters, which successive connections to the same peer may share."""
 
     def push(self, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Append a message; return False, and count it, if it is dropped. This does not wake the writer."""
+        """Append a message without waking the writer.
+
+        Returns:
+            True if the message was queued, False if it was dropped. Drops are counted in `statistics`.
+        """
         if self.closed:
             self.statistics.dropped_unconnected += 1
             return False
@@ -100,7 +118,10 @@ class Outbox:
             self.idle_writer = None
 
     async def wait(self) -> None:
-        """Wait until there is a message and `wake` was called, or `wake_now` was called."""
+        """Wait until the writer task is woken by `wake` or `wake_now`.
+
+        This method does not wait if messages are already queued or the outbox is closed.
+        """
         if self.waiting_messages or self.closed:
             # A writer that always finds messages must still let other tasks run.
             await anyio.lowlevel.checkpoint()
@@ -112,7 +133,10 @@ class Outbox:
             self.idle_writer = None
 
     def take(self) -> bytes:
-        """Remove and return the bytes of one write, the most urgent messages first; empty if none is queued."""
+        """Dequeue the data for one write, starting with the most urgent messages.
+
+        The result is empty if no messages are queued.
+        """
         if not self.waiting_messages:
             self.has_overflowed = False
             return b""
@@ -136,7 +160,10 @@ class Outbox:
         return first if type(first) is bytes else b"".join(taken)
 
     def drop_backlog(self) -> None:
-        """Drop queued protocol messages, whose loss is tolerated; keep client, address and bulk messages."""
+        """Drop the queued consensus messages, because the protocol tolerates their loss.
+
+        Client, address and bulk messages are kept.
+        """
         for queue in (self._queues[CONTROL], self._queues[PROPOSALS]):
             self.statistics.dropped_full += len(queue)
             self.waiting_messages -= len(queue)
@@ -144,7 +171,7 @@ class Outbox:
             queue.clear()
 
     def close(self) -> None:
-        """Drop all messages, accept no more, and wake the writer so that it ends."""
+        """Close the queue, discard its messages, and wake the writer task so that the task exits."""
         self.closed = True
         self.statistics.dropped_unsent += self.waiting_messages
         self.waiting_messages = self.waiting_bytes = 0
@@ -153,7 +180,11 @@ class Outbox:
         self.wake_now()
 
     def _take_some(self, room: int, taken: list[bytes | memoryview]) -> tuple[int, int]:
-        """Fill one write when not all queued messages fit; return the message count and byte count."""
+        """Move as many queued messages as fit in one write to `taken`.
+
+        Returns:
+            The number of messages and the number of bytes taken.
+        """
         count = size = 0
         self._full_writes += 1
         if self._full_writes % FAIR_EVERY == 0:
@@ -174,7 +205,10 @@ class Outbox:
         return count, size
 
     def _make_room(self, size: int) -> bool:
-        """Evict bulk messages to fit a new message; if that cannot free enough space, evict none and return False."""
+        """Evict bulk messages to make room for a new message, and return whether the new message fits.
+
+        Nothing is evicted if eviction cannot free enough space.
+        """
         bulk = self._queues[BULK]
         bulk_bytes = sum(length for length, _ in bulk)
         other_bytes, others = self.waiting_bytes - bulk_bytes, self.waiting_messages - len(bulk)

@@ -21,14 +21,21 @@ from bftkit.host.embedding.forks import close_in_children, forget
 from bftkit.host.network.tls_stream import RECEIVE_BYTES
 
 MIN_READ_BYTES: Final = 1_024
-"""Minimum charge per read against the allowance, because a peer may send one byte at a time."""
+"""Minimum number of bytes charged to a stream's allowance per read, because a peer may send one byte at a time."""
 
 
 class DirectStream:
-    """One end of a connection, which forked children close. One task may receive while others write."""
+    """A socket stream that is closed automatically in forked children.
+
+    One task may receive while other tasks write.
+    """
 
     def __init__(self, stream: SocketStream, allowance: float = math.inf) -> None:
-        """Take ownership of an anyio stream; raises `OSError` if it is closed."""
+        """Take ownership of an anyio stream.
+
+        Raises:
+            OSError: The stream is already closed.
+        """
         self._stream = stream
         # The event loop may close its own descriptor at any time, and the system may reuse the number immediately.
         try:
@@ -47,7 +54,10 @@ class DirectStream:
         self.stop_delivery()
 
     def write(self, item: bytes) -> bool:
-        """Write as much as possible without blocking; return False if `send` must write the rest.
+        """Write as much as possible without blocking.
+
+        Returns:
+            True if everything was written, False if `send` must write the rest.
 
         Raises:
             OSError: the connection is lost.
@@ -65,7 +75,10 @@ class DirectStream:
         return False
 
     async def send(self, item: bytes = b"") -> None:
-        """Write everything that is left, then the item; only one task at a time may call this."""
+        """Write any buffered data, followed by `item`.
+
+        Only one task at a time may call this method.
+        """
         if item:
             self.write(item)
         while self._left:
@@ -74,7 +87,11 @@ class DirectStream:
             self._left.popleft()
 
     async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
-        """Wait for data and return it, at least one byte; raises `OSError` if the allowance is used up."""
+        """Wait for at least one byte and return the received data.
+
+        Raises:
+            OSError: The stream's read allowance is exhausted.
+        """
         data = await self._stream.receive(max_bytes)
         self.allowance -= max(len(data), MIN_READ_BYTES)
         if self.allowance < 0:
@@ -85,7 +102,10 @@ class DirectStream:
     """Returns the bytes unchanged, since this stream is not encrypted."""
 
     async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
-        """Pass incoming bytes to `on_bytes`, which must not raise, until cancelled; fails like `receive`."""
+        """Pass incoming bytes to `on_bytes` until cancelled.
+
+        The callback must not raise. A lost connection raises the same errors as in `receive`.
+        """
         transport, protocol = self._transport, self._protocol
         if transport is None or protocol is None:
             while True:
@@ -108,7 +128,10 @@ class DirectStream:
                 transport.set_protocol(protocol)
 
     def stop_delivery(self) -> None:
-        """Stop reading immediately; a cancellation takes several event loop iterations to reach `deliver`."""
+        """Stop reading immediately.
+
+        Cancelling `deliver` is not enough, because cancellation takes several event loop iterations.
+        """
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
 

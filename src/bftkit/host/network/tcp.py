@@ -1,4 +1,7 @@
-"""The transport between replicas over TCP, with TLS unless it is switched off: one connection for each pair."""
+"""The TCP transport, which keeps one connection between each pair of replicas.
+
+Connections use TLS unless it is disabled.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -24,11 +27,11 @@ _REMOVED = "no longer a member"
 _REKEYED = "the member has a new key"
 _DUPLICATE = "both sides dialled; keeping the other connection"
 _SAME_MOMENT_MS = 2_000
-"""Two connections of a pair that are established within this time count as dialled at the same moment."""
+"""Window, in milliseconds, within which two connections between the same members count as simultaneous."""
 
 
 class TcpTransport:
-    """Keeps one connection to each other member; a `Transport`.
+    """A `Transport` that keeps one TCP connection to every other member.
 
     Both members of a pair dial while disconnected, because only one of them may be able to reach the other. The member
     whose name sorts first has a head start, and its connection wins if both dial simultaneously. Otherwise a new
@@ -47,7 +50,7 @@ class TcpTransport:
         redial: RedialDelays | None = None,
         clock: Clock | None = None,
     ) -> None:
-        """Prepare to listen at "host:port".
+        """Create a transport that will listen on a "host:port" address.
 
         `addresses` provides the peers' addresses, and `members` maps names to public keys. TLS is disabled if
         `credentials` is None, as in tests or with the `insecure` setting.
@@ -55,7 +58,7 @@ class TcpTransport:
         self.name: str = hello().name
         """Name of this member."""
         self.refusals: Refusals = Refusals()
-        """Latest failures to connect, in both directions."""
+        """Recent inbound and outbound connection failures."""
         self._endpoint = Authenticator(hello, members, credentials=credentials, tuning=tuning, clock=clock)
         self._listener = Listener(listen_address, self._endpoint, self.refusals)
         self._redial = redial or RedialDelays()
@@ -73,7 +76,7 @@ class TcpTransport:
         return self._listener.address
 
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Append whole frames to the peer's outbox; False if they were dropped."""
+        """Append complete frames to the peer's outbox, and return whether they were accepted."""
         link = self._links.get(peer)
         if link is None:
             return False
@@ -100,7 +103,9 @@ class TcpTransport:
             link.connection.resume_reading()
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Listen and dial until cancelled; `task_status.started()` signals that peers can connect.
+        """Listen and dial until cancelled.
+
+        `task_status.started()` signals that peers can connect.
 
         Raises:
             ConfigurationError: the listening address cannot be used.
@@ -120,7 +125,7 @@ class TcpTransport:
             self._handler = self._tasks = None
 
     def statistics(self) -> dict[str, LinkStatistics]:
-        """Return the counters of each link, by peer."""
+        """Return the connection statistics for each peer."""
         for link in self._links.values():
             outbox = link.connection.outbox if link.connection is not None else None
             link.statistics.outbox_bytes = outbox.waiting_bytes if outbox is not None else 0
@@ -128,7 +133,10 @@ class TcpTransport:
         return {name: link.statistics for name, link in self._links.items()}
 
     def change_members(self, members: Mapping[str, bytes]) -> None:
-        """Apply a change of members or keys; removed members and old keys are disconnected immediately."""
+        """Apply a membership or key change.
+
+        Peers that were removed or have a new key are disconnected immediately.
+        """
         before, self._endpoint.members = self._endpoint.members, members
         for name, link in list(self._links.items()):
             # With a new key, the old connection no longer proves the identity of the peer.
@@ -191,7 +199,11 @@ class TcpTransport:
             )
 
     async def _dial(self, link: "_Link") -> FramedConnection:
-        """Wait until a link needs a connection, and return one; raises as `MemberSearch.run`."""
+        """Wait until a peer is disconnected, then dial the peer and return the new connection.
+
+        Raises:
+            HandshakeRefused: All of the peer's addresses failed.
+        """
         while link.connection is not None or (self.name > link.name and not link.has_waited):
             if link.connection is not None:
                 await link.down.wait()
@@ -257,7 +269,10 @@ class TcpTransport:
             self._handler.on_peer_up(link.name)
 
     def _take_down(self, link: "_Link", connection: FramedConnection | None, reason: str) -> None:
-        """Close the connection, and notify the node if it was the link's current one."""
+        """Close a peer's current connection and notify the node.
+
+        Nothing happens if `connection` has already been replaced.
+        """
         if connection is None or link.connection is not connection:
             return
         connection.close(reason)
@@ -270,7 +285,7 @@ class TcpTransport:
 
 
 class _Link:
-    """One peer: its statistics and its current connection."""
+    """The current connection and the traffic statistics for one peer."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -279,12 +294,15 @@ class _Link:
         self.down = anyio.Event()
         """Set when the current connection ends."""
         self.has_waited = False
-        """Whether the peer has had its head start since the last connection."""
+        """Whether this node has already waited for the peer to dial first since the last connection."""
         self.preferred_until_ms = 0
         self.dialling: anyio.CancelScope | None = None
 
     def end(self, reason: str) -> None:
-        """Stop dialling, and close the connection after its queued messages: they may hold the end of the epoch."""
+        """Stop dialling the peer and close the connection.
+
+        Queued messages are sent first, because the peer may need them to finish the epoch.
+        """
         if self.connection is not None:
             self.connection.close(reason, tell=True, finish=True)
         if self.dialling is not None:

@@ -1,4 +1,4 @@
-"""TLS over a byte stream; one `receive` returns all records that have arrived.
+"""A TLS stream whose `receive` method returns all available records at once.
 
 anyio's own `TLSStream` returns one record (16 KiB) per `receive`, and does not send the alert that says why a handshake
 failed. The alert is sent here, so that the operator of the other side sees the reason.
@@ -13,7 +13,7 @@ from typing import Final, NoReturn, Protocol
 import anyio
 
 RECEIVE_BYTES: Final = 256 * 1024
-"""How many bytes one `receive` asks for."""
+"""Default maximum number of bytes per `receive` call."""
 _RECORD_BYTES: Final = 16 * 1024
 """Maximum plaintext size of a TLS record (RFC 8446 §5.1), and therefore of one read."""
 _ALERT_TIMEOUT_S: Final = 0.5
@@ -26,37 +26,52 @@ CONNECTION_ERRORS: Final = (
     anyio.ClosedResourceError,
     anyio.BusyResourceError,
 )
-"""Exceptions that a stream raises when the connection is lost; `ssl.SSLError` and `TimeoutError` are `OSError`s."""
+"""Exceptions that a stream raises when the connection is lost.
+
+`OSError` also covers `ssl.SSLError` and `TimeoutError`.
+"""
 
 
 class ByteStream(Protocol):
     """The stream methods that a connection needs."""
 
     async def receive(self, max_bytes: int = RECEIVE_BYTES) -> bytes:
-        """Wait for data and return it, at least one byte."""
+        """Wait for at least one byte and return the received data."""
         ...
 
     async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
-        """Pass raw socket bytes to `on_bytes` until cancelled; raises the same errors as `receive`.
+        """Pass raw socket bytes to `on_bytes` until cancelled.
+
+        This method raises the same errors as `receive`.
 
         The callback must pass the bytes to `decrypt`, and must not raise.
         """
         ...
 
     def stop_delivery(self) -> None:
-        """Stop reading before cancelling `deliver`; its callback may still be invoked once more."""
+        """Stop reading in preparation for cancelling `deliver`.
+
+        The `on_bytes` callback may still be invoked once more.
+        """
         ...
 
     def decrypt(self, data: bytes, /) -> bytes:
-        """Return the plaintext of delivered bytes, preceded by any left over from `receive`; may be empty."""
+        """Decrypt bytes that were received through `deliver`.
+
+        The result starts with any plaintext left over from `receive`, and may be empty.
+        """
         ...
 
     def write(self, item: bytes) -> bool:
-        """Write as much as possible without blocking; return False if `send` must write the rest."""
+        """Write as much as possible without blocking.
+
+        Returns:
+            True if everything was written, False if `send` must write the rest.
+        """
         ...
 
     async def send(self, item: bytes) -> None:
-        """Write the whole item, after the rest of earlier writes."""
+        """Write any buffered data, followed by all of `item`."""
         ...
 
     async def aclose(self) -> None:
@@ -65,7 +80,7 @@ class ByteStream(Protocol):
 
 
 async def linger(stream: ByteStream) -> None:
-    """Wait briefly for the other side to close, after the final bytes to it.
+    """Wait briefly for the other side to close the connection after this side's final write.
 
     Closing a socket with unread data resets the connection, and the reset may discard bytes that the other side has
     not read yet.
@@ -76,7 +91,10 @@ async def linger(stream: ByteStream) -> None:
 
 
 class TlsStream:
-    """One end of an established TLS connection. One task may receive while another sends."""
+    """One end of an established TLS connection.
+
+    One task may receive while another sends.
+    """
 
     def __init__(
         self, stream: ByteStream, context: ssl.SSLContext, *, server_side: bool, server_name: str | None = None
@@ -88,7 +106,10 @@ class TlsStream:
         self._sending = anyio.Lock(fast_acquire=True)
 
     def getpeercert(self, binary_form: bool = False, /) -> object:
-        """Return the certificate of the other side, as `ssl.SSLObject` does; only after the handshake."""
+        """Return the peer's certificate, as `ssl.SSLObject` does.
+
+        The handshake must be complete.
+        """
         return self._object.getpeercert(binary_form)
 
     async def handshake(self) -> None:
@@ -132,7 +153,7 @@ class TlsStream:
         return data
 
     async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
-        """Pass the encrypted bytes to a function as they arrive; see `ByteStream`."""
+        """Pass encrypted bytes to `on_bytes` as they arrive."""
         await self._stream.deliver(on_bytes)
 
     def stop_delivery(self) -> None:
@@ -168,18 +189,28 @@ class TlsStream:
         return b"".join(records)
 
     def write(self, item: bytes) -> bool:
-        """Encrypt the item and write without blocking; return False if `send` must write the rest."""
+        """Encrypt and write `item` without blocking.
+
+        Returns:
+            True if everything was written, False if `send` must write the rest.
+        """
         self._object.write(item)
         return self._stream.write(self._outgoing.read())
 
     async def send(self, item: bytes) -> None:
-        """Encrypt and write the whole item; after a cancelled `send` the connection can no longer be written to."""
+        """Encrypt and write all of `item`.
+
+        If this call is cancelled, the connection can no longer be written to.
+        """
         if item:
             self._object.write(item)
         await self._flush()
 
     async def aclose(self) -> None:
-        """Close the underlying stream, without a TLS close alert: frame lengths reveal a truncated stream."""
+        """Close the underlying stream.
+
+        No TLS close alert is sent, because frame lengths already reveal a truncated stream.
+        """
         await self._stream.aclose()
 
     async def _fetch(self) -> None:

@@ -1,4 +1,4 @@
-"""The `Transport` protocol between a node and its network, and the counters of a link."""
+"""The `Transport` interface between a node and its network, and per-peer connection statistics."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
@@ -15,25 +15,28 @@ PRIORITIES: Final = BULK + 1
 
 
 class LinkStatistics(msgspec.Struct, kw_only=True):
-    """Counters of the link to one peer since the transport started, for status and metrics.
+    """Cumulative connection statistics for one peer, used in status reports and metrics.
 
-    A *message* is what one `send` was given: one frame, or several that belong together.
+    A *message* is the data passed to one `send` call, which may consist of several related frames.
     """
 
     connected: bool = False
     """Whether the peer is connected now."""
     connects: int = 0
-    """Number of connections so far."""
+    """Number of connections established to the peer so far."""
     messages_sent: int = 0
-    """Messages written."""
+    """Number of messages sent to the peer."""
     bytes_sent: int = 0
-    """Bytes written."""
+    """Number of bytes sent to the peer."""
     writes: int = 0
-    """Number of writes; bytes per write show how well messages are combined."""
+    """Number of socket writes.
+
+    The ratio of bytes to writes shows how well messages are coalesced.
+    """
     frames_received: int = 0
-    """Complete frames received."""
+    """Number of complete frames received from the peer."""
     bytes_received: int = 0
-    """Bytes received."""
+    """Number of bytes received from the peer."""
     dropped_unconnected: int = 0
     """Messages dropped because the peer was not connected."""
     dropped_full: int = 0
@@ -43,20 +46,25 @@ class LinkStatistics(msgspec.Struct, kw_only=True):
     dropped_unsent: int = 0
     """Messages that were in the outbox when the connection ended."""
     outbox_messages: int = 0
-    """Messages in the outbox now."""
+    """Number of messages currently in the outbox."""
     outbox_bytes: int = 0
-    """Bytes in the outbox now."""
+    """Number of bytes currently in the outbox."""
     last_reason: str = ""
     """Why the last connection ended or failed."""
     refused: bool = False
-    """Whether this side dialled, and one side refused the other; `last_reason` says why."""
+    """Whether the last outbound connection attempt was refused by either side.
+
+    If true, `last_reason` holds the reason.
+    """
 
 
 class PeerHandler(Protocol):
     """The callbacks through which a transport notifies its node."""
 
     def on_frames(self, peer: str, frames: list[Frame]) -> None:
-        """Handle frames, in the order in which the peer sent them; the event loop may call this outside any task.
+        """Handle frames in the order in which the peer sent them.
+
+        The event loop may call this method outside any task.
 
         Call `Transport.pause_reading` to slow down this peer and no other. Raise `WireError` to end the connection to
         the peer; `Transport.run` raises any other error.
@@ -68,7 +76,9 @@ class PeerHandler(Protocol):
         ...
 
     def on_peer_up(self, peer: str) -> None:
-        """Handle a new connection to a peer; messages sent to the peer earlier may be lost.
+        """Handle a new connection to a peer.
+
+        Messages sent to the peer earlier may be lost.
 
         Args:
             peer: The peer's name.
@@ -76,7 +86,9 @@ class PeerHandler(Protocol):
         ...
 
     def on_peer_down(self, peer: str, reason: str) -> None:
-        """Handle a peer's disconnection; called once for every `on_peer_up`.
+        """Handle a peer's disconnection.
+
+        This method is called once for every call to `on_peer_up`.
 
         Args:
             peer: The peer's name.
@@ -116,9 +128,9 @@ class Transport(Protocol):
         ...
 
     def flush(self) -> None:
-        """Write all queued messages, in one write per peer; the node calls this once per turn.
+        """Write all queued messages, in one write per peer.
 
-        Links without a new message cost nothing.
+        The node calls this method after each round of input processing. Peers without queued messages add no overhead.
         """
         ...
 
@@ -133,7 +145,9 @@ class Transport(Protocol):
         ...
 
     def resume_reading(self, peer: str) -> None:
-        """Resume delivering a peer's frames, if paused; frames are never delivered during this call.
+        """Resume delivering a peer's frames, if paused.
+
+        Frames are never delivered during this call.
 
         Args:
             peer: The peer's name.
@@ -141,7 +155,9 @@ class Transport(Protocol):
         ...
 
     async def run(self, handler: PeerHandler, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; calls `task_status.started()` once peers can connect.
+        """Run the transport until cancelled.
+
+        The transport calls `task_status.started()` once peers can connect.
 
         Args:
             handler: Receives frames and connection events.
@@ -163,6 +179,6 @@ class Transport(Protocol):
         """Report traffic and connection state.
 
         Returns:
-            Each link's counters, by peer name.
+            The connection statistics, by peer name.
         """
         ...

@@ -1,4 +1,7 @@
-"""Replace a file of a `Storage` atomically: after a crash it has the old content or the new one, never a mix."""
+"""Atomically replace a file in a `Storage`.
+
+After a crash, the file has either its old content or its new content.
+"""
 
 from collections.abc import Iterable
 
@@ -6,9 +9,15 @@ from bftkit.errors import StorageFull
 from bftkit.host.storage.interface import Buffer, Storage
 
 TEMPORARY_SUFFIX = ".temporary"
-"""Suffix of a file that is still being written. Any such file found at startup was left by a crash."""
+"""Suffix of a file that is still being written.
+
+Any such file found at startup was left by a crash.
+"""
 MAX_UNSYNCED_BYTES = 16 * 1024 * 1024
-"""Number of bytes between syncs of a large file. A larger backlog would stall the log, which shares the disk."""
+"""Number of bytes to write between syncs of a large file.
+
+More unsynced data would stall the write-ahead log, which shares the disk.
+"""
 
 
 def join(directory: str, name: str) -> str:
@@ -22,7 +31,9 @@ def parent(path: str) -> str:
 
 
 def replace_file(storage: Storage, path: str, chunks: Iterable[Buffer]) -> None:
-    """Atomically create or replace a file with the given chunks. The file is durable on return.
+    """Atomically create or replace a file with the given chunks.
+
+    The file is durable on return.
 
     The disk needs space for both versions. After `StorageFull`, the old file is unchanged and the new file is removed.
     """
@@ -58,7 +69,9 @@ def remove_leftovers(storage: Storage, directory: str) -> None:
 
 
 def sync_existing_entries(storage: Storage, directory: str) -> None:
-    """Sync the directory entries left by the previous run. Call this before relying on any file in the directory.
+    """Sync the directory entries left by the previous run.
+
+    Call this before relying on any file in the directory.
 
     If the previous process was killed between a rename and the directory sync, the new name is visible but would not
     survive a power failure.

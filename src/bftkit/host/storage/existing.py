@@ -8,12 +8,16 @@ from bftkit.host.storage.formats import check_formats
 from bftkit.host.storage.interface import Storage
 
 _DATABASES = {"storage.lmdb": "LMDB", "storage.sqlite": "SQLite"}
-"""Database files in which earlier releases stored the log. A node that ignored such a file and started a new log would
-forget its votes, and could vote twice in one view."""
+"""Database files in which earlier releases stored the log.
+
+A node that ignored such a file and started a new log would forget its votes, and could vote twice in one view.
+"""
 
 
 def open_existing(root: str | os.PathLike[str]) -> Storage | None:
-    """Open a data directory for reading, or return None if it has no log. The node may be running.
+    """Open a data directory for reading, or return None if it has no log.
+
+    The node may be running.
 
     Raises:
         UnsupportedFormat: An earlier release stored the log in a database.
@@ -23,7 +27,11 @@ def open_existing(root: str | os.PathLike[str]) -> Storage | None:
 
 
 def check_dir(root: str | os.PathLike[str]) -> None:
-    """Raise `UnsupportedFormat` if this release cannot read the files in a data directory. Modifies nothing."""
+    """Check the format of a data directory without modifying any files.
+
+    Raises:
+        UnsupportedFormat: This release cannot read the files.
+    """
     _refuse_databases(root)
     if not os.path.isdir(root):
         return

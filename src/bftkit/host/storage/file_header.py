@@ -17,7 +17,9 @@ _NAMES = {b"bftwal\0\0": "the log", b"bftslot\0": "the log's mark", b"bftsnap\0"
 
 
 def other_format(kind: str, found: int, own: int, otherwise: str = "") -> str:
-    """Describe a format version mismatch and how to resolve it. The caller prepends the file name.
+    """Describe a format version mismatch and how to resolve it.
+
+    The caller prepends the file name.
 
     `otherwise` is an alternative remedy, which is offered if the file is older than this release.
     """

@@ -35,7 +35,7 @@ def _translated(doing: str, path: str, root: str = "") -> Iterator[None]:
 def check_path(path: str) -> None:
     """Raise `StorageError` if a path could escape the storage root."""
     if path.startswith("/") or "\0" in path or ".." in path.split("/"):
-        raise StorageError(f"{path!r} is not a path beneath the storage root", path)
+        raise StorageError(f"{path!r} is not a path beneath the storage root; use a relative path without '..'", path)
 
 
 class FileStorage:
@@ -50,7 +50,10 @@ class FileStorage:
         self.root: str = os.path.abspath(os.fspath(root))
         """Absolute path of the directory."""
         self._poisoned: set[str] = set()
-        """Paths of files that failed to sync and must not be reopened. See `AppendFile.sync`."""
+        """Paths of files that failed to sync and must not be reopened.
+
+        See `AppendFile.sync`.
+        """
         with _translated("create", self.root):
             if not os.path.isdir(self.root):
                 os.makedirs(self.root, mode=DIRECTORY_MODE, exist_ok=True)
@@ -58,7 +61,11 @@ class FileStorage:
                 sync_directory(os.path.dirname(self.root))
 
     def open_append(self, path: str) -> "PosixAppendFile":
-        """Open a file for appending. Raise `StorageError` if the file previously failed to sync."""
+        """Open a file for appending.
+
+        Raises:
+            StorageError: The file cannot be opened, or previously failed to sync.
+        """
         full = self._resolve(path)
         if full in self._poisoned:
             raise StorageError(f"cannot open {path!r}: an earlier sync failed; check the disk and restart", path)
@@ -125,7 +132,10 @@ class FileStorage:
             sync_directory(self._resolve(path))
 
     def lock(self, path: str) -> "PosixLock":
-        """Lock a file with `flock`. The kernel releases the lock when the process exits or is killed."""
+        """Lock a file with `flock`.
+
+        The kernel releases the lock when the process exits or is killed.
+        """
         full = self._resolve(path)
         with _translated("open", path, self.root):
             # Never delete the lock file: two nodes could then lock different inodes under the same path.
@@ -146,7 +156,10 @@ class FileStorage:
         return SqliteDatabase(self._resolve(path))
 
     def remove_database(self, path: str) -> None:
-        """Remove an SQLite database. Its WAL goes first, so that a new database cannot pick up a stale WAL."""
+        """Remove an SQLite database.
+
+        The WAL file is removed first, so that a new database cannot pick up a stale WAL.
+        """
         for name in (f"{path}-wal", f"{path}-shm", path):
             if self.exists(name):
                 self.remove(name)
@@ -190,7 +203,9 @@ class PosixAppendFile:
             written = os.writev(self._descriptor, remaining)
 
     def sync(self) -> None:
-        """Make the file durable. Any failure leaves the file unusable; see `AppendFile.sync`.
+        """Make the file durable.
+
+        Any failure leaves the file unusable; see `AppendFile.sync`.
 
         The sync also fails if the file was deleted or replaced while open. The kernel would keep accepting writes, but
         they would be lost at the next restart.
@@ -232,11 +247,14 @@ class PosixAppendFile:
                 f"cannot use {self._path!r}: an earlier sync failed; check the disk and restart", self._path
             )
         if self._descriptor < 0:
-            raise StorageError(f"cannot use {self._path!r}: it is closed", self._path)
+            raise StorageError(f"cannot use {self._path!r}: the file is closed", self._path)
 
 
 class PosixLock:
-    """A lock file held with `flock`. Forked children do not inherit the lock."""
+    """A lock file held with `flock`.
+
+    Forked children do not inherit the lock.
+    """
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor

@@ -48,21 +48,29 @@ class AppendFile(Protocol):
         """
 
     def truncate(self, size: int) -> None:
-        """Truncate the file. Until the next `sync`, a crash may restore the old content.
+        """Truncate the file.
+
+        Until the next `sync`, a crash may restore the old content.
 
         Args:
             size: The new size in bytes.
         """
 
     def close(self) -> None:
-        """Close the file without syncing it. This method is idempotent."""
+        """Close the file without syncing it.
+
+        This method is idempotent.
+        """
 
 
 class FileLock(Protocol):
     """An exclusive lock, held until it is released or its process ends."""
 
     def release(self) -> None:
-        """Release the lock. This method is idempotent."""
+        """Release the lock.
+
+        This method is idempotent.
+        """
 
 
 class Storage(Protocol):
@@ -134,14 +142,18 @@ class Storage(Protocol):
         """
 
     def remove(self, path: str) -> None:
-        """Remove a file. Until `sync_directory` is called, a crash may restore it.
+        """Remove a file.
+
+        Until `sync_directory` is called, a crash may restore the file.
 
         Args:
             path: An existing file.
         """
 
     def make_directory(self, path: str) -> None:
-        """Create a directory unless it exists; its parent must exist.
+        """Create a directory if it is missing.
+
+        The parent directory must exist.
 
         A crash may lose the directory and its contents until `sync_directory` is called on its parent.
 
@@ -170,7 +182,9 @@ class Storage(Protocol):
         """
 
     def open_database(self, path: str) -> Database:
-        """Open a database, creating it if it is missing. See `Database` for its crash behaviour.
+        """Open a database, creating it if it is missing.
+
+        See `Database` for its crash behaviour.
 
         Args:
             path: A path in an existing directory. The database may use several files with this prefix.
@@ -189,7 +203,9 @@ class Storage(Protocol):
         """
 
     def random_bytes(self, count: int) -> bytes:
-        """Generate a salt. Simulated storage derives it from the simulation's seed.
+        """Generate random bytes for a salt.
+
+        Simulated storage derives the bytes from the simulation's seed.
 
         Args:
             count: The number of bytes.

@@ -67,7 +67,7 @@ class MemoryStorage:
         self._directories.add(path)
 
     def sync_directory(self, path: str) -> None:
-        """Check that the directory exists. There is nothing to sync."""
+        """Check only that the directory exists, because in-memory storage needs no sync."""
         self._require_directory(path, path)
 
     def _require_parent(self, path: str) -> None:
@@ -114,7 +114,7 @@ class MemoryFile:
             self._content += buffer
 
     def sync(self) -> None:
-        """Check that the file is open. There is nothing to sync."""
+        """Check only that the file is open, because in-memory storage needs no sync."""
         self._check()
 
     def truncate(self, size: int) -> None:
@@ -123,12 +123,12 @@ class MemoryFile:
         del self._content[size:]
 
     def close(self) -> None:
-        """Close the file; the content stays in the storage."""
+        """Close the file without discarding its content."""
         self._closed = True
 
     def _check(self) -> None:
         if self._closed:
-            raise StorageError(f"cannot use {self._path!r}: it is closed", self._path)
+            raise StorageError(f"cannot use {self._path!r}: the file is closed", self._path)
 
 
 class MemoryLock:
@@ -140,7 +140,10 @@ class MemoryLock:
         self._released = False
 
     def release(self) -> None:
-        """Release the lock. A second call has no effect, even if the path was locked again since."""
+        """Release the lock.
+
+        A second call has no effect, even if the path was locked again since.
+        """
         if not self._released:
             self._released = True
             self._locked.discard(self._path)

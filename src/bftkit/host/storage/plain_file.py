@@ -29,7 +29,11 @@ _NO_HARD_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, er
 
 
 def create_file(path: Path, content: bytes, mode: int) -> None:
-    """Create a file with the given mode. Raise `ConfigurationError` if `path` exists or cannot be written."""
+    """Create a file with the given mode.
+
+    Raises:
+        ConfigurationError: `path` already exists or cannot be written.
+    """
     with _configuration_errors(path), _temporary_file(path, content, mode) as temporary:
         try:
             _rename_to_new(temporary, path)
@@ -54,10 +58,13 @@ def _rename_to_new(temporary: Path, path: Path) -> None:
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Atomically create or replace a file. Raise `ConfigurationError` on failure.
+    """Atomically create or replace a file.
 
     The file keeps its mode and, if this user may set them, its owner and group. Symbolic links are followed. Devices
     and pipes, such as the terminal, are written to directly.
+
+    Raises:
+        ConfigurationError: The file cannot be written.
     """
     with _configuration_errors(path):
         target = path.resolve()
@@ -87,13 +94,20 @@ def writing_private_file(path: Path) -> Iterator[BinaryIO]:
 
 
 def write_json(path: Path, value: Any) -> None:
-    """Atomically write a value as indented JSON. Raise `ConfigurationError` on failure."""
+    """Atomically write a value as indented JSON.
+
+    Raises:
+        ConfigurationError: The file cannot be written.
+    """
     replace_file(path, msgspec.json.format(msgspec.json.encode(value), indent=1) + b"\n")
 
 
 @contextmanager
 def locked_directory(path: Path) -> Iterator[None]:
-    """Lock a directory exclusively, creating it if necessary. Any `OSError` is converted to `ConfigurationError`."""
+    """Lock a directory exclusively, creating it if necessary.
+
+    Any `OSError` is converted to `ConfigurationError`.
+    """
     with _configuration_errors(path):
         path.mkdir(exist_ok=True)
         with directory_lock(path):
@@ -101,7 +115,11 @@ def locked_directory(path: Path) -> Iterator[None]:
 
 
 def read_private_file(path: Path) -> bytes:
-    """Read a file that holds a secret. Raise `ConfigurationError` if it is unreadable or has unsafe permissions."""
+    """Read a file that holds a secret.
+
+    Raises:
+        ConfigurationError: The file is unreadable or has unsafe permissions.
+    """
     try:
         with path.open("rb") as file:
             # Check the open file and not the path, which may name another file a moment later.
@@ -114,7 +132,10 @@ def read_private_file(path: Path) -> bytes:
 
 @contextmanager
 def decoding_file(path: Path, content: str) -> Iterator[None]:
-    """Convert read and decode errors to `ConfigurationError`. `content` describes what the file should contain."""
+    """Convert read and decode errors to `ConfigurationError`.
+
+    `content` describes what the file should contain.
+    """
     try:
         yield
     except OSError as error:
@@ -125,7 +146,10 @@ def decoding_file(path: Path, content: str) -> Iterator[None]:
 
 @contextmanager
 def reading_files() -> Iterator[None]:
-    """Convert `OSError` to `ConfigurationError`. Even `Path.is_file` can fail in another user's directory."""
+    """Convert `OSError` to `ConfigurationError`.
+
+    Path checks need this conversion too, because even `Path.is_file` can fail in another user's directory.
+    """
     try:
         yield
     except OSError as error:
@@ -134,7 +158,10 @@ def reading_files() -> Iterator[None]:
 
 @contextmanager
 def _configuration_errors(path: Path) -> Iterator[None]:
-    """Convert `OSError` to a `ConfigurationError` that includes `path`, which a disk-full error would omit."""
+    """Convert `OSError` to a `ConfigurationError` that names `path`.
+
+    The path is added because a disk-full error does not include a file name.
+    """
     try:
         yield
     except OSError as error:

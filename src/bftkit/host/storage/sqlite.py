@@ -18,7 +18,10 @@ from bftkit.host.platform import sync_directory, sync_file
 from bftkit.host.storage.interface import FILE_MODE
 
 ROWS_PER_STATEMENT = 256
-"""Maximum number of rows per statement. Each statement releases the GIL, and reacquiring it can be slow."""
+"""Maximum number of rows per SQL statement.
+
+Rows are batched because each statement releases the GIL, which can be slow to reacquire.
+"""
 
 _SETTINGS = """
 PRAGMA fullfsync = ON;
@@ -53,14 +56,20 @@ _DAMAGE = (
 )
 _HEADER_BYTES = 20
 _WAL_FORMAT = b"\x02\x02"
-"""The format versions at offsets 18 and 19 of the file. SQLite treats a file with higher versions as read-only."""
+"""The format versions at offsets 18 and 19 of the file.
+
+SQLite treats a file with higher versions as read-only.
+"""
 
 
 class SqliteDatabase:
     """A state database with a single SQLite connection that all threads share."""
 
     def __init__(self, path: str, *, read_only: bool = False) -> None:
-        """Open the database at an absolute path. Unless it is `read_only`, it is created if missing."""
+        """Open the database at an absolute path.
+
+        A missing database is created unless `read_only` is true.
+        """
         self._path = path
         self._lock = threading.Lock()
         self._connection: sqlite3.Connection | None = None
@@ -85,14 +94,17 @@ class SqliteDatabase:
             raise
 
     def _prepare_file(self) -> None:
-        """Create the file with owner-only permissions, which SQLite copies to its other files, and check its header."""
+        """Create the database file if it is missing, and check its header.
+
+        A new file gets owner-only permissions, which SQLite copies to its auxiliary files.
+        """
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, FILE_MODE)
         try:
             header = os.read(descriptor, _HEADER_BYTES)
         finally:
             os.close(descriptor)
         if header[18:] > _WAL_FORMAT:
-            raise StateDamaged(f"{self._path} has a damaged header", self._path)
+            raise StateDamaged(f"the database {self._path} has a damaged header", self._path)
 
     def blob(self, number: int) -> bytes | None:
         """Return the blob with the given number, or None if it does not exist."""
@@ -110,7 +122,7 @@ class SqliteDatabase:
         with self._lock, self._translated():
             keys = [key for (key,) in self._cursor.execute(query, (start, stop, limit))]
         if not all(type(key) is bytes for key in keys):
-            raise StateDamaged(f"{self._path} has a damaged key", self._path)
+            raise StateDamaged(f"the database {self._path} has a damaged key", self._path)
         return keys
 
     def change_keys(self, changes: Mapping[bytes, bool]) -> None:
@@ -130,7 +142,10 @@ class SqliteDatabase:
             self._cursor.execute("BEGIN")
 
     def _each(self, statement: str, row: str, values: Sequence[Any]) -> None:
-        """Execute a statement in batches of rows. `values` is the flattened list of all rows' parameters."""
+        """Execute a statement in batches of rows.
+
+        `values` is the flattened list of all rows' parameters.
+        """
         width, done, count = row.count("?"), 0, ROWS_PER_STATEMENT
         while done < len(values):
             # Batch sizes are powers of two, so that all variants fit in the prepared statement cache.
@@ -140,7 +155,10 @@ class SqliteDatabase:
             done += count * width
 
     def sync(self) -> None:
-        """Make all commits durable by syncing the WAL. SQLite itself syncs the main file when it checkpoints."""
+        """Make all commits durable by syncing the WAL.
+
+        SQLite itself syncs the main file when it checkpoints.
+        """
         with self._translated():
             # Closing a descriptor drops the POSIX locks on its file, but SQLite holds none on the WAL.
             descriptor = os.open(f"{self._path}-wal", os.O_RDONLY | os.O_CLOEXEC)

@@ -1,1 +1,4 @@
-"""The live page: static files, cluster status and history, and controls. Read `routes.py` first."""
+"""The live page: static files, cluster status and history, and controls.
+
+Read `routes.py` first.
+"""

@@ -38,7 +38,7 @@ class LastBlocks:
         self.excerpts: list[BlockExcerpt] = []
         """Excerpts of the latest blocks, newest first."""
         self.problem: str | None = None
-        """Why the last refresh failed; None if it succeeded."""
+        """Why the last refresh failed, or None if it succeeded."""
         self._source = source
         self._documents = documents
 
@@ -59,7 +59,7 @@ class LastBlocks:
 
 
 def excerpt_of(block: Block, documents: BlockDocuments, schema: Schema | None) -> BlockExcerpt:
-    """Return the excerpt of a block; only what it shows is decoded."""
+    """Build an excerpt of a block, decoding only the commands and events that are shown."""
     first = {name: getattr(block, name)[:LINES_SHOWN] for name in ("commands", "callers", "results", "events")}
     document = documents.block(msgspec.structs.replace(block, **first), schema)
     return BlockExcerpt(

@@ -19,7 +19,10 @@ from bftkit.errors import ActivityCode
 POINTS_KEPT = 600
 MARKS_KEPT = 100
 SAME_FAILURE_S = 15.0
-"""Failed views within this many seconds share a mark; with rotating leaders, a down member fails every turn."""
+"""Window, in seconds, within which failed views share one timeline marker.
+
+Failures are merged because, with rotating leaders, a view fails each time an unavailable member is due to lead.
+"""
 MAX_TEXT_LENGTH = 600
 """Maximum length of a displayed string, since members can report arbitrarily long ones."""
 
@@ -30,7 +33,10 @@ MarkKind = Literal["down", "back", "view", "engine", "epoch", "quorum_lost", "qu
 
 
 class MemberRow(msgspec.Struct, frozen=True):
-    """A member's status. If the member is not responding, `height` is its last reported height."""
+    """A member's status.
+
+    If the member is not responding, `height` is its last reported height.
+    """
 
     id: str
     role: MemberRole
@@ -47,7 +53,7 @@ class TimelinePoint(msgspec.Struct, frozen=True):
     time: float
     throughput_tx_s: float | None
     latency_ms: float | None
-    """Mean time from batch creation to decision; null if none was decided."""
+    """Mean time from batch creation to decision, or null if no batch was decided."""
 
 
 class TimelineMark(msgspec.Struct, frozen=True):
@@ -60,7 +66,10 @@ class TimelineMark(msgspec.Struct, frozen=True):
 
 
 class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster's status at `time` and recent history. `summary` and `can_decide` match `bftkit cluster status`."""
+    """The cluster's status at `time`, together with its recent history.
+
+    `summary` and `can_decide` match the output of `bftkit cluster status`.
+    """
 
     time: float
     cluster: str
@@ -78,7 +87,7 @@ class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
     tolerates: int
     """Number of additional member failures that the cluster tolerates."""
     trust: list[str]
-    """Sentences describing the current Byzantine fault tolerance; empty if too few members respond."""
+    """Sentences describing the current Byzantine fault tolerance, or empty if too few members respond."""
     trust_pending: bool
     """Whether fault tolerance is reduced until an earlier epoch's leases expire."""
     members: list[MemberRow]
@@ -87,7 +96,7 @@ class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TimelineRecorder:
-    """Builds a bounded timeline of points and marks by comparing consecutive surveys."""
+    """Builds a bounded timeline of measurements and notable events by comparing consecutive status surveys."""
 
     def __init__(self) -> None:
         self._points: deque[TimelinePoint] = deque(maxlen=POINTS_KEPT)
@@ -100,11 +109,17 @@ class TimelineRecorder:
         self._lead: tuple[int, int, str] | None = None
         """The last epoch, view and leader that a quorum has reported."""
         self._failed: tuple[int, int] | None = None
-        """With rotating leaders, the epoch and its highest count of failed views (view minus log position)."""
+        """The current epoch and its highest count of failed views, for engines with rotating leaders.
+
+        The count is the view number minus the log position.
+        """
         self._failed_at = -math.inf
 
     def add(self, time: float, statuses: Sequence[NodeStatus | SilentNode], killed: Collection[str]) -> ClusterOverview:
-        """Record a survey and return the overview. `killed` are members that were stopped on purpose."""
+        """Record a status survey and return the updated overview.
+
+        `killed` lists the members that were stopped on purpose.
+        """
         statuses = [
             SilentNode(each.id, "killed") if isinstance(each, SilentNode) and each.id in killed else each
             for each in statuses
@@ -149,7 +164,10 @@ class TimelineRecorder:
         return msgspec.structs.replace(now, timeline=list(self._points), marks=list(self._marks))
 
     def _follow_epoch(self, answering: Sequence[NodeStatus]) -> None:
-        """Adopt the epoch that a majority of all members report; a responding minority may be lagging."""
+        """Adopt the epoch that a majority of all members report.
+
+        A majority is required because a responding minority may be lagging.
+        """
         for kind, count in Counter(map(_kind_of, answering)).most_common(1):
             status = next(status for status in answering if _kind_of(status) == kind)
             is_backed = 2 * count > len(self._last.members) if self._last else False
@@ -228,7 +246,7 @@ def _cut(text: str) -> str:
 
 
 def _health(survey: Survey, diagnosis: Diagnosis) -> tuple[Literal["healthy", "degraded", "no_quorum"], str, str]:
-    """Return the state, a headline, and the reasons."""
+    """Return the cluster's health state, a headline and an explanation."""
     if not diagnosis.can_decide:
         return "no_quorum", "No quorum: nothing can be committed", _capital(diagnosis.summary, survey.names)
     spare = diagnosis.tolerates
@@ -249,7 +267,7 @@ def _capital(text: str, names: Sequence[str]) -> str:
 def _member_marks(
     last: ClusterOverview, now: ClusterOverview, killed: Collection[str], leader: str
 ) -> Iterator[TimelineMark]:
-    """Yield marks for member failures and recoveries.
+    """Yield timeline markers for member failures and recoveries.
 
     A failure is dated to the previous survey, so that it precedes its consequences.
     """

@@ -17,7 +17,10 @@ class Tour(msgspec.Struct, frozen=True):
 
 
 class ClusterOwner(Protocol):
-    """Stops and starts members, and changes the engine. Each action raises a `BftkitError` on failure."""
+    """Stops and starts members, and changes the engine.
+
+    Each action raises a `BftkitError` on failure.
+    """
 
     @property
     def members(self) -> Collection[str]:

@@ -1,4 +1,4 @@
-"""The routes of the live page: its files, `/api/v1/cluster`, and the controls of a cluster's owner."""
+"""The live page's routes for static files, cluster status and cluster controls."""
 
 import logging
 from collections.abc import Collection
@@ -38,7 +38,10 @@ POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""The Content Security Policy. Its Trusted Types directives stop the browser from parsing strings as markup."""
+"""The Content Security Policy.
+
+Its Trusted Types directives stop the browser from parsing strings as markup.
+"""
 HEADERS = {
     "Cache-Control": "no-cache",
     "Content-Security-Policy": POLICY,
@@ -64,13 +67,16 @@ class GroupGlance(GroupRow, frozen=True, kw_only=True):
 
 
 class ClusterDocument(ClusterOverview, frozen=True, kw_only=True):
-    """The cluster's status and recent history. `summary` and `can_decide` match `bftkit cluster status`."""
+    """The cluster's status and recent history.
+
+    `summary` and `can_decide` match `bftkit cluster status`.
+    """
 
     blocks: list[BlockExcerpt]
     blocks_problem: str | None
     engines: list[OfferedEngine]
     controls: dict[str, bool] | None
-    """Whether each controllable member is running; null if the gateway has no cluster owner."""
+    """Whether each controllable member is running, or null if the gateway has no cluster owner."""
     may_control: bool
     tour: Tour | None
     group: int | msgspec.UnsetType = msgspec.UNSET
@@ -106,7 +112,11 @@ class PageRoutes:
             await sampler.close()
 
     async def newest(self) -> dict[int | None, ClusterOverview]:
-        """Return each group's latest overview without counting as a viewer; raise NotReady if the client is closed."""
+        """Return each group's latest overview without counting the caller as a viewer.
+
+        Raises:
+            NotReady: The client is closed.
+        """
         await self.start()
         return {group: await sampler.newest() for group, sampler in self._samplers.items()}
 
@@ -134,21 +144,31 @@ class PageRoutes:
 
 
 def _glance(row: GroupRow, overview: ClusterOverview) -> GroupGlance:
-    """Summarize a group, using the overview's truncated strings instead of the members' unbounded ones."""
+    """Summarize a group's status.
+
+    Strings are taken from the overview, which truncates them, because members can report strings of any length.
+    """
     fields = msgspec.structs.asdict(row) | {"summary": overview.summary, "engine": overview.engine or None}
     return GroupGlance(**fields, throughput_tx_s=overview.timeline[-1].throughput_tx_s if overview.timeline else None)
 
 
 def _named_group(request: Request, groups: Collection[int | None]) -> int | None:
-    """Return the `group` query parameter, or None if absent; raise HttpProblem for an unknown group."""
+    """Return the `group` query parameter, or None if it is absent.
+
+    Raises:
+        HttpProblem: The group is unknown.
+    """
     text, known = request.query_params.get("group"), {str(group or 0): group for group in groups}
     if text is not None and text not in known:
-        raise HttpProblem(ProblemCode.NOT_FOUND, "this gateway has no such group")
+        raise HttpProblem(ProblemCode.NOT_FOUND, f"this gateway has no such group; available: {', '.join(known)}")
     return None if text is None else known[text]
 
 
 def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list[Route]:
-    """Return the control routes. They always require a token, which keeps out other sites and other local users."""
+    """Return the control routes.
+
+    They always require a token, which keeps out other sites and other local users.
+    """
 
     async def member(request: Request) -> Response:
         require(request, Right.CONTROL)
@@ -163,7 +183,9 @@ def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list
     async def engine(request: Request) -> Response:
         require(request, Right.CONTROL)
         if (name := request.path_params["name"]) not in installed_engines():
-            raise HttpProblem(ProblemCode.NOT_FOUND, f"unknown engine; available: {', '.join(installed_engines())}")
+            raise HttpProblem(
+                ProblemCode.NOT_FOUND, f"unknown engine {name[:100]!r}; available: {', '.join(installed_engines())}"
+            )
         if (group := _named_group(request, groups)) not in groups:
             raise HttpProblem(
                 ProblemCode.NOT_FOUND, "each group has its own engine: select a group with the `group` parameter"
@@ -180,10 +202,13 @@ def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list
 
 
 async def _file(request: Request) -> Response:
-    """Serve a static file. No token is required, because the files contain no cluster data."""
+    """Serve a static file.
+
+    No token is required, because the files contain no cluster data.
+    """
     name = request.path_params.get("name", "index.html")
     if name not in _files():
-        raise HttpProblem(ProblemCode.NOT_FOUND, "the page has no such file")
+        raise HttpProblem(ProblemCode.NOT_FOUND, f"the live page has no file named {name[:100]!r}")
     content, tag = _files()[name]
     if request.headers.get("if-none-match") == tag:
         return Response(status_code=304, headers=HEADERS | {"ETag": tag})
@@ -192,7 +217,10 @@ async def _file(request: Request) -> Response:
 
 @cache
 def _files() -> dict[str, tuple[bytes, str]]:
-    """Return each static file's content and ETag. Files are preloaded, so request paths never reach the disk."""
+    """Return each static file's content and ETag.
+
+    Files are preloaded, so request paths never reach the disk.
+    """
     paths = [path for path in STATIC.rglob("*") if path.suffix in MEDIA_TYPES]
     contents = {path.relative_to(STATIC).as_posix(): path.read_bytes() for path in paths}
     return {name: (content, f'"{sha256(content).hexdigest()[:32]}"') for name, content in contents.items()}

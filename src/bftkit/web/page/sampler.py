@@ -19,11 +19,17 @@ WATCHED_S = 0.5
 UNWATCHED_S = 2.0
 """Minimum polling interval, in seconds, while the page has no viewer."""
 UNWATCHED_SHARE = 0.1
-"""Maximum fraction of time spent polling without a viewer; a status includes the state root, which can be costly."""
+"""Maximum fraction of time spent polling while the page has no viewer.
+
+Polling is limited because a status includes the state root, which can be costly to compute.
+"""
 BLOCKS_S = 2.0
-"""Seconds between fetches of the latest blocks. Blocks are fetched only while the page has a viewer."""
+"""Seconds between fetches of the latest blocks.
+
+Blocks are fetched only while the page has a viewer.
+"""
 VIEWER_S = 5.0
-"""How long after its last request a viewer counts as present."""
+"""Seconds for which a viewer is considered active after their last request."""
 
 
 class ClusterSampler:
@@ -33,7 +39,7 @@ class ClusterSampler:
         self._client = client
         self.blocks = blocks
         self.row: GroupRow | None = None
-        """A summary of the latest survey; None unless the cluster is sharded."""
+        """A summary of the latest survey, or None if the cluster is not sharded."""
         self._killed = killed
         self._chronicle = TimelineRecorder()
         self._overview: ClusterOverview | None = None
@@ -46,7 +52,10 @@ class ClusterSampler:
         self._wall_offset = time.time() - time.monotonic()
 
     async def start(self) -> None:
-        """Start sampling unless already running. If the previous task crashed, re-raise its exception."""
+        """Start sampling unless already running.
+
+        If the previous task crashed, re-raise its exception.
+        """
         ended = self._task
         if ended is None or ended.ended.is_set():
             self._task = None
@@ -61,7 +70,11 @@ class ClusterSampler:
             await self._task.cancel()
 
     async def view(self, *, with_blocks: bool) -> ClusterOverview:
-        """Record a viewer and return the newest overview; raise NotReady if the client is not open."""
+        """Record a page view and return the newest overview.
+
+        Raises:
+            NotReady: The client is not open.
+        """
         now = time.monotonic()
         if self._viewed is not None and now - self._viewed_at > VIEWER_S:
             self._viewed.set()
@@ -71,7 +84,11 @@ class ClusterSampler:
         return await self.newest()
 
     async def newest(self) -> ClusterOverview:
-        """Return the newest overview without recording a viewer; raise NotReady if the client is not open."""
+        """Return the newest overview without recording a page view.
+
+        Raises:
+            NotReady: The client is not open.
+        """
         await self.start()
         if self._sampled is not None:
             await self._sampled.wait()

@@ -1,1 +1,4 @@
-"""Member discovery: signed address records, the address book, and address gossip. Read `record.py` first."""
+"""Member discovery: signed address records, the address book, and address gossip.
+
+Read `record.py` first.
+"""

@@ -8,11 +8,16 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from bftkit.host.network.addresses.record import AddressRecord
 
 Hints = Mapping[str, tuple[str, str]]
-"""Addresses from a file: maps each name to its peer address and client address, either of which may be empty."""
+"""Each member's peer address and client address as listed in a file, keyed by name.
+
+Either address may be empty.
+"""
 
 
 class AddressBook:
-    """The addresses of members. Records are stored as they arrive, and verified when they are needed.
+    """The addresses of members.
+
+    Records are stored as they arrive, and verified when they are needed.
 
     With lazy verification, a record that arrives before its member's epoch is not lost, and a client that reaches every
     member on the first attempt verifies nothing.
@@ -26,12 +31,16 @@ class AddressBook:
         hints: Sequence[Hints] = (),
         for_clients: bool = False,
     ) -> None:
-        """Initialize from the `[peers]` table and `hints` (best first); `cluster` is the genesis digest.
+        """Create an address book.
 
-        With `for_clients`, `candidates` returns the addresses of client ports.
+        Args:
+            cluster: The genesis digest.
+            peers: The `[peers]` table.
+            hints: Addresses from files, in order of preference.
+            for_clients: Whether `candidates` returns client addresses instead of peer addresses.
         """
         self.cluster = cluster
-        """The digest that records are signed for."""
+        """The cluster digest that the signature of each address record covers."""
         self.peers: dict[str, str] = dict(peers or {})
         """The addresses that an operator has written into `[peers]`, by name."""
         self.worked: dict[str, str] = {}
@@ -39,22 +48,22 @@ class AddressBook:
         self._hints = hints
         self._port = int(for_clients)
         self._records: dict[str, AddressRecord] = {}
-        """The newest verified record of each member."""
+        """Each member's newest verified address record."""
         self._offers: dict[str, dict[str, AddressRecord]] = {}
-        """The latest records from each source, by the name in them; not verified."""
+        """The latest unverified address records, keyed by sender and then by member name."""
 
     def offer(self, source: str, records: Iterable[AddressRecord]) -> None:
-        """Store the records that a member has sent, in place of those that it sent before."""
+        """Store the address records received from `source`, replacing its earlier records."""
         self._offers[source] = {record.name: record for record in records}
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Forget the addresses of, and the records sent by, all members not in `names`."""
+        """Forget all members that are not in `names`, including the address records that they sent."""
         for table in (self.worked, self._records, self._offers):
             for name in [name for name in table if name and name not in names]:
                 del table[name]
 
     def record(self, name: str, public_key: bytes) -> AddressRecord | None:
-        """Return the newest valid record that a member has signed with this key, or None."""
+        """Return the newest valid address record that the member `name` signed with `public_key`, or None."""
         held = self._records.get(name)
         # The counter restarts with each key, so a stolen key cannot exhaust it permanently.
         newest = held if held is not None and held.public_key == public_key else None
@@ -70,11 +79,14 @@ class AddressBook:
         return newest
 
     def add_own(self, record: AddressRecord) -> None:
-        """Store a record that this node has just signed."""
+        """Store an address record that this node has just signed."""
         self._records[record.name] = record
 
     def candidates(self, name: str, public_key: bytes) -> list[str]:
-        """Return where to dial a member, in this order: `[peers]`, its newest record, the last that worked, hints."""
+        """Return the addresses to try for the member `name`, in order of preference.
+
+        The `[peers]` entry comes first, then the newest address record, the last working address, and the hints.
+        """
         # After a key rotation, fall back to the record signed with the old key until a new record arrives.
         record = self.record(name, public_key) or self._records.get(name)
         announced = (record.address, record.client_address)[self._port] if record else ""
@@ -83,7 +95,9 @@ class AddressBook:
         return [address for address in dict.fromkeys(found) if address]
 
     def newest(self, members: Mapping[str, bytes]) -> dict[str, tuple[str, str]]:
-        """Return each member's peer and client address from its record, or else from hints, if known.
+        """Return each member's newest known peer address and client address.
+
+        Signed address records take precedence over hints.
 
         `members` maps names to public keys.
         """

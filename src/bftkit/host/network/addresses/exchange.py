@@ -31,7 +31,7 @@ ROUND_S: Final = 0.25
 SAVE_S: Final = 1.0
 """Minimum seconds between writes of `ADDRESSES_FILE`."""
 _DISK: Final = ""
-"""Source name for records loaded from disk; never a valid member name."""
+"""Source name for address records loaded from disk, chosen so that it cannot clash with a member name."""
 
 
 class _Saved(msgspec.Struct, frozen=True):
@@ -42,12 +42,15 @@ class _Saved(msgspec.Struct, frozen=True):
 
 
 class AddressExchange:
-    """Keeps the `AddressBook` of one node up to date, and those of its members and clients."""
+    """Keeps a node's `AddressBook` up to date, and forwards address records to peers and clients."""
 
     def __init__(
         self, book: AddressBook, name: str, key: PrivateKey, addresses: tuple[str, str], storage: Storage
     ) -> None:
-        """Create the exchange from this node's peer and client `addresses` and its data directory, `storage`."""
+        """Create the address exchange for the node `name`.
+
+        `addresses` holds the node's peer address and client address. `storage` is the node's data directory.
+        """
         self.book = book
         self.name = name
         # With port 0 the system chooses one: there is nothing to announce.
@@ -58,7 +61,7 @@ class AddressExchange:
         self._storage = storage
         self._members: Mapping[str, bytes] = {}
         self._records: tuple[AddressRecord, ...] = ()
-        """The records that were sent last."""
+        """The most recently broadcast address records."""
         self._frame = addresses_frame(())
         self._saved = _Saved()
         self._connections: WeakSet[FramedConnection] = WeakSet()
@@ -66,12 +69,15 @@ class AddressExchange:
         self._has_unsaved: anyio.Event | None = None
 
     def use_key(self, key: PrivateKey) -> None:
-        """Sign with the key that this node has in a new epoch."""
+        """Switch to the node's signing key for a new epoch."""
         self._key = key
         self._wake()
 
     def change_members(self, members: Mapping[str, bytes]) -> None:
-        """Accept and pass on the records of these members; `members` maps their names to public keys."""
+        """Set the members whose address records are accepted and forwarded.
+
+        `members` maps names to public keys.
+        """
         self._members = members
         self.book.keep_only(members)
         self._wake()
@@ -83,27 +89,30 @@ class AddressExchange:
 
     @property
     def records(self) -> tuple[AddressRecord, ...]:
-        """The newest records of this node and the other members."""
+        """The newest address records for this node and the other members."""
         return self._records
 
     def greet(self, connection: FramedConnection) -> None:
-        """Send the records to a newly connected member or client, and subscribe it to updates."""
+        """Send all address records over a new connection, and subscribe the connection to updates."""
         # Not as control messages: `Outbox.drop_backlog` would drop them, and they are not repeated.
         self._connections.add(connection)
         connection.send((self._frame,))
 
     def on_records(self, peer: str, records: tuple[AddressRecord, ...]) -> None:
-        """Store the records that a member has sent; the next round verifies them."""
+        """Store the address records received from `peer` for verification in the next gossip round."""
         self.book.offer(peer, records)
         self._wake()
 
     def on_answered(self, peer: str, address: str) -> None:
-        """Record that a member has answered at an address."""
+        """Record that `peer` responded at `address`."""
         self.book.worked[peer] = address
         self._wake()
 
     def open(self) -> None:
-        """Read the file, and sign this node's record if its addresses have changed; call it before any `greet`."""
+        """Load the saved address records, and sign a new record if this node's addresses have changed.
+
+        Call this method before `greet`.
+        """
         try:
             if self._storage.exists(ADDRESSES_FILE):
                 content = self._storage.read(ADDRESSES_FILE, 0, self._storage.size(ADDRESSES_FILE))
@@ -115,7 +124,7 @@ class AddressExchange:
         self._publish()
 
     async def run(self) -> None:
-        """Verify, send and save new records until cancelled."""
+        """Verify, broadcast and save new address records until cancelled."""
         async with anyio.create_task_group() as tasks:
             # Save in a separate task, so that a hung disk cannot block member discovery.
             tasks.start_soon(self._keep_saved)
@@ -132,7 +141,7 @@ class AddressExchange:
             self._has_news.set()
 
     def _publish(self) -> None:
-        """Send all records to all connections if one of them is new."""
+        """Broadcast all address records if any record has changed."""
         others = (self.book.record(name, key) for name, key in self._members.items() if name != self.name)
         records = (self._own_record(), *filter(None, others))
         if records == self._records:

@@ -26,17 +26,23 @@ class AddressRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
     name: Name
     public_key: PublicKey
-    """The signer's key; the record is valid only while this is the member's current key."""
+    """The signer's key.
+
+    The record is valid only while this is the member's current key.
+    """
     counter: Number
     """Sequence number, which increases with each of the member's records."""
     address: Text
-    """The member's peer address, "host:port"; empty if it only makes outbound connections."""
+    """The member's peer address, "host:port", or empty if it only makes outbound connections."""
     client_address: Text
-    """The member's client address, "host:port"; empty if it announces none."""
+    """The member's client address, "host:port", or empty if it announces none."""
     signature: RunSignature = b""
 
     def signed(self, cluster: bytes, key: PrivateKey) -> Self:
-        """Return the record with its signature; `cluster` is the digest that handshakes compare."""
+        """Return a signed copy of this record.
+
+        `cluster` is the cluster digest that peers compare during the handshake.
+        """
         return msgspec.structs.replace(self, signature=key.sign(self._statement(cluster)))
 
     def is_valid(self, cluster: bytes) -> bool:
@@ -47,7 +53,9 @@ class AddressRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
     @property
     def rank(self) -> tuple[int, str, str]:
-        """The sort key for records signed with the same key; the newest record sorts last.
+        """The sort key for records signed with the same key.
+
+        The newest record sorts last.
 
         A member whose disk was restored may reuse a counter. All members break the tie the same way. If the stale
         record wins, the member receives it from a peer and supersedes it.
@@ -59,14 +67,17 @@ class AddressRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 AddressRecords = Annotated[tuple[AddressRecord, ...], Meta(max_length=MAX_REPLICAS)]
-"""At most one record for each member and learner."""
+"""A tuple with at most one address record per member or learner."""
 
 RECORDS: Final[Codec[AddressRecords]] = Codec(AddressRecords)
-"""The payload of an ADDRESSES frame."""
+"""Codec for the payload of an ADDRESSES frame."""
 
 
 def addresses_frame(records: Iterable[AddressRecord]) -> bytes:
-    """Return an ADDRESSES frame with as many of the records as fit: about 400, and 90 with the longest names."""
+    """Encode as many address records as fit in one ADDRESSES frame.
+
+    A frame holds about 400 typical records, or 90 records with maximum-length names.
+    """
     room, fitting = CAPS[FrameType.ADDRESSES] - _ARRAY_HEADER_BYTES, []
     for record in records:
         room -= len(canonical(record))

@@ -1,4 +1,4 @@
-"""Dial a member that may be at one of several addresses (after "Happy Eyeballs", RFC 8305)."""
+"""Dial a member that may be at one of several addresses (based on "Happy Eyeballs", RFC 8305)."""
 
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -12,13 +12,19 @@ from bftkit.host.network.connection import FramedConnection, close_stream
 from bftkit.host.network.dialer import open_stream
 
 NEXT_ADDRESS_S: Final = 0.1
-"""Seconds to wait for an address before trying the next in parallel. Stale addresses often never respond."""
+"""Seconds to wait before trying the next address in parallel, because stale addresses often never respond."""
 MAX_ADDRESSES: Final = 8
-"""Maximum number of addresses per search; a faulty member could announce new ones indefinitely."""
+"""Maximum number of addresses per search.
+
+The limit is needed because a faulty member could announce new addresses indefinitely.
+"""
 
 
 class MemberSearch:
-    """One attempt to connect to a member: its addresses are tried in their order, and the first that answers wins."""
+    """An attempt to connect to a member that may have several addresses.
+
+    The addresses are tried in order, and the first successful connection is used.
+    """
 
     def __init__(self, endpoint: Authenticator, name: str, candidates: Callable[[], Sequence[str]]) -> None:
         """Create a search for the member `name`.
@@ -38,7 +44,11 @@ class MemberSearch:
         self._handshake = anyio.Lock()
 
     async def run(self) -> FramedConnection:
-        """Return an authenticated connection, or raise like `dial`, preferring a refusal to a connect error."""
+        """Return an authenticated connection to the member.
+
+        Raises:
+            HandshakeRefused: Every address failed. An explicit refusal is reported in preference to a connection error.
+        """
         try:
             async with anyio.create_task_group() as tasks:
                 while self._found is None:

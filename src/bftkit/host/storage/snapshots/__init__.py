@@ -1,1 +1,4 @@
-"""Store snapshots of the replicated state, and receive snapshots from peers. Start with `store.py`."""
+"""Store snapshots of the replicated state, and receive snapshots from peers.
+
+Start with `store.py`.
+"""

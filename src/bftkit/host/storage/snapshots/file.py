@@ -38,7 +38,10 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     digest: bytes
     """SHA-256 digest of the data."""
     chunk_digests: tuple[bytes, ...]
-    """SHA-256 digest of each chunk. All chunks but the last have the same length."""
+    """SHA-256 digest of each chunk.
+
+    All chunks but the last have the same length.
+    """
 
 
 def encode_end(info: SnapshotInfo) -> bytes:
@@ -111,7 +114,10 @@ class SnapshotWriter:
 
 
 def in_chunks(parts: Iterable[Buffer], chunk_bytes: int) -> Iterator[bytes]:
-    """Split a stream of buffers into chunks of `chunk_bytes` bytes. The last chunk may be shorter."""
+    """Split a stream of buffers into chunks of `chunk_bytes` bytes.
+
+    The last chunk may be shorter.
+    """
     pending = bytearray()
     for part in parts:
         # Parts may be much longer than a chunk. Slices of a view do not copy the rest each time.

@@ -23,7 +23,7 @@ class PartialSnapshot(NamedTuple):
 
     height: int
     root: bytes
-    """Merkle root of its chunks, see `bftkit.core.merkle.MerkleRoot`."""
+    """Merkle root of the snapshot's chunks (see `bftkit.core.merkle.MerkleRoot`)."""
     chunks: int
     """Number of consecutive chunks received, counting from the start of the snapshot."""
 
@@ -48,7 +48,7 @@ class IncomingSnapshot:
         """Running SHA-256 hash of the chunks that `read` has yielded."""
 
     def matches(self, height: int, head: MerkleRoot) -> bool:
-        """Return whether this is the snapshot with this height and Merkle root."""
+        """Return whether this snapshot has the given height and Merkle root."""
         return (self.height, self.head) == (height, head)
 
     def add(self, number: int, chunk: bytes | memoryview) -> bool:
@@ -72,7 +72,10 @@ class IncomingSnapshot:
         return True
 
     def read(self) -> Iterator[bytes]:
-        """Yield all chunks in order. Call `is_sound` afterwards to verify them."""
+        """Yield all chunks in order.
+
+        Call `is_sound` afterwards to verify them.
+        """
         self.digests.clear()
         self.digest = hashlib.sha256()
         for number in range(self.chunks):
@@ -98,7 +101,7 @@ class IncomingSnapshot:
 
 
 def incoming_path(directory: str, height: int, head: MerkleRoot) -> str:
-    """Return the path of the file that a snapshot is received into."""
+    """Return the path of a snapshot's download file."""
     return join(directory, f"{height:020d}-{head.root.hex()}{SUFFIX}")
 
 

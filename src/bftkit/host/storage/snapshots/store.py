@@ -1,4 +1,6 @@
-"""Save, verify, serve and remove snapshots. Each is one file, in the format of `bftkit.host.storage.snapshots.file`.
+"""Save, verify, serve and remove snapshots.
+
+Each snapshot is a single file in the format defined by `bftkit.host.storage.snapshots.file`.
 
 A file gets its final name only after it is durable, so a crash never leaves an incomplete snapshot. A snapshot is
 verified before its first use, and each chunk is verified again whenever it is read.
@@ -38,7 +40,7 @@ SUFFIX = ".snapshot"
 
 
 class DamagedSnapshot(msgspec.Struct, frozen=True):
-    """A damaged snapshot, for reports to the operator."""
+    """A description of a damaged snapshot, to be reported to the operator."""
 
     height: int
     path: str
@@ -46,11 +48,11 @@ class DamagedSnapshot(msgspec.Struct, frozen=True):
 
 
 class ServedChunk(NamedTuple):
-    """A chunk with the Merkle path that proves that it belongs to its snapshot."""
+    """A snapshot chunk with its Merkle inclusion proof."""
 
     data: Payload
     path: ChunkPath
-    """See `bftkit.core.merkle.MerkleTree.path`."""
+    """The chunk's Merkle path, as returned by `bftkit.core.merkle.MerkleTree.path`."""
 
 
 class SnapshotStore:
@@ -61,7 +63,10 @@ class SnapshotStore:
     """
 
     def __init__(self, storage: Storage, directory: str, chunk_bytes: int = CHUNK_BYTES) -> None:
-        """Open a snapshot directory and delete stale temporary files. All snapshots must use the same chunk size."""
+        """Open a snapshot directory and delete stale temporary files.
+
+        All snapshots must use the same chunk size.
+        """
         self._storage = storage
         self._directory = directory
         self.chunk_bytes = chunk_bytes
@@ -69,13 +74,16 @@ class SnapshotStore:
         self._trees: dict[int, MerkleTree] = {}
         self._incoming: IncomingSnapshot | None = None
         self._adding = threading.Lock()
-        """Held while a snapshot is added."""
+        """Lock that is held while a snapshot is being added."""
         self._arriving = threading.Lock()
-        """Protects `_incoming`: chunks of a snapshot may arrive while an earlier one is being restored."""
+        """Lock for `_incoming`, because chunks may arrive while an earlier snapshot is being restored."""
         self._handed_over = ""
         """Path of the last fully received snapshot, which must not be deleted because it may be in use."""
         self.damaged: dict[int, DamagedSnapshot] = {}
-        """The snapshots that failed verification, by height. The store never uses them."""
+        """The snapshots that failed verification, by height.
+
+        The store never uses them.
+        """
         make_durable_directory(storage, directory)
         remove_leftovers(storage, directory)
         sync_existing_entries(storage, directory)
@@ -86,7 +94,11 @@ class SnapshotStore:
         return sorted(int(name) for name in names if name.isdecimal())
 
     def total_bytes(self) -> int:
-        """Return the total size of all files, including partial ones. A concurrent removal raises `StorageError`."""
+        """Return the total size of all snapshot files, including partial downloads.
+
+        Raises:
+            StorageError: A file was removed concurrently.
+        """
         return sum(self._storage.size(join(self._directory, name)) for name in self._storage.list(self._directory))
 
     def save(self, height: int, parts: Iterable[Buffer], manifest: bytes) -> SnapshotInfo:
@@ -109,7 +121,9 @@ class SnapshotStore:
         return info
 
     def newest(self) -> SnapshotInfo | None:
-        """Return the newest intact snapshot, or None; newer damaged ones are added to `damaged`.
+        """Return the newest intact snapshot, or None if there is none.
+
+        Any damaged snapshots found along the way are added to `damaged`.
 
         Raises:
             UnsupportedFormat: The snapshot has an unsupported format version.
@@ -135,7 +149,7 @@ class SnapshotStore:
         return found
 
     def tree(self, height: int) -> MerkleTree | None:
-        """Return the Merkle tree over the chunks of a snapshot, or None if it is missing or damaged."""
+        """Return a snapshot's Merkle tree, or None if the snapshot is missing or damaged."""
         tree = self._trees.get(height)
         if tree is None and (info := self.get(height)) is not None:
             tree = self._trees[height] = MerkleTree(info.total_bytes, self.chunk_bytes, info.chunk_digests)
@@ -155,7 +169,7 @@ class SnapshotStore:
         return None if data is None else ServedChunk(data, tree.path(number))
 
     def parts(self, height: int) -> Iterator[bytes]:
-        """Yield the data of a snapshot chunk by chunk, each verified.
+        """Verify and yield each chunk of a snapshot.
 
         Raises:
             StorageError: The snapshot is missing or damaged. A damaged snapshot is added to `damaged`.
@@ -200,7 +214,7 @@ class SnapshotStore:
 
     @contextmanager
     def adding(self, keep: int = 2) -> Iterator[None]:
-        """Hold the lock for adding a snapshot, and call `prune` before and after it.
+        """Hold the lock for adding a snapshot, and call `prune` on entry and exit.
 
         Pruning first frees space for the new snapshot, and pruning afterwards frees space for the log. Btrfs and ZFS
         need space to delete a file, so if the disk is full afterwards, the old snapshots remain until the next call.
@@ -218,7 +232,11 @@ class SnapshotStore:
         return newest_partial(self._storage, self._directory, self.chunk_bytes)
 
     def receive(self, height: int, head: MerkleRoot, number: int, chunk: Buffer) -> bool:
-        """Write the next chunk of a snapshot. Return False if an earlier chunk is missing or the disk is full."""
+        """Write the next chunk of an incoming snapshot.
+
+        Returns:
+            True on success, or False if an earlier chunk is missing or the disk is full.
+        """
         with self._arriving:
             incoming = self._incoming
             with suppress(StorageFull):
@@ -248,7 +266,10 @@ class SnapshotStore:
                 remove_if_exists(self._storage, path)
 
     def received(self, height: int, head: MerkleRoot) -> IncomingSnapshot | None:
-        """Return a snapshot for `adopt` or `refuse` if all its chunks have been received, or None."""
+        """Return a fully received snapshot, or None if chunks are missing.
+
+        The caller must pass the snapshot to `adopt` or `refuse`.
+        """
         with self._arriving:
             if self._incoming is not None and self._incoming.matches(height, head):
                 self._incoming.close()
@@ -267,7 +288,9 @@ class SnapshotStore:
         self._handed_over = ""
 
     def adopt(self, incoming: IncomingSnapshot, manifest: bytes) -> SnapshotInfo:
-        """Add a received snapshot to the store durably. The caller must have exhausted `incoming.read()`.
+        """Add a received snapshot to the store durably.
+
+        The caller must have exhausted `incoming.read()`.
 
         Raises:
             StorageFull: The disk is full. Call `received` again to try again.
@@ -303,7 +326,10 @@ class SnapshotStore:
         self.damaged[height] = DamagedSnapshot(height, self._path(height), reason)
 
     def _chunk(self, info: SnapshotInfo, number: int) -> bytes | None:
-        """Read and verify a chunk. If it is corrupt, mark the snapshot as damaged and return None."""
+        """Read and verify a chunk.
+
+        If the chunk is corrupt, mark the snapshot as damaged and return None.
+        """
         start = number * self.chunk_bytes
         length = min(self.chunk_bytes, info.total_bytes - start)
         data = self._storage.read(self._path(info.height), PREAMBLE_BYTES + start, length)

@@ -1,1 +1,4 @@
-"""The write-ahead log: its file format, group commit and crash recovery. Start with `log.py`."""
+"""The write-ahead log: its file format, group commit and crash recovery.
+
+Start with `log.py`.
+"""

@@ -25,7 +25,9 @@ _DIGEST_BYTES = 32
 
 
 class DurableMark:
-    """A durable value stored in two slot files. The constructor loads the current value.
+    """A durable value stored in two slot files.
+
+    The constructor loads the current value.
 
     Raises:
         CorruptLog: Slot files exist, but none is valid.
@@ -51,12 +53,17 @@ class DurableMark:
         self.damaged: int = len(present) - len(valid)
         """Number of slots that were torn or damaged when they were read: 0 or 1."""
         self._is_durable = not valid
-        """False until the slot that was read is known to be on the disk, and not only in the page cache."""
+        """Whether the loaded slot is known to be on disk, rather than only in the page cache."""
 
     def write(self, payload: bytes) -> None:
-        """Replace the value durably. A crash during the call leaves either the old or the new value."""
+        """Replace the value durably.
+
+        A crash during the call leaves either the old or the new value.
+        """
         if len(payload) > MAX_PAYLOAD_BYTES:
-            raise StorageError(f"a slot holds at most {MAX_PAYLOAD_BYTES} bytes, not {len(payload)}", self._paths[0])
+            raise StorageError(
+                f"a log metadata slot holds at most {MAX_PAYLOAD_BYTES} bytes, not {len(payload)}", self._paths[0]
+            )
         if not self._is_durable:
             # If a sync failed in the previous run, the slot that was read may exist only in the page cache, and another
             # sync of the same file would write nothing. Write it to a new file before the other slot is overwritten.
@@ -99,5 +106,5 @@ class DurableMark:
         if len(payload) != length:
             return None
         if identity != self._identity:
-            raise StorageError(f"{path} belongs to another node or cluster", path)
+            raise StorageError(f"{path} belongs to another node or cluster; check the path of the data directory", path)
         return sequence, payload

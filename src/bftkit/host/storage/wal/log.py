@@ -1,4 +1,4 @@
-"""The write-ahead log: records in segment files, made durable in groups.
+"""The write-ahead log, which stores records in segment files and syncs them with group commit.
 
 `Log.append` only queues a record and returns its index. `Log.flush_and_sync` writes all queued records with one write
 and one fdatasync (group commit), and may run in a thread while others append. After a crash the log holds all records
@@ -49,7 +49,10 @@ BUFFER_BYTES = 64 * 1024 * 1024
 IDENTITY_BYTES = 32
 LOCK_NAME = "lock"
 JOIN_BELOW_BYTES = 4096
-"""Buffers shorter than this are joined before a write: a copy is cheaper than one more buffer in the system call."""
+"""Size, in bytes, below which buffers are concatenated before a write.
+
+Copying a small buffer is cheaper than passing it to the system call separately.
+"""
 
 
 class _Queued(msgspec.Struct, frozen=True, gc=False):
@@ -90,11 +93,17 @@ class Log:
         self._kinds = kinds
         self._buffer_bytes = limits[1]
         self.segment_bytes: int = limits[0]
-        """Segment size in bytes at which the next flush starts a new segment. May be changed at any time."""
+        """Segment size, in bytes, at which the next flush starts a new segment.
+
+        The value may be changed at any time.
+        """
         self._io = threading.Lock()
-        """Serialises changes to the log's files. Held for the whole duration of a sync."""
+        """Lock that serialises changes to the log's files, including syncs."""
         self._memory = threading.Lock()
-        """Protects the fields that `append` and `read` share with a flush; never held during a write or a sync."""
+        """Lock for the fields that `append` and `read` share with a flush.
+
+        The lock is never held during a write or a sync.
+        """
         # Records waiting for a flush. `_flushing` holds the batch that is being written, or that hit a full disk.
         self._queued: list[_Queued] = []
         self._flushing: list[_Queued] = []
@@ -127,7 +136,9 @@ class Log:
         replaceable_kinds: Iterable[int] = (),
         create: bool = True,
     ) -> "Log":
-        """Open the log in `directory` and recover it, or create it unless `create` is false.
+        """Open and recover the log in `directory`.
+
+        A missing log is created unless `create` is false.
 
         Args:
             storage: The storage that holds the log.
@@ -182,7 +193,7 @@ class Log:
 
     @property
     def durable_index(self) -> int:
-        """Highest index of a durable record; 0 if there is none."""
+        """Highest index of a durable record, or 0 if there is none."""
         return self._durable_index
 
     @property
@@ -218,7 +229,10 @@ class Log:
             self._check()
             # A single record may be longer than the bound.
             if self._buffered and self._buffered + length > self._buffer_bytes:
-                raise StorageError(f"{self._buffered} bytes are queued: flush before appending more", self._directory)
+                raise StorageError(
+                    f"the log's write buffer is full ({self._buffered} bytes are queued); flush before appending more",
+                    self._directory,
+                )
             index = self._next_index
             self._next_index = index + 1
             self._buffered += length
@@ -236,7 +250,9 @@ class Log:
             return self._flush()
 
     def read(self, index: int) -> bytes:
-        """Return the payload of a record of an indexed kind, or of any record that is still queued.
+        """Return the payload of the record at `index`.
+
+        The record must either have an indexed kind or still be queued.
 
         Raises:
             CorruptLog: The record is damaged.
@@ -295,7 +311,10 @@ class Log:
                 raise corruption(reader, "it was readable earlier, or a later record exists")
 
     def trim(self, below_index: int) -> None:
-        """Remove the segments that hold only records below `below_index`, except the newest one."""
+        """Remove the segments that hold only records below `below_index`.
+
+        The log's newest segment is always kept.
+        """
         with self._io:
             self._check()
             firsts = sorted(self._segments)
@@ -322,7 +341,10 @@ class Log:
                 raise
 
     def close(self) -> None:
-        """Flush the queued records, write the mark and unlock the log, even if the flush raises. Idempotent."""
+        """Flush the queued records, update the recovery metadata and unlock the log.
+
+        The log is unlocked even if the flush fails. This method is idempotent.
+        """
         with self._io:
             if self._closed:
                 return
@@ -363,7 +385,10 @@ class Log:
         self._mark = mark
 
     def _roll(self) -> None:
-        """Start a new segment. All records in the current segment must already be durable."""
+        """Start a new segment.
+
+        All records in the current segment must already be durable.
+        """
         first = self._durable_index + 1
         # If the disk is full here, nothing has changed yet: the log stays on the old segment, and the next flush tries
         # again.
@@ -400,7 +425,7 @@ class Log:
         return self._durable_index
 
     def _write(self, batch: list[_Queued]) -> None:
-        """Append a batch to the newest segment and sync it; then its records are durable and can be read."""
+        """Append a batch of records to the newest segment and make them durable."""
         first = self._tail
         tail = self._segments[first]
         encoded, locations, chain, size = self._encode(batch, tail.size)
@@ -427,7 +452,11 @@ class Log:
             self._flushing = []
 
     def _encode(self, batch: list[_Queued], offset: int) -> tuple[list[Buffer], dict[int, Location], bytes, int]:
-        """Return a batch's encoded buffers, locations of indexed records, the last checksum and the end offset."""
+        """Encode a batch of records.
+
+        Returns:
+            The encoded buffers, the locations of the indexed records, the last checksum and the end offset.
+        """
         segment = self._tail
         encode_header = self._codecs[segment].encode_header
         # Each record stores the durable index from before this batch, so it vouches only for earlier flushes.

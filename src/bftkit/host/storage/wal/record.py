@@ -47,7 +47,10 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     index: int
     """The record's position in the log, starting at 1."""
     kind: int
-    """The record type, from 0 to 255. Its meaning is defined by the caller."""
+    """The record type, from 0 to 255.
+
+    Its meaning is defined by the caller.
+    """
     epoch: int
     """The epoch in which the record was written."""
     payload: bytes
@@ -86,7 +89,7 @@ class RecordCodec:
         return head + _CRC.pack(zlib.crc32(head, self._crc_start)), check
 
     def decode_header(self, data: bytes, offset: int = 0) -> RecordHeader | None:
-        """Return the header at `offset`, or None if there is no intact one."""
+        """Decode the record header at `offset`, or return None if the header is damaged or incomplete."""
         if len(data) - offset < HEADER_BYTES:
             return None
         marker, length, kind, epoch, index, durable, previous, check, crc = _HEADER.unpack_from(data, offset)

@@ -39,17 +39,21 @@ class Mark(NamedTuple):
     first_index: int = 1
     """Low-water mark: the first index of the oldest segment that is still needed."""
     durable_index: int = 0
-    """The highest index that was durable when the mark was written."""
+    """The highest index that was durable when this metadata was written."""
     newest_segment: int = 0
-    """First index of the newest segment when the mark was written; 0 while the log is being created."""
+    """First index of the newest segment when this metadata was written, or 0 while the log is being created."""
 
     def encode(self) -> bytes:
-        """Return the mark in its binary format."""
+        """Encode the recovery metadata in its binary format."""
         return _MARK.pack(*self)
 
 
 def read_mark(slot: DurableMark) -> Mark | None:
-    """Return the stored mark, or None if there is none yet. Raise `CorruptLog` if it is malformed."""
+    """Return the log's recovery metadata, or None if it has not been written yet.
+
+    Raises:
+        CorruptLog: The metadata is malformed.
+    """
     if slot.value is None:
         return None
     if len(slot.value) != _MARK.size:
@@ -76,7 +80,10 @@ class Segment(NamedTuple):
 
 
 class RecoveredLog(NamedTuple):
-    """The state of the log after recovery. All its records are durable."""
+    """The state of the log after recovery.
+
+    All its records are durable.
+    """
 
     mark: Mark
     segments: list[Segment]
@@ -97,7 +104,10 @@ def create_segment(storage: Storage, directory: str, identity: bytes, first_inde
 
 
 class Kinds(NamedTuple):
-    """The record kinds that the log treats specially. See `Log.open`."""
+    """The record kinds that the log treats specially.
+
+    See `Log.open`.
+    """
 
     indexed: frozenset[int]
     """Record kinds whose locations are kept in memory, so that `Log.read` can look them up by index."""
@@ -125,7 +135,9 @@ def recover(storage: Storage, directory: str, identity: bytes, slot: DurableMark
         # The mark is written before the first segment. If only segments exist, the mark was lost, and recovery cannot
         # determine which segments are required.
         if present:
-            raise CorruptLog(f"{directory} contains log segments but no mark file", directory)
+            raise CorruptLog(
+                f"{directory} contains log segments but no mark file (the log's recovery metadata)", directory
+            )
         mark = Mark()
         slot.write_both(mark.encode())
     if mark.newest_segment == 0:
@@ -190,7 +202,10 @@ def _read_segments(
 
 
 def _can_skip(reader: SegmentReader, mark: Mark, kinds: Kinds, header: RecordHeader) -> bool:
-    """Return whether a record with a damaged payload can be skipped: it must be replaceable and proven durable."""
+    """Return whether a record with a damaged payload can be skipped.
+
+    The record must be replaceable and proven to have been durable.
+    """
     if header.kind not in kinds.replaceable:
         return False
     # A payload that was never durable may be torn. The log then ends before it, as with any other record.
@@ -211,7 +226,11 @@ def _check_link(reader: SegmentReader, before: SegmentReader | None, identity: b
 
 
 def _settle_tail(storage: Storage, reader: SegmentReader, mark: Mark) -> None:
-    """Truncate a torn tail and make the rest durable. Raise `CorruptLog` if a durable record is missing."""
+    """Truncate a torn tail and make the remaining records durable.
+
+    Raises:
+        CorruptLog: A durable record is missing.
+    """
     bad = reader.next_index
     if bad <= mark.durable_index:
         raise corruption(reader, f"the mark shows that records up to {mark.durable_index} were durable")
@@ -225,7 +244,10 @@ def _settle_tail(storage: Storage, reader: SegmentReader, mark: Mark) -> None:
 
 
 def corruption(reader: SegmentReader, proof: str = "a later segment exists") -> CorruptLog:
-    """Build the `CorruptLog` error for the first invalid record. `proof` explains why it must have been durable."""
+    """Build the `CorruptLog` error for the first invalid record.
+
+    `proof` explains why the record must have been durable.
+    """
     fault = reader.fault or "the segment ends before it"
     return CorruptLog(
         f"record {reader.next_index} in segment {reader.path} at offset {reader.end} was durable and cannot be read: "

@@ -1,4 +1,8 @@
-"""The format of a log segment: a header that binds it to its node and its predecessor, followed by records."""
+"""The file format of a log segment.
+
+A segment consists of a header followed by records. The header binds the segment to its node and to the previous
+segment.
+"""
 
 import hashlib
 import struct
@@ -24,7 +28,10 @@ MAGIC = b"bftwal\0\0"
 VERSION = 3
 SUFFIX = ".log"
 WINDOW_BYTES = 64 * 1024
-"""Size of the read buffer for scans. Larger payloads bypass the buffer."""
+"""Size of the read buffer for scans.
+
+Larger payloads bypass the buffer.
+"""
 
 _FIELDS = struct.Struct(f">32s{SALT_BYTES}sQ{CHECK_BYTES}s")
 _HEAD_BYTES = PREAMBLE_BYTES + _FIELDS.size
@@ -81,7 +88,9 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def read_segment_header(storage: Storage, path: str, identity: bytes | None) -> SegmentHeader:
-    """Return the header of a segment. With `identity=None`, the segment may belong to any node.
+    """Return the header of a segment.
+
+    With `identity=None`, the segment may belong to any node.
 
     Raises:
         CorruptLog: The header is damaged.
@@ -94,7 +103,9 @@ def read_segment_header(storage: Storage, path: str, identity: bytes | None) -> 
         raise CorruptLog(f"the header of segment {path} is damaged", path)
     header = SegmentHeader(*_FIELDS.unpack_from(data, PREAMBLE_BYTES))
     if identity is not None and header.identity != identity:
-        raise StorageError(f"segment {path} belongs to another node or cluster", path)
+        raise StorageError(
+            f"segment {path} belongs to another node or cluster; check the path of the data directory", path
+        )
     return header
 
 
@@ -102,7 +113,11 @@ class SegmentReader:
     """Reads and verifies the records of one segment in order, with a buffer of bounded size."""
 
     def __init__(self, storage: Storage, directory: str, first_index: int, identity: bytes) -> None:
-        """Read the header with `read_segment_header`. Raise `CorruptLog` if it does not match the file name."""
+        """Open a segment and read its header.
+
+        Raises:
+            CorruptLog: The header is damaged or does not match the file name.
+        """
         self.path: str = join(directory, segment_name(first_index))
         self._storage = storage
         self.header: SegmentHeader = read_segment_header(storage, self.path, identity)
@@ -114,13 +129,13 @@ class SegmentReader:
         self.size: int = storage.size(self.path)
         """Length of the file when it was opened, in bytes."""
         self.next_index: int = first_index
-        """Index after the last valid record so far."""
+        """Expected index of the next record."""
         self.chain: bytes = self.header.previous
         """Checksum of the last valid record read so far."""
         self.end: int = SEGMENT_HEADER_BYTES
-        """Offset after the last valid record so far."""
+        """File offset just past the last valid record read so far."""
         self.fault: str = ""
-        """Why the next record is not valid; empty if the file ends there."""
+        """Why the next record is invalid, or an empty string if no invalid record was found."""
         self._window = b""
         self._window_start = 0
 
