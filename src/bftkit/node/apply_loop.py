@@ -45,7 +45,10 @@ for up to `BATCH_S`, which saves socket writes.
 """
 
 BATCH_S = 0.005
-"""Target execution time of a batch that this member creates. Replies are sent only after the whole batch has run."""
+"""Target execution time for a batch that this member creates.
+
+Batches should be short because replies are sent only after the whole batch has run.
+"""
 
 UPKEEP_S = 0.25
 """Interval between checks for pending state maintenance."""
@@ -57,7 +60,10 @@ MAX_FULL_DISK_RETRY_S = 60.0
 """Maximum delay before retrying a snapshot write on a full disk."""
 
 FULL_DISK_RETRY_FACTOR = 10
-"""Retry delay on a full disk, as a multiple of the failed attempt's duration. An installation rereads the snapshot."""
+"""Retry delay on a full disk, as a multiple of the failed attempt's duration.
+
+The delay scales because every attempt to install a snapshot reads the snapshot again.
+"""
 
 _logger = logging.getLogger("bftkit.node")
 
@@ -74,7 +80,10 @@ class _Upkeep:
 
 
 class ApplyLoop:
-    """Owns the executor. The event loop queues jobs, a worker thread runs them, and `done` receives the results."""
+    """Runs queued jobs on the executor, one at a time.
+
+    The event loop queues the jobs, a worker thread runs them, and the `done` callback receives the results.
+    """
 
     def __init__(
         self,
@@ -103,20 +112,26 @@ class ApplyLoop:
         self._is_waiting = False
         """Whether `run` is waiting for jobs."""
         self._written: list[_SnapshotWritten] = []
-        """Durable snapshots to report. They skip the job queue, so that a lagging node can still trim its log."""
+        """Durable snapshots that have not been reported to the replica yet.
+
+        These reports bypass the job queue so that a lagging node can still trim its log.
+        """
         self._saves: deque[SaveSnapshot] = deque()
         self._wake_saver: anyio.Event | None = None
-        """Wakes `save_states`. None until that task starts; until then, snapshots go through the job queue."""
+        """The event that wakes the `save_states` task, or None if the task has not started.
+
+        Until the task starts, snapshots go through the job queue.
+        """
         self._worker = BlockingWorker(may_block=may_block, progress=lambda: executor.applied)
         self._stopped = False
         self.is_replaying: bool = False
         """Whether the node is still replaying the log that it found at startup."""
         self.held_to: int = 0
-        """The last position to replay while `SkipGate` is holding back part of the log; otherwise 0."""
+        """The last position to replay while `SkipGate` is holding back part of the log, and 0 otherwise."""
         self.commands: int = 0
         """Number of commands executed since startup, excluding replayed commands."""
         self.snapshot_at_ms: int | None = None
-        """Monotonic time at which a snapshot was last written or installed; None if not since startup."""
+        """Monotonic time at which a snapshot was last written or installed, or None if not since startup."""
         self.reply_threshold = REPLY_THRESHOLD
         self._quick_commands, self._quick_until = 0, 0.0
         """The command count and deadline up to which the current `work` call may exceed `reply_threshold`."""
@@ -126,7 +141,11 @@ class ApplyLoop:
         """Cached result of `roots`."""
 
     def enqueue(self, job: Execute | SaveSnapshot | InstallSnapshot) -> None:
-        """Queue a job. Call `resume` after queueing the last job. The replica bounds the queue length."""
+        """Add a job to the queue.
+
+        Call `resume` after adding the last job. The queue needs no size limit because the replica limits its
+        outstanding jobs.
+        """
         if isinstance(job, SaveSnapshot):
             self.state.hold(job.certificate.position)
         if isinstance(job, SaveSnapshot) and self._wake_saver is not None:
@@ -136,7 +155,10 @@ class ApplyLoop:
             self._queue(job)
 
     def stop(self) -> None:
-        """Stop executing batches and discard the result of the current job. `call` keeps working."""
+        """Stop executing batches and discard the result of the current job.
+
+        The `call` method remains usable afterwards.
+        """
         self._stopped = True
         self._done = lambda result: None
         self._wake.set()
@@ -145,7 +167,7 @@ class ApplyLoop:
 
     @property
     def kept(self) -> tuple[int, ...]:
-        """Return the positions whose states are in memory, ascending."""
+        """Return the log positions whose states are held in memory, in ascending order."""
         return self.state.kept
 
     @property
@@ -154,7 +176,12 @@ class ApplyLoop:
         return len(self._jobs)
 
     async def run(self) -> None:
-        """Run jobs until stopped. Raises ApplicationError or StorageError, either of which stops the node."""
+        """Run jobs until the loop is stopped.
+
+        Raises:
+            ApplicationError: The state machine failed.
+            StorageError: The disk failed.
+        """
         while not self._stopped:
             if self._jobs or self._written:
                 await self._do_next(MAX_JOBS_PER_CALL)
@@ -166,7 +193,7 @@ class ApplyLoop:
                     self._is_waiting = False
 
     def resume(self) -> None:
-        """Run the queued jobs inline if they are short; otherwise wake `run`."""
+        """Run the queued jobs inline if they are short, or wake the `run` task otherwise."""
         jobs = self._jobs
         if not jobs:
             return
@@ -186,7 +213,10 @@ class ApplyLoop:
             self._wake.set()
 
     async def replay(self) -> None:
-        """Execute the batches found in the log at startup. Call this before `run`; it raises the same errors."""
+        """Execute the batches found in the log at startup.
+
+        Call this method before `run`. Both methods raise the same errors.
+        """
         waiting, self.is_replaying = len(self._jobs), True
         while waiting and not self._stopped:
             waiting -= await self._do_next(min(waiting, MAX_JOBS_PER_CALL))
@@ -239,7 +269,11 @@ class ApplyLoop:
         return max(1, commands)
 
     async def save_states(self) -> None:
-        """Write snapshots in a dedicated thread until stopped. Raises StorageError, which stops the node."""
+        """Write snapshots in a dedicated thread until the loop is stopped.
+
+        Raises:
+            StorageError: A snapshot cannot be written for a reason other than a full disk.
+        """
         limiter, pause_s = anyio.CapacityLimiter(1), FULL_DISK_RETRY_S
         self._wake_saver = anyio.Event()
         while not self._stopped:
@@ -264,7 +298,10 @@ class ApplyLoop:
                 self._wake.set()
 
     async def schedule_upkeep(self) -> None:
-        """Queue a maintenance job whenever the typed state needs one, until stopped."""
+        """Queue a maintenance job whenever a typed application's state needs maintenance.
+
+        This task runs until the loop is stopped.
+        """
         while self.executor.rows is not None and not self._stopped:
             await anyio.sleep(to_next_tick_s(UPKEEP_S))
             if self.state.has_upkeep and not any(type(job) is _Upkeep for job in self._jobs):
@@ -277,11 +314,14 @@ class ApplyLoop:
         self._jobs.append(job)
 
     async def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function in the worker thread between jobs, so that it has exclusive access to the executor."""
+        """Call a function in the worker thread, with exclusive access to the executor."""
         return await self._worker.do_in_thread(function, *arguments)
 
     def work(self, jobs: list[Any]) -> ApplyResult:
-        """Run jobs in order and return their combined result. Usually called in the worker thread."""
+        """Run jobs in order and return their combined result.
+
+        This method is usually called in the worker thread.
+        """
         return near_fixed_depth(self._work, jobs)
 
     def _work(self, jobs: list[Any]) -> ApplyResult:
@@ -306,7 +346,7 @@ class ApplyLoop:
         return result
 
     def _do(self, job: Any, result: ApplyResult) -> bool:
-        """Run a job. Return False if it is only partly done."""
+        """Run a job and return whether it has finished."""
         match job:
             case Execute():
                 is_done = self._execute(job, result)
@@ -332,12 +372,16 @@ class ApplyLoop:
         return True
 
     def _must_answer(self, commands: int) -> bool:
-        """Return whether `work` must return its replies after executing this many commands."""
+        """Return whether `work` must stop and deliver its replies after executing the given number of commands."""
         is_quick = commands < self._quick_commands and perf_counter() < self._quick_until
         return commands >= self.reply_threshold and not is_quick
 
     def _execute(self, job: Execute, result: ApplyResult) -> bool:
-        """Execute the batches of one position; return False if some are left."""
+        """Execute the batches at one log position.
+
+        Returns:
+            True if all batches were executed, or False if some are left for the next call.
+        """
         for offset, ref in enumerate(job.refs):
             height = job.first_height + offset
             if height <= self.executor.height:
@@ -355,7 +399,7 @@ class ApplyLoop:
                 self.state.commit()
             body = self._payloads.get(ref.digest)
             if body is None:
-                raise StorageError(f"the body of the batch at height {height} is missing")
+                raise StorageError(f"the body of the batch at height {height} is missing from the log")
             self._hit("application.before_apply")
             self.executor.enter_epoch(job.epoch)
             before = self.executor.changes.state
@@ -385,7 +429,10 @@ class ApplyLoop:
         return True
 
     def _read(self, job: Execute, result: ApplyResult) -> None:
-        """Answer the reads ordered at a position, after its batches have been executed."""
+        """Answer the reads that were ordered at a log position.
+
+        The batches at that position must already have been executed.
+        """
         for ref in job.reads:
             body = self._payloads.get(ref.digest)
             if body is None:
@@ -399,7 +446,11 @@ class ApplyLoop:
     def _run_entry(
         self, height: int, index: int, job: Execute, ref: BatchRef, blob: bytes | memoryview
     ) -> list[Answer] | None:
-        """Execute a batch of commands or reads. On failure, the error identifies the log entry for operators."""
+        """Execute a batch of commands or reads.
+
+        Raises:
+            ApplicationError: Execution raised an unexpected exception. The message identifies the log entry.
+        """
         # Log before executing: a process that is killed or hangs in C code cannot log afterwards.
         if is_logged := _logger.isEnabledFor(logging.DEBUG):
             _logger.debug("executing %s", format_entry(height, index), extra={"event": "executing"})
@@ -417,7 +468,10 @@ class ApplyLoop:
         return answers
 
     def _report(self, result: ApplyResult, position: int, roots: Roots | None) -> None:
-        """Report execution up to `position`. Consecutive reports without roots are coalesced."""
+        """Report execution up to `position`.
+
+        Consecutive reports without roots are coalesced.
+        """
         events = result.events
         if roots is None and events and isinstance(events[-1], Executed) and events[-1].state_root is None:
             events.pop()
@@ -429,7 +483,11 @@ class ApplyLoop:
         )
 
     def _write(self, job: SaveSnapshot) -> _SnapshotWritten | None:
-        """Write a durable snapshot of a certified checkpoint. Return None if its state is no longer available."""
+        """Write a durable snapshot of a certified checkpoint.
+
+        Returns:
+            A job that reports the snapshot, or None if the checkpoint's state is no longer available.
+        """
         self.executor.sync_blocks()
         head = self.state.save(job)
         return None if head is None else _SnapshotWritten(job.certificate, head)
@@ -469,14 +527,20 @@ class ApplyLoop:
         )
 
     async def roots(self) -> tuple[int, bytes, bytes]:
-        """Return the current height, state root and sessions root. May wait for the running job."""
+        """Return the current height, state root and sessions root.
+
+        If the roots are not cached, this method waits for the running job to finish.
+        """
         if self._roots is not None and self._roots[0] == self.executor.height:
             return self._roots
         roots: tuple[int, bytes, bytes] = await self.call(self.roots_now)
         return roots
 
     def roots_now(self) -> tuple[int, bytes, bytes]:
-        """Compute the result of `roots` synchronously. Must be called in the worker thread."""
+        """Compute the result of `roots` synchronously.
+
+        This method must be called in the worker thread.
+        """
         if self._roots is None or self._roots[0] != self.executor.height:
             self._roots = (self.executor.height, *self.executor.roots())
         return self._roots

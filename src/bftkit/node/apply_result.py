@@ -31,7 +31,10 @@ class ApplyResult(msgspec.Struct):
     invalid: list[tuple[int, BatchBody]] = []
     """Batches with a malformed or forged request, each with its height."""
     undone: list[Any] = []
-    """Jobs left for the next call. The first job may be partly done."""
+    """Jobs left for the next call.
+
+    The first job may be partly done.
+    """
     is_full: bool = False
     """Whether the call ended early because the disk is full."""
 

@@ -1,4 +1,7 @@
-"""Look up batch bodies by digest. Recent bodies are cached in memory; older ones are read from the log."""
+"""Look up batch bodies by digest.
+
+Recent bodies are cached in memory; older ones are read from the log.
+"""
 
 from collections import OrderedDict
 
@@ -8,7 +11,7 @@ from bftkit.host.storage.wal.log import Log
 from bftkit.replication.replica.records import split_body
 
 MEMORY_BYTES = 33_554_432
-"""Default size of the cache."""
+"""Default capacity of the batch body cache, in bytes."""
 
 
 class BodyCache:
@@ -26,7 +29,7 @@ class BodyCache:
         self._cached_bytes = 0
 
     def add(self, ref: BatchRef, index: int, header: bytes, blob: bytes | memoryview) -> None:
-        """Add a body that was appended to the log at `index`."""
+        """Index and cache a batch body that was appended to the log at `index`."""
         self._index[ref.digest] = index
         if ref.digest not in self._cache:
             self._cache[ref.digest] = (header, blob)
@@ -36,11 +39,11 @@ class BodyCache:
             self._cached_bytes -= len(oldest)
 
     def recovered(self, digest: bytes, index: int) -> None:
-        """Add a body that was found in the log during recovery."""
+        """Index a batch body that was found in the log during recovery."""
         self._index[digest] = index
 
     def get(self, digest: bytes) -> tuple[bytes, bytes | memoryview] | None:
-        """Return the header and blob of a body, or None if the body is unknown or was deleted."""
+        """Return the header and blob of a batch body, or None if the body is unknown or was deleted."""
         cached = self._cache.get(digest)
         if cached is not None:
             return cached
@@ -48,18 +51,26 @@ class BodyCache:
         return None if index is None else split_body(self._log.read(index))
 
     def held(self, ref: BatchRef | None) -> tuple[bytes, bytes | memoryview]:
-        """Return the header and blob of a body that must exist. Raises StorageError if it is missing."""
+        """Return the header and blob of a batch body that is expected to exist.
+
+        Raises:
+            StorageError: The body is missing.
+        """
         body = None if ref is None else self.get(ref.digest)
         if body is None:
-            raise StorageError("a record without content refers to a batch body that is not in the log")
+            raise StorageError("cannot rewrite a batch body: the original record is missing from the log")
         return body
 
     def sync(self) -> None:
-        """Make all log records durable. Raises StorageFull if the disk is full."""
+        """Make all log records durable.
+
+        Raises:
+            StorageFull: The disk is full.
+        """
         self._log.flush_and_sync()
 
     def forget(self, digests: tuple[bytes, ...]) -> None:
-        """Delete bodies from the index and the cache."""
+        """Remove batch bodies from the index and the cache."""
         for digest in digests:
             self._index.pop(digest, None)
             cached = self._cache.pop(digest, None)
@@ -68,7 +79,7 @@ class BodyCache:
 
     @property
     def memory_bytes(self) -> int:
-        """Return the size of the cache."""
+        """Return the total size of the cached batch bodies, in bytes."""
         return self._cached_bytes
 
     def __len__(self) -> int:

@@ -44,10 +44,13 @@ from bftkit.replication.replica.inputs import TimeWanted
 from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 
 _READY_S = 10.0
-"""Maximum time to wait for nodes to become ready. `adapt` may have broken a disk or link on purpose."""
+"""Maximum time to wait for nodes to become ready.
+
+The wait is limited because a test may have deliberately broken a disk or connection through `adapt`.
+"""
 
 _POLL_S = 0.002
-"""Polling interval of `Cluster.advance`."""
+"""Polling interval for `Cluster.advance`, in seconds."""
 
 
 class _AdvancedClock:
@@ -59,7 +62,7 @@ class _AdvancedClock:
         self.now_ms: Callable[[], int] = clock.now_ms
 
     def wall_time(self) -> datetime:
-        """Return the date and time."""
+        """Return the current date and time, including the added offset."""
         return self._clock.wall_time() + self._ahead()
 
 
@@ -73,11 +76,14 @@ class _SignedCalls(TypedCalls):
         self._groups = [type(self)(key, group) for group in cluster._groups]
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
-        """Submit one command; see `Node.submit`."""
+        """Submit one command (see `Node.submit`)."""
         return await self._node().runtime.client_of(self._key).submit(command, timeout)
 
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
-        """Run a query; see `Node.query`. Queries have no caller, so the key is not used."""
+        """Run a query on the first running node (see `Node.query`).
+
+        The signing key is not used, because queries have no caller.
+        """
         return await self._node().query(request, timeout=timeout)
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
@@ -101,7 +107,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         factory: Callable[[], Application],
         first: Sequence[StateMachine],
     ) -> None:
-        """Initialize a cluster. Most callers should use `in_memory` instead.
+        """Initialize a cluster.
+
+        Most callers should use `in_memory` instead.
 
         Args:
             genesis: The genesis of the group.
@@ -111,7 +119,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             first: Existing state machines to use before calling `factory`.
         """
         self.adapt: CustomizeComponents | None = None
-        """Customizes a node's components each time the node starts; see `in_memory`."""
+        """Customizes a node's components each time the node starts (see `in_memory`)."""
         self.genesis: Genesis = genesis
         self.network: MemoryNetwork = MemoryNetwork()
         self._nodes: list[Node] = []
@@ -211,7 +219,10 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return cluster if groups == 1 else cluster._divided(groups)
 
     def _divided(self, count: int) -> Self:
-        """Split this cluster, which must not have run yet, into `count` groups on the same machines."""
+        """Split this cluster into `count` groups on the same machines.
+
+        The cluster must never have been started.
+        """
         if not 1 <= count <= MAX_GROUPS:
             raise ConfigurationError(f"a cluster must have from 1 to {MAX_GROUPS} groups, not {count}")
         replace, first = msgspec.structs.replace, self.genesis
@@ -265,7 +276,10 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Stop all nodes. If a node has failed, raise its error."""
+        """Stop all nodes.
+
+        If a node has failed, that node's error is raised.
+        """
         if self._home is None:
             return
         self._home.require()
@@ -284,7 +298,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         if self._groups:
             raise ConfigurationError(self._needs_group())
         if self._home is None:
-            raise NotReady("the cluster is not running", is_final=True)
+            raise NotReady("the cluster is not running: start it with `async with`", is_final=True)
         self._home.require()
 
     async def start(self, name: str) -> Node:
@@ -302,11 +316,11 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         self._require_running()
         if name in [node.name for node in self._nodes]:
-            raise ConfigurationError(f"{name} is already running")
+            raise ConfigurationError(f"{name} is already running: call `stop` before starting it again")
         spec = load_engine(self.genesis.config.engine)
         own = self.genesis.config.membership().index(name)
         if own is None:
-            raise ConfigurationError(f"{name} is not a member of this cluster")
+            raise ConfigurationError(f"{name} is not a member of this cluster: choose from {', '.join(self._keys)}")
         settings = ReplicaSettings(own, spec, self.genesis, self._options, self.tuning)
         parts = NodeComponents(
             settings=settings,
@@ -323,7 +337,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return node
 
     async def stop(self, name: str) -> None:
-        """Stop a node and keep its storage. If the node has failed, raise its error.
+        """Stop a node without discarding its storage.
+
+        If the node has failed, the error that caused the failure is raised.
 
         Args:
             name: The member's name, such as "n0".
@@ -392,7 +408,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return _SignedCalls(key, self)
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
-        """Submit one command to the first running node. Raises the same errors as `Node.submit`.
+        """Submit one command to the first running node.
+
+        The possible errors are the same as for `Node.submit`.
 
         Args:
             command: The encoded command.
@@ -404,7 +422,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return await self._first_node().submit(command, timeout=timeout)
 
     async def resubmit(self, command_id: CommandId, *, timeout: float = 10.0) -> Receipt:
-        """Resume waiting for a command that timed out on the first running node; see `Node.resubmit`.
+        """Resume waiting for a command that timed out on the first running node (see `Node.resubmit`).
 
         Args:
             command_id: The ID from the `OutcomeUnknown` error.
@@ -417,7 +435,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return await group._first_node().resubmit(command_id, timeout=timeout)
 
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
-        """Query the first running node. Raises the same errors as `Node.query`.
+        """Query the first running node.
+
+        The possible errors are the same as for `Node.query`.
 
         Args:
             request: The encoded query.
@@ -429,7 +449,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return await self._first_node().query(request, timeout=timeout)
 
     async def newest_height(self, *, timeout: float = 5.0) -> int:
-        """Get the current height from the first running node; see `Node.newest_height`.
+        """Get the current height from the first running node (see `Node.newest_height`).
 
         Args:
             timeout: Maximum time to wait, in seconds.
@@ -459,4 +479,4 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         for node in self._nodes:
             if node.runtime.is_running:
                 return node
-        raise NotReady("no node of this cluster is running")
+        raise NotReady("no node of this cluster is running: start a node with `Cluster.start`")

@@ -28,12 +28,15 @@ from bftkit.replication.replica.settings import ReplicaSettings
 
 
 class AuditParts(msgspec.Struct, kw_only=True):
-    """Settings of a node's audit log."""
+    """Settings for a node's audit log."""
 
     storage: Storage = msgspec.field(default_factory=MemoryStorage)
-    """Holds the audit log in its `audit` directory. The default is in memory and is lost when the node stops."""
+    """The storage whose `audit` directory holds the audit log.
+
+    By default, the log is kept in memory and is lost when the node stops.
+    """
     keep_files: int = 1
-    """Number of audit files to keep; 0 keeps all files."""
+    """Number of audit files to keep, or 0 to keep all files."""
     watched: Mapping[str, Path] = {}
     """Files to check for changes at each startup, keyed by their name in the audit log."""
 
@@ -47,58 +50,88 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     settings: ReplicaSettings
     """The replica's settings in the epoch in which this node joined the group."""
     first: Genesis | None = None
-    """The genesis of the group's first epoch; None means `settings.genesis`."""
+    """The genesis of the group's first epoch, or None to use `settings.genesis`."""
     links: tuple[EpochTransition, ...] = ()
     """The transitions from the group's first epoch to the epoch of `settings`."""
     chain: tuple[EpochTransition, ...] = ()
     """All transitions in the chain file supplied by an operator, starting from the first epoch."""
     key: PrivateKey
-    """The node's signing key. If `signer` is set, this key signs everything except votes."""
+    """The node's signing key.
+
+    If `signer` is set, this key signs everything except votes.
+    """
     signer: SignerLink | None = None
-    """The link to the signer that holds the member's keys, if there is one."""
+    """The connection to the remote signer that holds the member's keys, or None if the keys are local."""
     later_keys: Callable[[], Sequence[PrivateKey]] = tuple
     """Returns the node's rotated keys for later epochs, oldest first."""
     addresses: AddressExchange | None = None
-    """Announces this node's address and learns those of its peers; None without a network."""
+    """The service that exchanges network addresses with peers, or None if the node has no network."""
     storage: Storage
     free_bytes: Callable[[], int] | None = None
-    """Returns the free disk space of `storage` in bytes. Called in a thread. None if it cannot be measured."""
+    """A function that returns the free disk space in bytes, or None if free space cannot be measured.
+
+    The function is called in a worker thread.
+    """
     evidence: Storage | None = None
-    """Where a frozen node writes evidence for operators; None means `storage`."""
+    """Where a frozen node writes evidence for operators, or None to use `storage`."""
     transport: Transport
     port: ClientListener | None = None
-    """The client listener; None if only the embedding program submits commands."""
+    """The client listener, or None if only the embedding program submits commands."""
     certificate: CertificateWatch | None = None
-    """Watches the files of the node's TLS certificate; None without TLS."""
+    """Watches the files of the node's TLS certificate, or None without TLS."""
     failure_domain: str = ""
     """The operator's name for the rack or zone of this machine."""
     metrics_address: str = ""
-    """The "host:port" address that serves `/livez`, `/readyz` and `/metrics`; empty disables them."""
+    """The "host:port" address that serves `/livez`, `/readyz` and `/metrics`.
+
+    An empty string disables these endpoints.
+    """
     first_start: FirstStart | None = None
-    """Decides whether the node may start without a log; None if it always may."""
+    """The check that decides whether the node may start without a log.
+
+    If this is None, the node may always create a new log.
+    """
     start_file: Path | None = None
     """The backup that the first members of a restored cluster start from."""
     skip: frozenset[tuple[int, int]] = frozenset()
-    """The height and index of commands to fail without executing them. Must be the same on every member."""
+    """The commands to skip and report as failed, as `(height, index)` pairs.
+
+    The set must be the same on every member.
+    """
     accept_other_results: bool = False
     """Whether a typed application re-executes the log after the stable checkpoint and accepts different results."""
     history_bytes: int | None = 0
-    """Bytes of block history to keep in storage; None keeps everything. Recent blocks are always kept in memory."""
+    """Amount of block history to keep in storage, in bytes, or None for no limit.
+
+    Recent blocks are always kept in memory.
+    """
     max_observers: int = 1
     """Maximum number of observers served concurrently."""
     workers: int = 0
     """Number of processes that verify signatures ahead of the event loop."""
     uses_tls: bool | None = None
-    """Whether connections use TLS; None if the node has no network connections."""
+    """Whether connections use TLS, or None if the node has no network connections."""
     may_block: bool = False
-    """Whether short writes and commands may block the event loop. Enable only if the node has the loop to itself."""
+    """Whether short writes and commands may block the event loop.
+
+    Enable this option only if nothing else runs on the node's event loop.
+    """
     clock: Clock = msgspec.field(default_factory=SystemClock)
     find_engine: Callable[[str], EngineSpec] = load_engine
-    """Returns the engine of a later epoch by name; raises EngineError if it is not installed."""
+    """A function that looks up a consensus engine by name when a later epoch needs it.
+
+    The function raises EngineError if the engine is not installed.
+    """
     operators: tuple[PrivateKey, ...] = ()
-    """Operator keys that this node may use to reconfigure the group. Most nodes have none."""
+    """Operator keys that this node may use to reconfigure the group.
+
+    Most nodes have no operator keys.
+    """
     on_epoch: Callable[[EpochConfig, PrivateKey], None] = lambda config, key: None
-    """Called with each new epoch and the node's key in that epoch, to update what handshakes present."""
+    """A callback that updates the node's handshake identity at the start of each epoch.
+
+    The callback receives the epoch's configuration and the node's key in that epoch.
+    """
     on_offer: Callable[[OfferEpochs], None] = lambda offer: None
     """Called with an epoch chain from an operator, which may show that the group has moved to other machines.
 
@@ -108,7 +141,10 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """Called once, before any connection is made, with the application's name and initial schema."""
     audit: AuditParts = msgspec.field(default_factory=AuditParts)
     hit: Hit = ignore_hit
-    """Called at each failpoint. Storage failpoints are separate; see `FailpointStorage`."""
+    """A callback that is invoked at each failpoint.
+
+    Storage failpoints are handled separately, by `FailpointStorage`.
+    """
 
     @property
     def first_genesis(self) -> Genesis:
@@ -138,7 +174,7 @@ class NodeComponents(msgspec.Struct, kw_only=True):
         if key is None:
             raise ConfigurationError(
                 f"epoch {settings.epoch} lists the key {registered.hex()} for {settings.name}, "
-                "but this node does not have its private key"
+                "but this node does not have its private key: put the key file next to the node's other keys"
             )
         return key
 
@@ -154,4 +190,4 @@ class NodeComponents(msgspec.Struct, kw_only=True):
 
 
 CustomizeComponents = Callable[[NodeComponents], NodeComponents]
-"""Replaces components of a node, such as the storage, the transport or the clock."""
+"""A function that replaces components of a node, such as the storage, the transport or the clock."""

@@ -1,4 +1,7 @@
-"""A member's on-disk data. Both the node and the simulator perform the member's writes through this module."""
+"""A member's on-disk data.
+
+Both the node and the simulator perform the member's writes through this module.
+"""
 
 from contextlib import suppress
 
@@ -19,7 +22,7 @@ class ReplicaDisk:
         self.state = state
         self._hit = hit
         self.trimmed_below: int = 0
-        """The index below which the log was last trimmed; 0 if it has not been trimmed since startup."""
+        """The index below which the log was last trimmed, or 0 if there has been no trim since startup."""
 
     def append(self, output: Append) -> int:
         """Queue a record for the next sync, and return its index."""
@@ -32,7 +35,11 @@ class ReplicaDisk:
         return index
 
     def sync(self, trim_below: int) -> int | None:
-        """Write and sync all records, then trim the log; return the last durable index, or None if the disk is full."""
+        """Sync all queued records to disk and trim the log below `trim_below`.
+
+        Returns:
+            The index of the last durable record, or None if the disk is full.
+        """
         self._hit("shard.before_sync")
         try:
             durable = self.log.flush_and_sync()

@@ -1,4 +1,6 @@
-"""Drive a member or observer with sockets, threads and files, one turn per event loop iteration.
+"""Perform the network and disk I/O for a member or observer.
+
+The driver runs one processing step, called a turn, per event loop iteration.
 
 Connections only queue the data they read; the turn runs after all of them. A turn performs the member's effects and
 ends with one write to each peer. Syncs and commands that are known to be short then run inline, and their results
@@ -46,11 +48,17 @@ FINALITY_BUCKETS_MS = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 200, 500, 100
 SYNC_BUCKETS_US = (100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000)
 
 MAX_SLEEP_MS = 500
-"""Maximum sleep before rechecking a deadline. A custom clock may run at a different rate than the event loop's."""
+"""Maximum time to sleep before rechecking a deadline.
+
+Deadlines are rechecked because a custom clock may run at a different rate from the event loop's clock.
+"""
 
 
 class DriverCounters(msgspec.Struct):
-    """Driver statistics since startup. `bftkit.node.monitoring.metrics` describes each counter."""
+    """Driver statistics since startup.
+
+    `bftkit.node.monitoring.metrics` describes each counter.
+    """
 
     messages_sent: int = 0
     dropped: int = 0
@@ -62,7 +70,7 @@ class DriverCounters(msgspec.Struct):
 
 
 class MachineDriver(Generic[M]):
-    """Runs the turns of a member or observer and performs its disk and application effects."""
+    """Runs the processing loop of a member or observer and performs the resulting disk and application work."""
 
     def __init__(
         self,
@@ -75,22 +83,32 @@ class MachineDriver(Generic[M]):
         *,
         may_block: bool,
     ) -> None:
-        """Initialize the driver. `on_report` receives reports; `on_failure` receives a fatal error from a turn."""
+        """Initialize the driver.
+
+        `on_report` is called with each report from the replica. `on_failure` is called if processing raises an
+        exception.
+        """
         self.member: M = member
         self.counters: DriverCounters = DriverCounters()
         self.sync_times_us: Histogram = Histogram(SYNC_BUCKETS_US)
         self.running_sync: int | None = None
-        """An ID for the sync in progress, or None. Safe to read from any thread."""
+        """An ID for the log sync in progress, or None if no sync is running.
+
+        This attribute is safe to read from any thread.
+        """
         self._clock = clock
         self._hit: Hit = ignore_hit
         self._flush: Callable[[], None] = lambda: None
-        """Sends the messages that a turn has queued for peers."""
+        """A callback that sends the messages queued for peers."""
         self._disk, self._application = disk, application
         self._on_report: Callable[[Any], Any] = on_report
         self._on_failure = on_failure
         self._next_turn = ScheduledCall(self.turn)
         self.wake: Callable[[], None] = self._next_turn.schedule
-        """Schedules a turn after this event loop iteration. Call it after passing any input to the member."""
+        """A callback that schedules the member to process its inputs after this event loop iteration.
+
+        Invoke the callback after passing any input to the member.
+        """
         self._wakes_at = 0
         self._is_turning = self._has_results = False
         self._syncer = BlockingWorker(may_block=may_block, pauses=True)
@@ -106,12 +124,19 @@ class MachineDriver(Generic[M]):
             outputs.StoreChunk: self._store_chunk,
             outputs.InstallSnapshot: self._install,
         }
-        """The handler for each effect type. The node adds handlers for its other components."""
+        """The handler for each effect type.
+
+        The node adds handlers for its other components.
+        """
         self.on_synced: Callable[[int], None] | None = None
         """Called with the last durable index after each sync, in the thread that performed the sync."""
 
     async def run(self) -> None:
-        """Serve the member until cancelled. Raises StorageError, which stops the node."""
+        """Drive the member until cancelled.
+
+        Raises:
+            StorageError: The disk failed.
+        """
         async with anyio.create_task_group() as tasks:
             for run in (self._next_turn.run, self._syncs.run, self._chunks.run):
                 tasks.start_soon(run)
@@ -119,14 +144,21 @@ class MachineDriver(Generic[M]):
     # -- inputs -----------------------------------------------------------------------------------
 
     def done(self, result: Any) -> None:
-        """Pass a result to the member, either in the current turn or after this event loop iteration."""
+        """Pass the result of a finished job to the member.
+
+        If the member is currently processing inputs, the result is handled in the same pass. Otherwise, a new pass is
+        scheduled.
+        """
         self.member.done(result)
         self._has_results = True
         if not self._is_turning:
             self._next_turn.schedule()
 
     def handle(self, *events: Any) -> None:
-        """Pass inputs to the replica immediately or, if a turn is in progress, at the end of that turn."""
+        """Pass inputs to the replica without waiting for the next event loop iteration.
+
+        If the member is already processing inputs, the new inputs are handled at the end of that pass.
+        """
         self.member.done(*events)
         self._has_results = True
         self.turn()
@@ -134,7 +166,10 @@ class MachineDriver(Generic[M]):
     # -- turns ------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Let the member process its pending inputs, and perform the effects. Reentrant calls do nothing."""
+        """Let the member process its pending inputs, and perform the effects.
+
+        Reentrant calls do nothing.
+        """
         if self._is_turning:
             return
         self._is_turning, began_ns = True, perf_counter_ns()
@@ -174,7 +209,10 @@ class MachineDriver(Generic[M]):
     # -- the log ----------------------------------------------------------------------------------
 
     def _begin_sync(self, job: effects.Sync) -> None:
-        """Start a sync. Small writes to a fast disk run inline, because a thread would cost more."""
+        """Start a log sync.
+
+        Small writes to a fast disk run on the event loop, because handing them to a thread would cost more.
+        """
         self._wanted_sync, disk = None, self.member.disk
         may_inline = not job.trim_below and disk.unsynced_bytes <= MAX_INLINE_BYTES and not disk.is_full
         if may_inline and self._syncer.runs_inline():
@@ -223,7 +261,7 @@ class MachineDriver(Generic[M]):
 
 
 class MemberDriver(MachineDriver[MemberMachine]):
-    """The driver of a member. Adds peer connections, reads and batch latency measurement."""
+    """A driver for members, which adds peer connections, reads and batch latency measurement."""
 
     def __init__(
         self,
@@ -234,7 +272,11 @@ class MemberDriver(MachineDriver[MemberMachine]):
         on_report: Callable[[Any], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """Initialize the driver. `on_report` receives reports; `on_failure` receives a fatal error from a turn."""
+        """Initialize the driver.
+
+        `on_report` is called with each report from the replica. `on_failure` is called if processing raises an
+        exception.
+        """
         super().__init__(member, parts.clock, disk, application, on_report, on_failure, may_block=parts.may_block)
         self._transport, self._flush, self._hit = parts.transport, parts.transport.flush, parts.hit
         self.replica: Replica = member.replica
@@ -255,12 +297,15 @@ class MemberDriver(MachineDriver[MemberMachine]):
         )
 
     def on_frames(self, peer: str, frames: list[Frame]) -> None:
-        """Queue the frames received from a peer for the next turn."""
+        """Queue the frames received from a peer and schedule their processing."""
         self.member.ingress.receive(peer, frames)
         self._next_turn.schedule()
 
     def on_link(self, peer: str, *, is_up: bool) -> None:
-        """Notify the member that a peer connected or disconnected, after any frames received earlier."""
+        """Notify the member that a peer has connected or disconnected.
+
+        Frames that arrived before a disconnection are processed first.
+        """
         if not is_up:  # drain the old connection's frames, so that they cannot pause the new connection
             self.turn()
         self.member.link(peer, is_up=is_up)

@@ -1,4 +1,6 @@
-"""Events that report changes in a node's state. Individual messages do not produce events.
+"""Events that report changes in a node's state.
+
+Individual messages do not produce events.
 
 ``str(event)`` is a human-readable description. The node logs this description and the event's fields to the
 `bftkit.node` logger, for every event except `Committed`.
@@ -17,10 +19,13 @@ def _snake_case(name: str) -> str:
 
 
 class _Event(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=_snake_case):
-    """Base class of events. In JSON and log records, `event` is the class name in snake case, such as "peer_up"."""
+    """Base class of events.
+
+    In JSON and log records, `event` is the class name in snake case, such as "peer_up".
+    """
 
     level: ClassVar[int] = logging.INFO
-    """Level of the log record."""
+    """The level at which the event is logged."""
 
 
 class Started(_Event, frozen=True):
@@ -42,17 +47,23 @@ class Committed(_Event, frozen=True):
     height: int
     """Height of the last batch."""
     commands: int
-    """Number of commands. Reads and the opening or closing of sessions are not counted."""
+    """Number of commands executed, excluding reads and requests that open or close sessions."""
 
     def __str__(self) -> str:
         return f"executed {self.commands} commands up to height {self.height}"
 
 
 class LeaderChanged(_Event, frozen=True):
-    """The leader that a quorum supports has changed, as seen by this node. Do not use leadership as a lock."""
+    """The leader that a quorum supports has changed, as seen by this node.
+
+    Do not use leadership as a lock.
+    """
 
     leader: str | None
-    """The leader's name; None during an election or reconfiguration, or if this node is partitioned or stopping."""
+    """The leader's name, or None if no leader is known.
+
+    No leader is known during an election or reconfiguration, or while this node is partitioned or stopping.
+    """
     view: int
     """The engine's view, term or round."""
 
@@ -91,7 +102,10 @@ class PeerUp(_Event, frozen=True):
 
 
 class PeerDown(_Event, frozen=True):
-    """The connection to a member was lost. The node reconnects automatically."""
+    """The connection to a member was lost.
+
+    The node reconnects automatically.
+    """
 
     peer: str
     reason: str
@@ -101,7 +115,10 @@ class PeerDown(_Event, frozen=True):
 
 
 class PeerRefused(_Event, frozen=True):
-    """This node or the remote side refused a connection. Repeats within a minute are not reported."""
+    """This node or the remote side refused a connection.
+
+    Repeats within a minute are not reported.
+    """
 
     level: ClassVar[int] = logging.WARNING
     address: str
@@ -112,11 +129,14 @@ class PeerRefused(_Event, frozen=True):
 
 
 class PeerMisbehaved(_Event, frozen=True):
-    """A member sent a message that violates the protocol. Repeats within a minute are not reported."""
+    """A member sent a message that violates the protocol.
+
+    Repeats within a minute are not reported.
+    """
 
     level: ClassVar[int] = logging.WARNING
     peer: str | None
-    """Name of the member; None if several may be responsible."""
+    """The name of the faulty member, or None if the fault cannot be attributed to a single member."""
     reason: str
 
     def __str__(self) -> str:
@@ -135,7 +155,7 @@ class StateCertified(_Event, frozen=True):
 
 
 class StatesDiffer(_Event, frozen=True):
-    """The members' states have diverged so far that no state has a quorum.
+    """The members' states have diverged, and no state is backed by a quorum.
 
     The node rejects commands until a quorum signs the same state.
     """
@@ -179,7 +199,10 @@ class SignatureWithheld(_Event, frozen=True):
 
 
 class SignerLost(_Event, frozen=True):
-    """The node's signer is unreachable, slow or unable to sign. The member signs no votes until `SignerBack`."""
+    """The node's signer is unreachable, slow or unable to sign.
+
+    The member cannot vote until a `SignerBack` event follows.
+    """
 
     level: ClassVar[int] = logging.WARNING
     reason: str
@@ -243,7 +266,10 @@ class StallEnded(_Event, frozen=True):
 
 
 class AgreedTimeAhead(_Event, frozen=True):
-    """The agreed time is ahead of the node's clock. Either this clock is slow, or several other clocks were fast."""
+    """The agreed time is ahead of the node's clock.
+
+    Either the node's clock is slow, or the clocks of several other members were fast.
+    """
 
     level: ClassVar[int] = logging.WARNING
     ahead_ms: int
@@ -287,7 +313,10 @@ class DiskDamaged(_Event, frozen=True):
 
 
 class CertificateExpires(_Event, frozen=True):
-    """The node's TLS certificate expires soon; reported once a day."""
+    """The node's TLS certificate expires soon.
+
+    This event is repeated once a day.
+    """
 
     level: ClassVar[int] = logging.WARNING
     at: datetime
@@ -297,7 +326,7 @@ class CertificateExpires(_Event, frozen=True):
 
 
 class CertificateRenewed(_Event, frozen=True):
-    """The node's certificate files have changed, and it uses them for new connections."""
+    """The node has loaded a renewed TLS certificate for new connections."""
 
     expires_at: datetime
 
@@ -306,7 +335,10 @@ class CertificateRenewed(_Event, frozen=True):
 
 
 class CertificateRefused(_Event, frozen=True):
-    """The node's certificate files have changed but are invalid. The node keeps using its previous certificate."""
+    """The node's certificate files have changed but are invalid.
+
+    The node keeps using its previous certificate.
+    """
 
     level: ClassVar[int] = logging.WARNING
     reason: str
@@ -316,7 +348,10 @@ class CertificateRefused(_Event, frozen=True):
 
 
 class Frozen(_Event, frozen=True):
-    """The node has stopped participating and needs an operator, because its state or votes conflict with its peers'."""
+    """The node has stopped participating because its state or votes conflict with those known to its peers.
+
+    An operator must intervene.
+    """
 
     level: ClassVar[int] = logging.ERROR
     reason: str
@@ -336,7 +371,10 @@ class EvidenceFound(_Event, frozen=True):
 
 
 class Missed(_Event, frozen=True):
-    """Events were dropped at this point because the listener was too slow. Only that listener receives this event."""
+    """Events were dropped at this point because the listener was too slow.
+
+    Only that listener receives this event.
+    """
 
     events: int
 
@@ -345,11 +383,14 @@ class Missed(_Event, frozen=True):
 
 
 class Stopped(_Event, frozen=True):
-    """The node has stopped; always the last event."""
+    """The node has stopped.
+
+    This is always the last event.
+    """
 
     reason: str
     error: str = ""
-    """Name of the exception type that stopped the node; empty after a graceful shutdown."""
+    """Name of the exception type that stopped the node, or empty after a graceful shutdown."""
 
     def __str__(self) -> str:
         return f"failed with {self.error}: {self.reason}" if self.error else f"stopped: {self.reason}"

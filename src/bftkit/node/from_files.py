@@ -69,9 +69,12 @@ from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning, 
 _LOGGER = logging.getLogger("bftkit.node")
 
 FIRST_GENESIS_FILE = "first-genesis.toml"
-"""Name of the copy of the genesis file that a node saves in its data directory on first start."""
+"""File name under which a node saves a copy of its genesis file on first start."""
 ABSENT_FILE = "absent.json"
-"""File in a group's data directory that holds an epoch chain whose last epoch excludes this machine."""
+"""Name of the file that records that a group has moved away from this machine.
+
+The file is in the group's data directory and holds an epoch chain whose last epoch excludes this machine.
+"""
 _APPLICATION_NAME, _MIN_FAULTS = "cluster.application_name", "cluster.min_faults"
 _IMMUTABLE_SETTINGS = (_APPLICATION_NAME, _MIN_FAULTS)
 """Genesis settings that a reconfiguration cannot change."""
@@ -104,7 +107,10 @@ def node_parts(path: str | Path, clock: Clock | None = None, group: int | None =
 
 @reading_files()
 def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
-    """Build a node's components from a loaded configuration. Raises the same errors as `node_parts`."""
+    """Build a node's components from a loaded configuration.
+
+    The possible errors are the same as for `node_parts`.
+    """
     if (Path(config.node.data) / ABSENT_FILE).is_file():
         raise ConfigurationError(f"group {config.genesis.cluster.group} does not run on machine {config.node.name}")
     prepare_data_dir(Path(config.node.data))  # before `_first_genesis` writes there
@@ -122,7 +128,10 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         settings = _first_settings(config)
         first = settings.genesis
         if chain and chain.genesis != first:
-            raise ConfigurationError(f"{config.node.chain} does not begin with the genesis in {config.node.genesis}")
+            raise ConfigurationError(
+                f"{config.node.chain} does not begin with the genesis in {config.node.genesis}: "
+                "export this cluster's chain with `bftkit engine history --export`"
+            )
     _require_own_key(config, settings, key)
     hints = chain.addresses if chain else None
     parts = connected_parts(config, settings, first, key, _credentials(config, clock), clock, hints, keys.later)
@@ -152,18 +161,26 @@ def checked_start(config: NodeConfig) -> GenesisConfig:
 
 
 def is_placed(config: NodeConfig) -> bool:
-    """Return whether this machine belongs to the group of `config`, according to its local files."""
+    """Return whether the local files show that this machine belongs to the group that `config` describes."""
     has_joined = bool(config.node.chain) or any(member.name == config.node.name for member in config.genesis.members)
     return has_joined and not (Path(config.node.data) / ABSENT_FILE).is_file()
 
 
 def own_chain(config: NodeConfig) -> ChainFile:
-    """Read and verify the epoch chain that the node joined with. Raises ConfigurationError if it is invalid."""
+    """Read and verify the epoch chain that the node joined with.
+
+    Raises:
+        ConfigurationError: The chain file is invalid.
+    """
     return read_proved_chain(Path(config.node.chain), Path(config.node.genesis), config.genesis.cluster.group)
 
 
 def own_keys(config: NodeConfig) -> KeyFiles | SignerLink:
-    """Return a node's keys without connecting to its signer. Raises ConfigurationError if they are misconfigured."""
+    """Return a node's keys without connecting to its signer.
+
+    Raises:
+        ConfigurationError: The keys are misconfigured.
+    """
     first = Path(config.keys.consensus)
     if config.signer.address and first.exists():
         raise ConfigurationError(
@@ -258,12 +275,15 @@ def connected_parts(
 
 
 def _first_settings(config: NodeConfig) -> ReplicaSettings:
-    """Return the settings of a member of the first epoch."""
+    """Return the replica settings for a founding member in the first epoch."""
     spec = _engine(config.genesis.cluster.engine)
     first = first_genesis(config.genesis, spec)
     own = first.config.membership().index(config.node.name)
     if own is None:
-        raise ConfigurationError(f"{config.path}: {config.node.name} is not a member in {config.node.genesis}")
+        raise ConfigurationError(
+            f"{config.path}: {config.node.name} is not listed as a member in {config.node.genesis}: "
+            "check `name` in [node]"
+        )
     return ReplicaSettings(own, spec, first, engine_options(config.genesis, spec), _tuning(config))
 
 
@@ -272,7 +292,10 @@ def _tuning(config: NodeConfig) -> ReplicaTuning:
 
 
 def _workers(config: NodeConfig, address: str, others: Sequence[str]) -> int:
-    """Return the number of signature workers. "auto" divides the cores among the members on this host."""
+    """Return the number of signature workers.
+
+    If the setting is "auto", the cores are divided among the members on this host.
+    """
     if config.runtime.workers != "auto":
         return config.runtime.workers
     hosts = [host_key(other.rpartition(":")[0]) for other in others]
@@ -280,7 +303,10 @@ def _workers(config: NodeConfig, address: str, others: Sequence[str]) -> int:
 
 
 def _audit(config: NodeConfig) -> AuditParts:
-    """Return the audit log settings. A disabled audit log is kept in memory only."""
+    """Return the audit log settings.
+
+    A disabled audit log is kept in memory only.
+    """
     if not config.audit.enabled:
         return AuditParts()
     watched = {NODE_FILE: config.path, GENESIS_FILE: config.node.genesis}
@@ -294,7 +320,7 @@ def _audit(config: NodeConfig) -> AuditParts:
 
 
 def _settings_in(genesis: Genesis, config: NodeConfig) -> ReplicaSettings:
-    """Return the replica settings of a node in a later epoch."""
+    """Return this node's replica settings for the epoch that `genesis` starts."""
     try:
         return ReplicaSettings.of(config.node.name, genesis, _engine(genesis.config.engine), _tuning(config))
     except ValueError as error:
@@ -302,11 +328,13 @@ def _settings_in(genesis: Genesis, config: NodeConfig) -> ReplicaSettings:
 
 
 def links_until_joined(chain: ChainFile, config: NodeConfig) -> tuple[EpochTransition, ...]:
-    """Return the transitions up to the epoch in which a node joined; empty for a founding member.
+    """Return the epoch transitions that lead to the epoch in which this node joined.
 
-    A node joins in the first epoch that lists its name and key, so a longer chain gives the same result. A machine in a
-    sharded cluster may have been in the group before, with a different log. Its most recent arrival counts, with any of
-    its keys.
+    The result is empty for a founding member. A node joins in the first epoch that lists its name and key, so a longer
+    chain gives the same result.
+
+    A machine in a sharded cluster may have belonged to the group before, with a different log. In that case, the most
+    recent arrival is used, and any of the machine's keys may match.
     """
     name, epochs = config.node.name, (chain.genesis.config, *(link.config for link in chain.links))
     keys = own_keys(config)
@@ -324,10 +352,12 @@ def links_until_joined(chain: ChainFile, config: NodeConfig) -> tuple[EpochTrans
 
 
 def _first_genesis(config: NodeConfig, first_start: FirstStart) -> GenesisConfig:
-    """Return the genesis with the engine of the first epoch.
+    """Return the genesis configuration with the engine reset to the first epoch's engine.
 
     Operators request a hot swap by editing the genesis file, so the node keeps the original in its data directory.
-    Raises ConfigurationError if any other setting has changed, because the log depends on the original settings.
+
+    Raises:
+        ConfigurationError: Another shared setting has changed. The log depends on the original settings.
     """
     kept = Path(config.node.data) / FIRST_GENESIS_FILE
     if first_start.is_allowed():
@@ -375,19 +405,26 @@ def _credentials(config: NodeConfig, clock: Clock) -> CredentialFiles | None:
 
 
 def checked_credentials(config: NodeConfig, now: datetime | None = None) -> CredentialFiles:
-    """Return a node's TLS files. Raises ConfigurationError unless the certificate names it and is valid at `now`."""
+    """Load and validate a node's TLS files.
+
+    Raises:
+        ConfigurationError: The certificate was not issued to this node or is not valid at `now`.
+    """
     keys = config.keys
     files = credential_files(Path(keys.tls_certificate), Path(keys.tls_key), Path(keys.authority), now=now)
     if (files.cluster_id, files.role, files.name) != (config.genesis.cluster.id, "node", config.node.name):
         raise ConfigurationError(
             f"{keys.tls_certificate} is for {files.role} {files.name} of cluster {files.cluster_id}, "
-            f"not for node {config.node.name} of {config.genesis.cluster.id}"
+            f"not for node {config.node.name} of {config.genesis.cluster.id}: use this node's own certificate"
         )
     return files
 
 
 def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, bytes]:
-    """Merge per-member settings into one entry per field, because a hello is too small for an entry per member."""
+    """Merge the per-member settings into one entry per field.
+
+    A handshake message is too small to hold a separate entry for each member.
+    """
     entries = {name: value for name, value in settings.items() if not name.startswith("members.")}
     members = sorted(genesis.members, key=lambda member: member.name)
     entries["members.name"] = " ".join(member.name for member in members).encode()

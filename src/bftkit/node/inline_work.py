@@ -19,14 +19,22 @@ import anyio.to_thread
 T = TypeVar("T")
 
 SHORT_S = 0.01
-"""Maximum expected duration of an inline job. Heartbeat intervals and timeouts are far longer."""
+"""Maximum expected duration of an inline job.
+
+Heartbeat intervals and timeouts are far longer.
+"""
 
 DECAY = 0.95
-"""Decay factor of the average job duration. After a one-second stall, inlining resumes after about 30 short jobs."""
+"""Decay factor for the moving average of job durations.
+
+After a one-second stall, jobs run inline again once about 30 short jobs have finished.
+"""
 
 
 class BlockingWorker:
-    """Runs blocking jobs of one kind, one at a time. Use it only from the event loop.
+    """Runs blocking jobs of one kind, one at a time.
+
+    The worker must be used only from the event loop.
 
     The *size* of a job is any number proportional to its duration, such as the number of commands to execute.
     """
@@ -72,13 +80,19 @@ class BlockingWorker:
         return await self.do_in_thread(self.do_inline, function, *arguments)
 
     async def do_in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function in a thread once earlier jobs have finished. Use this for work of unknown duration."""
+        """Call a function in a thread once earlier jobs have finished.
+
+        Use this for work of unknown duration.
+        """
         return await anyio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
     def size_within(self, seconds: float) -> int | None:
-        """Estimate the size of a job that would take `seconds`. Return None if nothing has been measured yet.
+        """Estimate the size of a job that would take `seconds`.
 
-        The running job may also call this method.
+        This method may also be called from the running job.
+
+        Returns:
+            The estimated size, or None if no job has been measured yet.
         """
         return int(seconds * self._recent_size / self._recent_s) if self._recent_s > 0 else None
 
@@ -109,12 +123,18 @@ class JobQueue:
         self._worker = worker
 
     def put(self, work: Callable[[], T], then: Callable[[T], None]) -> None:
-        """Queue a blocking function; `then` is called with its result on the event loop."""
+        """Queue a blocking function to run in the worker thread.
+
+        When `work` returns, `then` is called on the event loop with the result.
+        """
         self._jobs.append((work, then))
         self._wake.set()
 
     async def run(self) -> None:
-        """Run queued jobs in order until cancelled. Exceptions from jobs propagate."""
+        """Run queued jobs in order until cancelled.
+
+        Exceptions from jobs propagate.
+        """
         while True:
             while self._jobs:
                 work, then = self._jobs.popleft()

@@ -57,7 +57,9 @@ def load_application(name: str, data: Path | None = None) -> StateMachine:
 
 
 def try_genesis(name: str, arguments: EncodedArguments, limits: Limits, governed: EpochConfig | None) -> None:
-    """Dry-run an application's genesis on a throwaway instance. Raises the same errors as `run_genesis`.
+    """Dry-run an application's genesis on a throwaway instance.
+
+    The possible errors are the same as for `run_genesis`.
 
     If the class cannot be imported on this machine, the check is left to the nodes.
     """
@@ -71,7 +73,10 @@ def try_genesis(name: str, arguments: EncodedArguments, limits: Limits, governed
 
 
 def name_at(path: str) -> str:
-    """Return the name of the application "package.module:Class"; "Class" if it cannot be imported here."""
+    """Return the declared name of the application at the import path "package.module:Class".
+
+    If the class cannot be imported on this machine, the class name is returned instead.
+    """
     with suppress(ConfigurationError):
         if isinstance(found := import_application(path), type):
             return application_name(found)
@@ -79,7 +84,11 @@ def name_at(path: str) -> str:
 
 
 def import_application(name: str) -> Any:
-    """Import and return the class "package.module:Class". Raises ConfigurationError if the import fails."""
+    """Import and return the class named by a "package.module:Class" string.
+
+    Raises:
+        ConfigurationError: The name is malformed, or the import failed.
+    """
     module, _, attribute = name.partition(":")
     if not (module and attribute):
         raise ConfigurationError(f"cannot load the application {name!r}: use the form package.module:Class")

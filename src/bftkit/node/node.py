@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class EmbeddedNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
-    """The methods that members and observers have in common."""
+    """Base class with the API shared by embedded members and observers."""
 
     @abstractmethod
     def _node_tasks(self) -> NodeTasks:
@@ -68,7 +68,9 @@ class EmbeddedNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
         return await self._local().submit(command, timeout)
 
     async def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
-        """Submit commands in order and wait until all have been executed. Raises the same errors as `submit`.
+        """Submit commands in order and wait until all have been executed.
+
+        The possible errors are the same as for `submit`.
 
         Args:
             commands: The encoded commands.
@@ -98,7 +100,9 @@ class EmbeddedNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
         return await self._local().resubmit(command_id, timeout)
 
     def events(self) -> EventStream:
-        """Subscribe to the node's events. This may be called before the node starts.
+        """Subscribe to the node's events.
+
+        This may be called before the node starts.
 
         Returns:
             An async iterator over all future events. The last event is `Stopped`.
@@ -106,18 +110,28 @@ class EmbeddedNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
         return self._node_tasks().events()
 
     async def run_until_stopped(self) -> None:
-        """Wait until the node has stopped, and raise its error if it failed. A frozen node runs until `stop`."""
+        """Wait until the node has stopped.
+
+        If the node failed, the error that caused the failure is raised. A frozen node keeps running until `stop` is
+        called.
+        """
         await self._node_tasks().ended.wait()
         if (failure := self._node_tasks().failure) is not None:
             raise failure
 
     def stop(self) -> None:
-        """Request a graceful shutdown, even before or during startup. Use `run_until_stopped` to wait for it."""
+        """Request a graceful shutdown.
+
+        This method may also be called before or during startup. Use `run_until_stopped` to wait for the shutdown to
+        finish.
+        """
         self._node_tasks().stop()
 
 
 class Node(EmbeddedNode):
-    """One member of a group. Create it with `open` and run it with ``async with``.
+    """One member of a group.
+
+    Create a node with `open` and run it with ``async with``.
 
     Any task may enter or exit the context. All calls must be made on the event loop that started the node; calls from
     elsewhere raise NotReady.
@@ -170,7 +184,10 @@ class Node(EmbeddedNode):
 
     @property
     def runtime(self) -> NodeRuntime:
-        """The node's internals, for operator tools and tests. Raises NotReady outside the node's event loop."""
+        """The node's internals, for operator tools and tests.
+
+        Accessing this property from outside the node's event loop raises NotReady.
+        """
         if self._home is not None:
             self._home.require()
         return self._runtime
@@ -256,10 +273,10 @@ class Node(EmbeddedNode):
         export(self._runtime.metrics, registry)
 
     async def ready(self) -> None:
-        """Wait until the node can serve both linearizable and stale reads. This writes nothing to the log.
+        """Wait until the node can serve both linearizable and stale reads.
 
-        Until then, `activity` in the status describes what the node is doing. A learner is ready once it has become a
-        member.
+        Waiting writes nothing to the log. While the node is not ready, the `activity` field of its status describes
+        what the node is doing. A learner is ready once it has become a member.
 
         Raises:
             NotReady: The node is no longer running.

@@ -1,4 +1,6 @@
-"""Run one node as a process: load its application, handle signals, write log records as lines, return an exit code.
+"""Run one node as a standalone process.
+
+This module loads the application, handles signals, writes log records as JSON lines and returns an exit code.
 
 `bftkit up` starts ``python -m bftkit.node.process net/n0``, which does not import the command line interface.
 """
@@ -56,7 +58,10 @@ T = TypeVar("T")
 
 
 GC_THRESHOLD = 50_000
-"""Allocations between garbage collections. It can be high because a node's hot paths create no reference cycles."""
+"""Number of allocations between garbage collections.
+
+The threshold can be high because a node's hot paths create no reference cycles.
+"""
 SWITCH_INTERVAL_S = 0.0005
 """Maximum time that the state machine's thread may hold the GIL.
 
@@ -127,7 +132,10 @@ def _load_settings(path: Path) -> NodeConfig | ObserverFile:
 
 
 def _warn_of_misspelled_variables(settings: NodeConfig | ObserverFile) -> None:
-    """Warn about misspelled environment variables, since `doctor` rarely runs in the service's environment."""
+    """Warn about misspelled environment variables.
+
+    The node checks the variables itself because `bftkit doctor` rarely runs in the service's environment.
+    """
     own, layout = (settings.observer, ObserverFile) if isinstance(settings, ObserverFile) else (settings.node, NodeFile)
     for wrong, right in misspelled_variables(layout).items():
         log_event(_LOGGER, logging.WARNING, own.name, "variable_ignored", f"ignoring {wrong}: did you mean {right}?")
@@ -139,7 +147,11 @@ def _set_log_level(settings: NodeConfig | ObserverFile) -> None:
 
 
 async def reloaded_settings(name: str, path: Path) -> NodeConfig | ObserverFile | None:
-    """Reload a running node's settings and apply the log level. If they are invalid, log why and return None."""
+    """Reload a running node's settings and apply the log level.
+
+    Returns:
+        The new settings, or None if the settings are invalid. In that case, the error is logged.
+    """
     try:
         settings = await anyio.to_thread.run_sync(_load_settings, path, abandon_on_cancel=True)
     except Exception as error:  # an invalid file must not stop a running node
@@ -168,7 +180,10 @@ def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
 
 
 def tune_process(config: NodeConfig, nodes: int = 1) -> None:
-    """Configure the interpreter, the open file limit and the log level. Call this before creating any nodes."""
+    """Configure the interpreter, the open file limit and the log level.
+
+    Call this before creating any nodes.
+    """
     _tune(nodes * config.runtime.max_clients, config)
 
 
@@ -196,7 +211,7 @@ def run_loop(settings: NodeConfig | ObserverFile, function: Callable[[], Awaitab
 
 
 def propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) -> None:
-    """Start the tasks that propose reconfigurations requested by the genesis file's edits or schedule."""
+    """Start the tasks that propose reconfigurations for genesis file edits and scheduled hot swaps."""
     genesis, has_key = Path(config.node.genesis), bool(config.keys.operator)
     proposer = Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
     tasks.start_soon(watch_genesis_file, genesis, proposer.propose_edit)
@@ -262,7 +277,10 @@ def _log_listening(node: BackgroundNode, text: str, **fields: Any) -> None:
 
 
 async def _serve(make_role: Callable[[], _Role], path: Path, settings: NodeConfig | ObserverFile) -> int:
-    """Run a node and return the exit code. Raises startup errors and any failure that the node has not logged."""
+    """Run a node and return the exit code.
+
+    Startup errors propagate, as do any failures that the node has not logged.
+    """
     role, has_started = make_role(), anyio.Event()
     node, failure, is_logged = role.node, None, False
     give_up = partial(_stop_if_frozen, node)

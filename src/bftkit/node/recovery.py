@@ -43,7 +43,10 @@ def open_state(
     *,
     accepts_other_results: bool = False,
 ) -> StateKeeper:
-    """Open the persistent state of an executor, for use with `recover_replica`. The caller must close it."""
+    """Open the persistent state of an executor, for use with `recover_replica`.
+
+    The caller must close the returned state.
+    """
     snapshots, machine = SnapshotStore(storage, SNAPSHOT_DIRECTORY, chunk_bytes), typed_machine_in(executor.application)
     if machine is None:
         return StateInFiles(executor, snapshots, hit)
@@ -120,10 +123,12 @@ def recover_observer(
     *,
     has_begun: bool = False,
 ) -> ObservedChain:
-    """Recover the executor and the chain of an observer from the newest snapshot and the log.
+    """Recover an observer's executor and chain from the newest snapshot and the log.
 
-    `first` is the genesis of the first epoch. Raises ConfigurationError if the log is a member's, or if it leads to an
-    epoch whose engine or application is not installed.
+    `first` is the genesis of the first epoch.
+
+    Raises:
+        ConfigurationError: The log belongs to a member, or requires an engine or application that is not installed.
     """
 
     def settings_in(genesis: Genesis) -> ReplicaSettings:

@@ -1,4 +1,4 @@
-"""Assemble, start and stop a node: a replica with its disk, peers and clients.
+"""Assemble, start and stop a node, which connects a replica to its disk, peers and clients.
 
 A node stops if its disk fails or its state machine raises an exception. It freezes if its state differs from the state
 that a quorum certified; see `bftkit.node.safety.freeze`.
@@ -91,7 +91,10 @@ LOG_DIRECTORY = "log"
 
 
 class NodeTasks(ABC):
-    """The tasks of a running member or observer. If one task fails, all are cancelled."""
+    """The tasks of a running member or observer.
+
+    If one task fails, all are cancelled.
+    """
 
     def __init__(self, name: str, clock: Clock) -> None:
         self.name: str = name
@@ -101,14 +104,17 @@ class NodeTasks(ABC):
         self._reports = ReportEvents(clock)
         self._tasks: TaskGroup | None = None
         self._asked: dict[object, tuple[int, Reply]] = {}
-        """Requests started with `ask` that are awaiting a response."""
+        """Admin requests started with `ask` that are awaiting a response."""
         self._stopped = anyio.Event()
         self._reason = "shutdown requested"
         """The reason to report for a graceful shutdown."""
         self.ended: anyio.Event = anyio.Event()
-        """Set when `run` has finished. After that, `failure` does not change."""
+        """An event that is set when `run` has finished.
+
+        Once the event is set, `failure` no longer changes.
+        """
         self.is_running: bool = False
-        """Whether the node is started and not stopped."""
+        """Whether the node has started and has not yet stopped."""
 
     @abstractmethod
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
@@ -127,7 +133,9 @@ class NodeTasks(ABC):
         """Handle an admin request from the embedding program."""
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Run the node until `stop` is called. Startup is complete once the log has been replayed.
+        """Run the node until `stop` is called.
+
+        Startup is complete once the log has been replayed.
 
         If the node cannot start or fails later, the error is raised after all tasks have finished and the storage is
         closed.
@@ -173,11 +181,18 @@ class NodeTasks(ABC):
             self._tasks.cancel_scope.cancel()
 
     def events(self) -> EventStream:
-        """Return an async iterator over all future events. The last event is `Stopped`."""
+        """Return an async iterator over all future events.
+
+        The last event is `Stopped`.
+        """
         return self._events.listen()
 
     def ask(self, request: AdminRequest, reply: Reply) -> bool:
-        """Start an admin request from the embedding program. Return False if the node is not running."""
+        """Start an admin request from the embedding program.
+
+        Returns:
+            True if the request was started, or False if the node is not running.
+        """
         if not self.is_running or self._tasks is None:
             return False
         key = object()
@@ -200,12 +215,15 @@ class NodeTasks(ABC):
 
 
 class NodeRuntime(NodeTasks):
-    """Assembles and runs one node. Programs use `bftkit.Node`, which runs this in a task of its own."""
+    """Assembles and runs one node.
+
+    Programs should use `bftkit.Node`, which runs the runtime in a background task.
+    """
 
     def __init__(self, application: StateMachine, parts: NodeComponents) -> None:
         super().__init__(parts.settings.name, parts.clock)
         self.damage: str = ""
-        """A description of the disk damage found at startup and its repair; empty if there was none."""
+        """A description of any disk damage found at startup and how the node will repair it."""
         self.is_removed: bool = False
         """Whether the node stopped because it was removed from the group."""
         self._application = application
@@ -218,7 +236,7 @@ class NodeRuntime(NodeTasks):
     # -- start and stop ---------------------------------------------------------------------------
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Run the node as `NodeTasks.run` does."""
+        """Run the node until it stops, and then stop exporting its metrics."""
         with closing(self.metrics):
             await super().run(task_status=task_status)
 
@@ -251,9 +269,12 @@ class NodeRuntime(NodeTasks):
                     self._state.close(self.failure)
 
     async def _wait_for_signer(self, signer: SignerLink) -> bool:
-        """Wait for the signer to certify the run key, which every handshake needs.
+        """Wait for the remote signer to certify the temporary key that this node uses in handshakes.
 
-        Only the monitoring endpoints are served in the meantime. Returns False if the node is stopped first.
+        Only the monitoring endpoints are served in the meantime.
+
+        Returns:
+            True if the key was certified, or False if the node was stopped first.
         """
         self.metrics.before_start = WITHOUT_SIGNER
         async with anyio.create_task_group() as tasks:
@@ -272,7 +293,10 @@ class NodeRuntime(NodeTasks):
 
     @property
     def awaited_signer(self) -> str:
-        """Why startup is waiting for the signer, or was when the node stopped; otherwise empty."""
+        """The reason why startup is waiting for the remote signer, or an empty string if it is not waiting.
+
+        If the node is stopped while waiting, the last reason is preserved.
+        """
         return "" if self._parts.signer is None else self._parts.signer.awaited
 
     async def _live(self, task_status: TaskStatus[None]) -> None:
@@ -297,7 +321,7 @@ class NodeRuntime(NodeTasks):
         return open_log(parts.storage, LOG_DIRECTORY, identity, parts.first_start, parts.hit)
 
     def _recover(self, log: Log, verifier: SignatureVerifier) -> tuple[Executor, ReplicaDisk]:
-        """Recover the replica and its state from snapshot and log."""
+        """Recover the replica and its state from the latest snapshot and the log."""
         parts, settings = self._parts, self._parts.settings
         failures = FailureLog(self.name, parts.clock)
         executor = Executor(
@@ -343,7 +367,7 @@ class NodeRuntime(NodeTasks):
         return executor, ReplicaDisk(log, payloads, state, parts.hit)
 
     def _build(self, log: Log, verifier: SignatureVerifier, executor: Executor, disk: ReplicaDisk) -> None:
-        """Create the parts around the recovered replica."""
+        """Create the runtime components and connect them to the recovered replica."""
         parts, clock = self._parts, self._parts.clock
         replica, self._disk = self.replica, disk
         settings = replica.settings  # the log may have led to a later epoch
@@ -370,7 +394,7 @@ class NodeRuntime(NodeTasks):
             replica, self.clients, self.reads, self.member.health.activity, spans, group
         )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
-        """Receives the frames sent by peers."""
+        """The callback that receives frames from peers."""
         self.member.observers.slots = parts.max_observers
         driver.performers |= gossip_performers(disk.bodies, self._report_fault)
         driver.performers |= self.clients.performers() | {
@@ -430,7 +454,10 @@ class NodeRuntime(NodeTasks):
         )
 
     async def _start(self, tasks: TaskGroup) -> None:
-        """Start all tasks, then replay the log. The node serves members and clients during the replay."""
+        """Start all tasks, then replay the log.
+
+        The node serves members and clients during the replay.
+        """
         parts, loop, changes, health = self._parts, self.apply_loop, self.changes, self._view.health
         blocks, watches = self._view.blocks, self._view.watches
         for run in (
@@ -487,11 +514,11 @@ class NodeRuntime(NodeTasks):
         return MonitoringServer(self._parts.metrics_address, page, self.why_not_live, self.why_not_ready, self.name)
 
     def why_not_live(self) -> str:
-        """Return why the node is frozen or has failed; empty otherwise."""
+        """Return the reason why the node is frozen or has failed, or an empty string if the node is live."""
         return self.member.requests.closed if self.failure is not None else ""
 
     def why_not_ready(self) -> str:
-        """Return why the node cannot serve now; empty if it can."""
+        """Return the reason why the node cannot serve requests, or an empty string if the node is ready."""
         if not self._is_built:
             return self.awaited_signer or "it is starting"
         activity, port = self.member.health.activity(), self._parts.port
@@ -507,12 +534,19 @@ class NodeRuntime(NodeTasks):
             tasks.cancel_scope.cancel()  # A frozen node disconnects from its peers.
 
     def use_peers(self, peers: Mapping[str, str]) -> None:
-        """Replace the `[peers]` address table. Only new connections are affected."""
+        """Replace the `[peers]` address table.
+
+        Only new connections are affected.
+        """
         if self._parts.addresses is not None:
             self._parts.addresses.book.peers = dict(peers)
 
     def client_of(self, key: SigningKey) -> MemberClient:
-        """Return an in-process client that signs with `key`. Raises NotReady if the node is not running."""
+        """Return an in-process client that signs with `key`.
+
+        Raises:
+            NotReady: The node is not running.
+        """
         return self.parts().local.signed_by(key, self._start_task)
 
     def _fail(self, error: BaseException) -> None:
@@ -546,7 +580,11 @@ class NodeRuntime(NodeTasks):
         return self.replica.settings
 
     def parts(self) -> NodeView:
-        """Return the parts of the running node. Raises NotReady if the node is not running or is frozen."""
+        """Return the running node's components.
+
+        Raises:
+            NotReady: The node is frozen or is not running.
+        """
         if self.failure is not None:
             raise _stopped(f"the node has stopped: {self.failure}")
         if not self.is_running:
@@ -564,7 +602,7 @@ class NodeRuntime(NodeTasks):
             self._events.publish(PeerUp(peer))
 
     def on_peer_down(self, peer: str, reason: str) -> None:
-        """Handle the end of a connection to a member."""
+        """Handle the loss of a connection to a member."""
         if self.failure is None and self._tasks is not None:
             self.driver.on_link(peer, is_up=False)
             if self.settings.membership.index(peer) is not None:
@@ -584,7 +622,7 @@ class NodeRuntime(NodeTasks):
             self._parts.port.announce(AdminResponse(subject, refusal=Reason.unavailable(problem) if problem else None))
 
     def _on_epoch(self, output: EnterEpoch) -> None:
-        """Switch all parts to a new epoch, and notify clients."""
+        """Switch all components to a new epoch and notify clients."""
         settings = output.settings
         self.workers.settings = settings
         self.audit.entered(settings.epoch)
@@ -594,7 +632,7 @@ class NodeRuntime(NodeTasks):
             self._parts.port.broadcast(epoch_notification(self.changes, self.apply_loop.executor.height))
 
     def _on_applied(self, result: ApplyResult) -> None:
-        """Reply to clients and inform the replica after batches were executed."""
+        """Pass the results of executed batches to clients and the replica."""
         self.audit.executed(result)
         self._view.blocks.on_applied()
         self._view.watches.on_applied()
@@ -631,17 +669,20 @@ class NodeRuntime(NodeTasks):
             self.local.end()
 
     async def status(self) -> NodeStatus:
-        """Return the node's status. If the node is frozen, `mode` is "frozen"."""
+        """Return the node's status.
+
+        If the node is frozen, `mode` is "frozen".
+        """
         if not self.is_running:
             raise _stopped("the node is not running")
         return await status_of(self._view)
 
     def read(self, number: int, query: AnyQuery, reply: Reply, asker: ClientConnection) -> None:
-        """Begin a read; see `AdminHandler.read`."""
+        """Start a query for a remote client (see `AdminHandler.read`)."""
         self._admin.read(number, query, reply, asker)
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
-        """Handle an administrative request; see `AdminHandler.take`."""
+        """Handle an administrative request (see `AdminHandler.take`)."""
         if self.is_running:
             await self._admin.take(ask, reply, asker)
         else:

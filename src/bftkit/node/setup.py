@@ -31,23 +31,38 @@ from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 
 
 class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration of one member, for `Node(setup, machine)`. Group-wide fields must match on all members."""
+    """The configuration of one member, for `Node(setup, machine)`.
+
+    Group-wide fields must match on all members.
+    """
 
     name: str
     """Name of this member."""
     key: PrivateKey
-    """The key that signs this member's votes. Its public key must be listed in `members`."""
+    """The key that signs this member's votes.
+
+    The matching public key must be listed in `members`.
+    """
     data: Path
     """Directory for the log and snapshots."""
     tls: CredentialFiles | None
-    """The TLS certificate and keys; see `bftkit.admin.read_credentials`. None disables TLS, for local tests only."""
+    """The TLS certificate and keys (see `bftkit.admin.read_credentials`).
+
+    None disables TLS, which is safe only in local tests.
+    """
     max_log_bytes: int | None = None
-    """Maximum log size, like `max_log_bytes` in `[storage]`; None means "auto"."""
+    """Maximum log size in bytes, or None to choose the size automatically.
+
+    This field corresponds to `max_log_bytes` in the `[storage]` section.
+    """
 
     members: tuple[Member, ...]
     """All members of the group."""
     addresses: Mapping[str, str]
-    """Peer addresses as "host:port", by name. Include this member and at least one peer that knows the others."""
+    """Peer addresses as "host:port", keyed by member name.
+
+    Include this member and at least one peer that knows the remaining addresses.
+    """
     listen: str = ""
     """The address to bind, if it differs from this member's advertised address.
 
@@ -56,12 +71,15 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
     client_address: str = ""
     client_listen: str = ""
     cluster: str
-    """Name of the group. It is part of everything that is signed."""
+    """The cluster's name, which every signature covers."""
     engine: str = "pbft"
     options: Mapping[str, Any] = {}
-    """Engine options. Omitted options take their default values."""
+    """Engine options.
+
+    Omitted options take their default values.
+    """
     genesis_arguments: Mapping[str, Any] = {}
-    """Arguments of the application's `@genesis`, by name."""
+    """Keyword arguments for the application's `@genesis` method."""
     limits: Limits = Limits()
     operators: Operators = Operators()
     """The operators who may reconfigure the running group."""

@@ -24,7 +24,10 @@ LENGTH_BYTES = 4
 
 
 class WorkerJob(msgspec.Struct, frozen=True, array_like=True):
-    """A verification job, with the epoch of its frames if the worker does not know that epoch yet."""
+    """A signature verification job for a worker process.
+
+    The job includes the epoch if the worker has not seen that epoch yet.
+    """
 
     verify: Verify
     epoch: tuple[str, Genesis] | None = None
@@ -32,7 +35,7 @@ class WorkerJob(msgspec.Struct, frozen=True, array_like=True):
 
 
 def with_length(message: Any) -> bytes:
-    """Encode a message to or from a worker."""
+    """Encode a message as msgpack with a length prefix."""
     payload = msgspec.msgpack.encode(message)
     return len(payload).to_bytes(LENGTH_BYTES) + payload
 

@@ -30,12 +30,18 @@ _decode_answer = msgspec.msgpack.Decoder(list[SignedBytes]).decode
 
 
 def workers_for(cores: int) -> int:
-    """Return the number of workers for this many cores: two are for the node, half of the rest stay free."""
+    """Return the number of signature workers to run on the given number of cores.
+
+    Two cores are reserved for the node, and workers use at most half of the remaining cores.
+    """
     return min(MAX_WORKERS, max(0, cores - 2) // 2)
 
 
 class SignatureWorkers:
-    """One process per shard, started on its first job. Until a process is ready, its jobs return no signatures."""
+    """A pool of signature verification processes, one per pipeline shard.
+
+    Each process is started on first use. Until a process is ready, its jobs complete without verifying any signatures.
+    """
 
     def __init__(self, count: int, settings: ReplicaSettings, done: Callable[[Verified], None]) -> None:
         self.count = count
@@ -71,7 +77,10 @@ class SignatureWorkers:
                 tasks.start_soon(self._supervise, shard)
 
     async def _supervise(self, shard: int) -> None:
-        """Restart a worker whenever it exits. Give up if no worker has ever started successfully."""
+        """Restart a worker whenever it exits.
+
+        If no worker has ever started successfully, no restart is attempted.
+        """
         await self._wanted[shard].wait()
         while True:
             with suppress(OSError, anyio.IncompleteRead, anyio.BrokenResourceError, *DECODE_ERRORS):

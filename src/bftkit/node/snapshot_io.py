@@ -12,7 +12,7 @@ from bftkit.replication.replica.outputs import SendSnapshotChunk, StoreChunk
 def served_chunk(
     state: StateKeeper, held: tuple[CheckpointCertificate, MerkleRoot] | None, output: SendSnapshotChunk
 ) -> SnapshotChunk | None:
-    """Return a requested chunk; None if the snapshot was deleted or the chunk is damaged."""
+    """Return a requested snapshot chunk, or None if the snapshot was deleted or the chunk is damaged."""
     if held is None:
         return None
     certificate, head = held
@@ -21,6 +21,10 @@ def served_chunk(
 
 
 def keep_chunk(snapshots: SnapshotStore, output: StoreChunk, now: int) -> ChunksLost | None:
-    """Store a downloaded chunk; if that fails, return an event for the replica."""
+    """Store a downloaded snapshot chunk.
+
+    Returns:
+        None on success, or a `ChunksLost` event for the replica on failure.
+    """
     is_kept = snapshots.receive(output.height, output.head, output.number, output.data)
     return None if is_kept else ChunksLost(now, output.head)

@@ -28,7 +28,7 @@ from bftkit.replication.replica.replica import Replica
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):
-    """The parts of one node; they exist as long as the node runs."""
+    """The components of a running node."""
 
     replica: Replica
     member: MemberMachine
@@ -50,9 +50,9 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     clock: Clock
     machine: Callable[[], MachineReport]
     refusals: Sequence[Refusals]
-    """Refused connections, by port."""
+    """The record of refused connections for each listening port."""
     addresses: AddressExchange | None
     damage: str
-    """A description of the disk damage found at startup; empty if there was none."""
+    """A description of the disk damage found at startup, or empty if there was none."""
     uses_tls: bool | None
-    """Whether connections use TLS; None if the node has no network connections."""
+    """Whether connections use TLS, or None if the node has no network connections."""

@@ -1,1 +1,4 @@
-"""The hash-chained audit log, which records who changed the cluster or a node. Start with `entry.py`."""
+"""The hash-chained audit log, which records who changed the cluster or a node.
+
+Start with `entry.py`.
+"""

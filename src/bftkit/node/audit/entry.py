@@ -20,19 +20,28 @@ from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 STANDARD = "ISO/IEC 27001:2022"
 """The standard whose controls the entries refer to."""
 FIRST_DIGEST = ZERO_DIGEST.hex()
-"""`previous` in the first entry of a log."""
+"""The value of the `previous` field in the first entry of an audit log."""
 
 Result = Literal["done", "accepted", "refused", "failed"]
-"""The outcome of an action; "accepted" means that the group has yet to decide."""
+"""The outcome of an audited action.
+
+The value "accepted" means that the group has not decided yet.
+"""
 
 
 class AuditAction(Enum):
     """The type of event that an audit entry records."""
 
     STARTED = "node.started"
-    """The node started. The entry lists the digests of its configuration files."""
+    """The node started.
+
+    The entry lists the digests of its configuration files.
+    """
     STOPPED = "node.stopped"
-    """The node shut down cleanly or failed. A node that crashes or is killed does not write this entry."""
+    """The node shut down cleanly or failed.
+
+    A node that crashes or is killed does not write this entry.
+    """
     SNAPSHOT_READ = "snapshot.read"
     """An operator started a backup by downloading a snapshot, which contains the entire state."""
     FILE_CHANGED = "file.changed"
@@ -52,21 +61,27 @@ class AuditAction(Enum):
     EPOCH_BEGUN = "epoch.begun"
     """A new epoch began, with a different engine, members, keys or operators."""
     MEMBER_ACCUSED = "member.accused"
-    """A member equivocated. The entry contains the two conflicting signed statements."""
+    """A member equivocated.
+
+    The entry contains the two conflicting signed statements.
+    """
     BATCH_INVALID = "batch.invalid"
-    """A member has signed a batch with a malformed or forged request; its signature is in the entry."""
+    """A member signed a batch that contains a malformed or forged request. The entry includes the signature."""
     DISK_ROLLED_BACK = "disk.set_back"
-    """The disk of this node was restored from a backup: a peer holds a newer signature. The node stops voting."""
+    """The node stopped voting because a peer proved that the node's disk was rolled back."""
     ACCESS_REFUSED = "access.refused"
     """A connection was rejected, by this node or by the other side."""
     LOG_CUT = "audit.cut"
-    """The last line was torn by a crash and is replaced by this entry."""
+    """A crash left an incomplete last line, which this entry replaces."""
     LOG_DAMAGED = "audit.damaged"
-    """The newest file contains an invalid line. The file is preserved, and the log continues in a new file."""
+    """The newest file contains an invalid line.
+
+    The file is preserved, and the log continues in a new file.
+    """
     LOG_SHORTENED = "audit.shortened"
-    """The oldest file is removed after this entry."""
+    """The oldest audit log file is about to be removed."""
     LOG_MISSED = "audit.missed"
-    """Entries were dropped because too many were waiting for the disk."""
+    """Entries were dropped because the write queue was full."""
 
 
 CONTROLS: dict[AuditAction, str] = {
@@ -90,11 +105,11 @@ CONTROLS: dict[AuditAction, str] = {
     AuditAction.LOG_SHORTENED: "A.8.15",
     AuditAction.LOG_MISSED: "A.8.15",
 }
-"""The control of Annex A that requires each kind of entry."""
+"""The ISO 27001 Annex A control that requires each action to be logged."""
 
 
 def control_of(action: AuditAction) -> str:
-    """Return the `control` of an entry about this action."""
+    """Return the name of the ISO 27001 control that requires `action` to be logged."""
     return f"{STANDARD} {CONTROLS[action]}"
 
 
@@ -103,24 +118,27 @@ class Actor(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 
     kind: Literal["operator", "member", "client", "admin", "user", "address", "node"]
     name: str = ""
-    """The name in the certificate or in the configuration, the account, or the address."""
+    """The actor's certificate name, member name, account name or address, depending on `kind`."""
     key: str = ""
     """Hex-encoded Ed25519 public key, if the actor proved possession of the private key."""
 
 
 class Anchor(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The position of this node in the history of the group when an entry was recorded."""
+    """The epoch and height that a node had reached when it recorded an audit entry."""
 
     epoch: Annotated[int, msgspec.Meta(ge=0)]
     genesis: str
-    """Digest of the genesis of the epoch."""
+    """Hex-encoded digest of the epoch's genesis."""
     height: Annotated[int, msgspec.Meta(ge=0)]
     log_root: str
-    """Digest of the replicated log up to `height`; empty if the digest is unavailable."""
+    """Digest of the replicated log up to `height`, or empty if the digest is unavailable."""
 
 
 class Event(NamedTuple):
-    """An auditable event. The recorder turns it into an entry by adding the time, node and anchor."""
+    """An event to record in the audit log.
+
+    The recorder builds an entry from the event by adding the time, node name and anchor.
+    """
 
     action: AuditAction
     object: str
@@ -131,7 +149,10 @@ class Event(NamedTuple):
 
 
 class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An audit log entry. `AuditChain.link` fills in `sequence`, `id` and `previous` when it is written."""
+    """An audit log entry.
+
+    `AuditChain.link` fills in `sequence`, `id` and `previous` when the entry is written.
+    """
 
     format: Literal[1] = 1
     sequence: int = 0
@@ -142,19 +163,22 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Time of the event according to the node's clock, in UTC (RFC 3339)."""
     cluster: str
     group: int | msgspec.UnsetType = msgspec.UNSET
-    """Group number; set only in a sharded cluster."""
+    """The group number, which is set only in a sharded cluster."""
     node: str
     """Name of the node that recorded the entry."""
     action: AuditAction
     object: str
-    """What the action applies to."""
+    """The target of the action, such as a file or an epoch."""
     actors: tuple[Actor, ...] = ()
-    """The parties that performed the action: several for a jointly signed request, none if unknown."""
+    """The parties that performed the action.
+
+    A jointly signed request has several actors. The tuple is empty if the actor is unknown.
+    """
     outcome: Result = "done"
     reason: str = ""
     """Why the action was refused or failed."""
     control: str
-    """The control that requires this entry, see `CONTROLS`."""
+    """The ISO 27001 control that requires this entry (see `CONTROLS`)."""
     details: dict[str, Any] = {}
     anchor: Anchor
     previous: str = ""
@@ -164,7 +188,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 def about_log(
     occasion: AuditEntry, action: AuditAction, subject: str, details: dict[str, Any], reason: str = ""
 ) -> AuditEntry:
-    """Return an entry about the audit log itself, with the time, node and anchor of another entry."""
+    """Build an entry about the audit log itself, copying the time, node and anchor from `occasion`."""
     return msgspec.structs.replace(
         occasion,
         action=action,
@@ -185,11 +209,17 @@ class ChainedEntry(NamedTuple):
 
     entry: AuditEntry
     digest: str
-    """SHA-256 of the entry's line, excluding the digest field. The next entry stores it as `previous`."""
+    """SHA-256 of the entry's line, excluding the digest field.
+
+    The next entry stores this digest in its `previous` field.
+    """
 
 
 class AuditChain:
-    """The hash chain of one log: `link` chains a new entry to the last one, `take` verifies a line that was read."""
+    """The hash chain of one audit log.
+
+    Writers call `link` to chain a new entry, and readers call `take` to verify a stored line.
+    """
 
     __slots__ = ("last", "sequence")
 
@@ -197,10 +227,19 @@ class AuditChain:
         self.last: ChainedEntry | None = None
         """The newest valid entry."""
         self.sequence: int = 0
-        """Sequence number of the newest line. Invalid lines in a damaged file also consume sequence numbers."""
+        """Sequence number of the newest line.
+
+        Invalid lines in a damaged file also consume sequence numbers.
+        """
 
     def link(self, entry: AuditEntry, unique_id: str) -> tuple[bytes, ChainedEntry]:
-        """Return the encoded line and the chained entry. Call `advance` once the line is durable."""
+        """Link an entry to the head of the hash chain.
+
+        The head does not move until `advance` is called, which must happen only after the line is durable.
+
+        Returns:
+            The encoded line and the chained entry.
+        """
         entry = msgspec.structs.replace(
             entry,
             sequence=self.sequence + 1,
@@ -248,7 +287,10 @@ def _next_problem(last: ChainedEntry, entry: AuditEntry) -> str | None:
 
 
 def anchors_problem(one: Anchor, other: Anchor, *, in_order: bool = False) -> str | None:
-    """Return why two anchors conflict, or None. Set `in_order` if `other` was recorded after `one`."""
+    """Describe the conflict between two audit anchors, or return None if they are consistent.
+
+    Set `in_order` if `other` was recorded after `one`.
+    """
     if in_order and (other.epoch < one.epoch or other.height < one.height):
         return f"height {other.height} of epoch {other.epoch} follows height {one.height} of epoch {one.epoch}"
     if one.epoch == other.epoch and one.genesis != other.genesis:
@@ -267,7 +309,10 @@ class BrokenLine(ValueError):
     def __init__(self, reason: str, *, is_entry: bool) -> None:
         super().__init__(reason)
         self.is_entry = is_entry
-        """True if the line is a modified or misplaced entry; False if it cannot be parsed, as after a torn write."""
+        """Whether the line can be parsed as an entry.
+
+        This is true for a modified or misplaced entry and false for a torn write.
+        """
 
 
 _DIGEST = re.compile(rb',"digest":"([0-9a-f]{64})"\}')
@@ -283,7 +328,11 @@ def encode_line(entry: AuditEntry) -> tuple[bytes, str]:
 
 
 def decode_line(line: bytes) -> ChainedEntry:
-    """Decode a line, given without its newline. Raises BrokenLine if it is malformed or its digest is wrong."""
+    """Decode an audit log line whose newline has been stripped.
+
+    Raises:
+        BrokenLine: The line is malformed or has the wrong digest.
+    """
     found = _DIGEST.fullmatch(line, max(0, len(line) - _DIGEST_BYTES))
     if found is None:
         raise BrokenLine("the line does not end with its digest", is_entry=False)

@@ -27,7 +27,10 @@ from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.wire.auth import verify
 
 Difference = dict[str, Any]
-"""A changed configuration item: its name (`object`) and its values `before` and `after` (None if absent)."""
+"""A changed configuration item.
+
+The `object` key holds the item's name. `before` and `after` hold the values, with None for an absent item.
+"""
 
 _SHOWN = 16
 """Number of hex digits shown in an abbreviated digest."""
@@ -35,7 +38,7 @@ _options = msgspec.msgpack.Decoder(dict[str, bool | int | float | str | None])
 
 
 def start_anchor(genesis: Genesis) -> Anchor:
-    """Return the anchor of the beginning of an epoch."""
+    """Return the audit anchor for the start of an epoch."""
     start = genesis.start
     return Anchor(genesis.config.epoch, genesis.digest().hex(), start.height, start.log_root.hex())
 
@@ -96,7 +99,10 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
 
 
 def _is_known(state: ChangeState, change: bytes) -> bool:
-    """Return whether a request was ordered before: operators may send the same one to several nodes."""
+    """Return whether a reconfiguration request has already been ordered.
+
+    Duplicates occur because operators may send the same request to several nodes.
+    """
     return _is_over(state, change) or (state.open is not None and state.open.change.digest() == change)
 
 
@@ -105,7 +111,7 @@ def _is_over(state: ChangeState, change: bytes) -> bool:
 
 
 def request_event(action: AuditAction, config: EpochConfig, command: ProposeChange | CancelChange) -> Event:
-    """Return the event for a valid operator request. `config` is the current epoch's configuration."""
+    """Return the audit event for a valid operator request in the epoch that `config` describes."""
     if isinstance(command, CancelChange):
         actors = operators_of(config, command.authority)
         return Event(action, _name(command.change), actors, details={"change": command.change.hex()})
@@ -126,7 +132,10 @@ def _name(change: bytes) -> str:
 
 
 def operators_of(config: EpochConfig, authority: QuorumCertificate) -> tuple[Actor, ...]:
-    """Return the signers of a request: operators, or members if the application made the request."""
+    """Return the signers of a reconfiguration request.
+
+    The signers are members if the application made the request, and operators otherwise.
+    """
     if authority.statement.kind == REQUEST_KIND:
         return members_of(config, authority)
     return tuple(Actor("operator", key=config.operators.keys[signer].hex()) for signer in authority.signers)
@@ -194,7 +203,7 @@ def member_accused(config: EpochConfig, evidence: Evidence) -> Event:
 
 
 def batch_invalid(config: EpochConfig, height: int, body: BatchBody) -> Event:
-    """Return the event for the invalid batch at `height`, including the header that its origin signed."""
+    """Return the audit event for the invalid batch at `height`, with the signed batch header as evidence."""
     member = config.membership().replicas[body.ref.origin]
     details = {"height": height, "header": body.header.hex(), "blob": sha256(body.blob).hexdigest()}
     actor = Actor("member", member.name, member.public_key.hex())
@@ -204,7 +213,11 @@ def batch_invalid(config: EpochConfig, height: int, body: BatchBody) -> Event:
 
 
 def batch_problem(chain: Sequence[Genesis], actor: Actor, details: Mapping[str, Any]) -> str | None:
-    """Return why an audit entry does not prove that a member has signed a batch in one of these epochs, or None."""
+    """Check that an audit entry proves that `actor` signed a batch in one of the epochs in `chain`.
+
+    Returns:
+        A description of the problem, or None if the evidence is valid.
+    """
     try:
         header, blob_digest = decode_header(bytes.fromhex(details["header"])), bytes.fromhex(details["blob"])
         member = chain[header.epoch].config.membership().replicas[header.origin]
@@ -220,7 +233,11 @@ def batch_problem(chain: Sequence[Genesis], actor: Actor, details: Mapping[str, 
 
 
 def evidence_problem(genesis: Genesis, actor: Actor, details: Mapping[str, Any]) -> str | None:
-    """Return why an audit entry does not prove that a member of this epoch has equivocated, or None."""
+    """Check that an audit entry proves that `actor` equivocated in the given epoch.
+
+    Returns:
+        A description of the problem, or None if the evidence is valid.
+    """
     keys = {member.name: member.public_key for member in genesis.config.membership().replicas}
     if actor.name not in keys or keys[actor.name].hex() != actor.key:
         return f"{actor.name} is not a member of epoch {genesis.config.epoch} with this key"

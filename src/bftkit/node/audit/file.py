@@ -1,4 +1,6 @@
-"""Audit log storage. Each entry is synced to disk before the next is written.
+"""Audit log storage.
+
+Each entry is synced to disk before the next is written.
 
 A crash can therefore tear only the last line, which was never acknowledged. Any other damage cannot result from a
 crash, so the file is preserved for inspection and the log continues in a new file with an entry that describes the
@@ -36,21 +38,24 @@ from bftkit.node.audit.entry import (
 DIRECTORY = "audit"
 """Directory of the audit log, relative to the storage root."""
 FILE_BYTES = 1024 * 1024
-"""Maximum file size. An entry that does not fit starts a new file."""
+"""Maximum size of an audit log file.
+
+If an entry would exceed this size, a new file is started.
+"""
 TORN_CHARACTERS = 2_000
-"""Maximum number of characters of a torn line to quote in the entry that replaces it."""
+"""Maximum number of characters that the audit log quotes from a torn line."""
 _NAME = re.compile(r"([0-9]{12})\.jsonl")
 _UUID_VERSION = 4
 
 
 def first_sequence(name: str) -> int | None:
-    """Parse the first sequence number from a file name. Return None if it is not an audit log file."""
+    """Return the first sequence number encoded in an audit log file name, or None for any other name."""
     found = _NAME.fullmatch(name)
     return int(found[1]) if found is not None else None
 
 
 class AuditFinding(msgspec.Struct, frozen=True):
-    """Damage at the end of the newest file, as found when it was opened."""
+    """Damage found at the end of the newest audit log file at startup."""
 
     action: AuditAction
     file: str
@@ -62,7 +67,10 @@ class AuditFile:
     """One node's audit log, open for appending by one thread at a time."""
 
     def __init__(self, storage: Storage, *, keep_files: int = 0, file_bytes: int = FILE_BYTES) -> None:
-        """Open the log in a storage and read its newest file; `keep_files=0` keeps all files."""
+        """Open the audit log and verify its newest file.
+
+        If `keep_files` is 0, old files are never removed.
+        """
         self._storage = storage
         self._keep_files = keep_files
         self._file_bytes = file_bytes
@@ -73,9 +81,15 @@ class AuditFile:
         self._names = [name for name in storage.list(DIRECTORY) if first_sequence(name) is not None]
         self._chain = AuditChain()
         self.finding: AuditFinding | None = None
-        """Damage after the last valid entry. The next `append` records it first."""
+        """The damage found after the last valid entry, if any.
+
+        The next call to `append` records the damage before writing the new entry.
+        """
         self._valid = b""
-        """Valid prefix of the newest file, kept until the file is rewritten. If empty, a new file is started."""
+        """Valid prefix of the newest file, kept until the file is rewritten.
+
+        If the prefix is empty, the next write starts a new file.
+        """
         if self._names:
             self._examine(self._names[-1])
         self._size = len(self._valid)
@@ -107,7 +121,7 @@ class AuditFile:
             self._file.close()
 
     def newest(self, action: AuditAction) -> AuditEntry | None:
-        """Return the newest entry of a kind, or None; invalid lines are skipped."""
+        """Return the newest valid entry for `action`, or None if there is none."""
         mark = b'"action":"%s"' % action.value.encode()
         # Most lines are of another kind: skip them without decoding.
         for name in reversed(self._names):
@@ -120,7 +134,7 @@ class AuditFile:
     # -- reading ----------------------------------------------------------------------------------
 
     def _examine(self, name: str) -> None:
-        """Verify the newest file up to its end, or to the first line that is not valid."""
+        """Verify the newest audit log file, stopping at the first invalid line."""
         data, size = self._read(name), 0
         lines, reason = data.split(b"\n"), "the line is incomplete"
         for line in lines[:-1]:
@@ -167,7 +181,7 @@ class AuditFile:
         return chained
 
     def _begin(self, name: str, content: tuple[bytes, ...]) -> None:
-        """Write a file atomically, and append to it from now on."""
+        """Create a file atomically and make it the target of future appends."""
         path = join(DIRECTORY, name)
         replace_file(self._storage, path, content)
         self.close()
@@ -187,7 +201,7 @@ class AuditFile:
         self._size += len(line)
 
     def _remove_oldest(self, occasion: AuditEntry) -> None:
-        """Record the oldest file with the digest of its last line, then remove it."""
+        """Remove the oldest audit log file after recording its name and final digest."""
         oldest, successor = self._names[:2]
         first = _entry_in(self._read(successor).partition(b"\n")[0])
         # The first entry of the next file holds the digest of the last line in the removed one.

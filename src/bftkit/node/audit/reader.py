@@ -27,7 +27,11 @@ def audit_logs(path: Path) -> list[Path]:
 
 
 def read_log(log: Path) -> Iterator[tuple[str, bytes]]:
-    """Yield each log file's name and content, oldest first. Raises ConfigurationError if a file is unreadable."""
+    """Yield each log file's name and content, oldest first.
+
+    Raises:
+        ConfigurationError: A file cannot be read.
+    """
     for file in [log] if log.is_file() else _files(log):
         try:
             yield file.name, file.read_bytes()
@@ -48,7 +52,10 @@ def owner_of(path: Path) -> str | None:
 
 
 def digests_of(files: Mapping[str, Path]) -> dict[str, str | None]:
-    """Return the SHA-256 digest of each file by its name, or None for a file that cannot be read."""
+    """Return the SHA-256 digest of each file, keyed by name.
+
+    Unreadable files map to None.
+    """
     return {name: _digest_of(path) for name, path in files.items()}
 
 

@@ -15,7 +15,10 @@ class Throttle:
     def __init__(self) -> None:
         self._recorded: OrderedDict[Hashable, int] = OrderedDict()
         self.left_out: int = 0
-        """Number of suppressed events. The caller reports the count in the next entry and resets it."""
+        """Number of events suppressed since the caller last reset this counter.
+
+        The caller includes the count in its next audit entry.
+        """
 
     def allows(self, event: Hashable, now_ms: int) -> bool:
         """Return whether to record an event now."""

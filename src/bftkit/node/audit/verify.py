@@ -24,7 +24,7 @@ class LogVerdict(msgspec.Struct, kw_only=True):
     """Path of the log."""
     ok: bool = True
     problem: str | None = None
-    """The first problem, or None."""
+    """A description of the first problem found, or None if the log is valid."""
     file: str | None = None
     """The file with the first invalid line."""
     line: int | None = None
@@ -34,15 +34,18 @@ class LogVerdict(msgspec.Struct, kw_only=True):
     entries: int = 0
     """Number of valid entries."""
     first: int | None = None
-    """Sequence number of the first entry; greater than 1 if older files were removed."""
+    """Sequence number of the first entry, which is greater than 1 if older files were removed."""
     digest: str | None = None
     """Digest of the last valid entry."""
     unfinished_bytes: int = 0
-    """Length of a torn final line left by a crash. The node replaces the line at its next start."""
+    """Length of a torn final line left by a crash.
+
+    The node replaces the line at its next start.
+    """
 
 
 class History:
-    """The history of a group, from a verified chain of epochs and the logs that were read so far."""
+    """A group's history, assembled from a verified epoch chain and the audit logs read so far."""
 
     def __init__(self) -> None:
         self._anchors: dict[tuple[str, int], tuple[Anchor, str]] = {}
@@ -56,7 +59,13 @@ class History:
             self._note(start_anchor(genesis), CHAIN)
 
     def problem(self, entry: AuditEntry, log: str) -> str | None:
-        """Return how an entry conflicts with the history, or None. A consistent anchor is added to the history."""
+        """Check an audit entry against the known history.
+
+        If the entry's anchor agrees with earlier anchors, the anchor is added to the history.
+
+        Returns:
+            A description of the conflict, or None if there is no conflict.
+        """
         anchor = entry.anchor
         for place in _places(anchor):
             # Without a known anchor the entry is compared with itself, which yields no problem.
@@ -74,7 +83,7 @@ class History:
             self._anchors.setdefault(place, (anchor, source))
 
     def _range_problem(self, anchor: Anchor) -> str | None:
-        """Return why a height is not within its epoch, or None."""
+        """Describe how an anchor's height falls outside its epoch, or return None if the height is in range."""
         begins = [genesis.start.height for genesis in self._chain[anchor.epoch : anchor.epoch + 2]]
         if anchor.height < begins[0]:
             return f"epoch {anchor.epoch} began after height {begins[0]}, and not before height {anchor.height}"
@@ -100,10 +109,14 @@ def _places(anchor: Anchor) -> tuple[tuple[str, int], ...]:
 
 
 def verify_log(log: str, files: Iterable[tuple[str, bytes]], history: History, noted: set[str]) -> LogVerdict:
-    """Verify a log up to its first invalid line. `files` yields each file's name and content, in order.
+    """Verify an audit log, stopping at the first invalid line.
 
-    `noted` holds digests that the user saved earlier. Digests found in the log are removed from the set; any that
-    remain after all logs are verified belong to deleted lines.
+    Args:
+        log: The path to show in the verdict.
+        files: The name and content of each file, oldest first.
+        history: The history to check the entries against.
+        noted: Digests that the user saved earlier. Digests found in the log are removed from the set, so any that
+            remain after all logs are verified belong to deleted lines.
     """
     verdict, chain = LogVerdict(log=log), AuditChain()
     for file, number, line, is_whole in _lines(files):
@@ -130,7 +143,7 @@ def verify_log(log: str, files: Iterable[tuple[str, bytes]], history: History, n
 
 
 def _lines(files: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, int, bytes, bool]]:
-    """Yield each line with its file, its number, and whether it ends with a newline."""
+    """Yield `(file, line_number, line, ends_with_newline)` for each line in the given files."""
     for file, data in files:
         *lines, rest = data.split(b"\n")
         for number, line in enumerate(lines, 1):

@@ -10,7 +10,10 @@ from bftkit.node.audit.entry import AuditAction, AuditEntry, about_log
 from bftkit.node.audit.file import AuditFile
 
 MAX_QUEUED = 1024
-"""Maximum number of queued entries. Additional entries are dropped, and their count is recorded."""
+"""Maximum number of queued entries.
+
+Additional entries are dropped, and their count is recorded.
+"""
 FULL_DISK_RETRY_S = 0.5
 """Pause before the next attempt to write to a full disk."""
 
@@ -20,9 +23,9 @@ class AuditWriter:
 
     def __init__(self, file: AuditFile) -> None:
         self.file = file
-        """The underlying log. Other components must treat it as read-only."""
+        """The underlying audit log, which other components must treat as read-only."""
         self.missed: int = 0
-        """Entries dropped since the last one that was queued."""
+        """Number of entries dropped since an entry was last queued successfully."""
         self._waiting: deque[AuditEntry] = deque()
         self._wake = anyio.Event()
         self._has_failed = False
@@ -33,7 +36,10 @@ class AuditWriter:
         return len(self._waiting)
 
     def put(self, entry: AuditEntry) -> None:
-        """Queue an entry, or drop and count it if the queue is full."""
+        """Queue an entry for writing.
+
+        If the queue is full, the entry is dropped and counted in `missed`.
+        """
         if len(self._waiting) >= MAX_QUEUED:
             self.missed += 1
             return
@@ -44,7 +50,13 @@ class AuditWriter:
         self._wake.set()
 
     async def run(self) -> None:
-        """Write until cancelled; wait while the disk is full. Any other StorageError is raised, and stops the node."""
+        """Write queued entries until cancelled.
+
+        If the disk is full, the write is retried until there is space.
+
+        Raises:
+            StorageError: The disk failed.
+        """
         limiter = anyio.CapacityLimiter(1)
         while True:
             await self._wake.wait()
@@ -57,7 +69,10 @@ class AuditWriter:
                 await anyio.sleep(FULL_DISK_RETRY_S)
 
     def close(self) -> None:
-        """Flush queued entries, unless the disk has failed, and close the file. Call this after `run` has ended."""
+        """Flush the queued entries and close the file.
+
+        Call this method after `run` has ended. Nothing is flushed if the disk has failed.
+        """
         try:
             if not self._has_failed:
                 self._write()

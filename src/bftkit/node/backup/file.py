@@ -40,9 +40,12 @@ from bftkit.protocol.wire.auth import verify
 MAGIC = b"bftback\0"
 VERSION = 3
 MAX_CHUNK_BYTES = 512 * 1024
-"""Maximum chunk size. A chunk and its Merkle path must fit into one frame."""
+"""Maximum size of a backup chunk, chosen so that a chunk and its Merkle path fit into one frame."""
 MIN_CHUNK_BYTES = 64 * 1024
-"""Minimum chunk size. Readers keep a digest per chunk, so tiny chunks could use more memory than the state itself."""
+"""Minimum size of a backup chunk.
+
+Readers keep a digest for each chunk, so tiny chunks could use more memory than the state itself.
+"""
 _LENGTH_BYTES = 8
 _MAX_MANIFEST_BYTES = 1 << 28
 
@@ -51,14 +54,17 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Describes the contents of a backup and carries the signatures that certify them."""
 
     first: Genesis
-    """Genesis of the first epoch of the cluster."""
+    """The genesis of the cluster's first epoch."""
     links: WholeChain
     certificate: CheckpointCertificate
     head: MerkleRoot
     """Merkle root and size of the serialized state."""
     saved_at: Annotated[datetime, msgspec.Meta(tz=True)]
     is_certified: bool = True
-    """False if the state was rebuilt from a single member's log, so that no quorum signed its checkpoint."""
+    """Whether a quorum signed the checkpoint.
+
+    This is false if the state was rebuilt from a single member's log.
+    """
 
     @property
     def checkpoint(self) -> Checkpoint:
@@ -76,7 +82,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return is_stream_of(self.checkpoint, self.head)
 
     def chain_problem(self) -> str | None:
-        """Return why the transitions do not follow from the first genesis, or None."""
+        """Return the reason why the backup's epoch chain is invalid, or None if the chain is valid."""
         problem = self.first.first_epoch_problem()
         if problem is None:
             try:
@@ -86,13 +92,17 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return problem
 
     def snapshot_problem(self) -> str | None:
-        """Return why the snapshot's size or checkpoint certificate is invalid, or None."""
+        """Return the reason why the snapshot's size or certificate is invalid, or None if both are valid."""
         if self.head.size < 1 or not MIN_CHUNK_BYTES <= self.head.chunk_bytes <= MAX_CHUNK_BYTES:
             return "its size is invalid"
         return certification_problem(self.genesis, self.certificate, verify) if self.is_certified else None
 
     def library_state(self, chunks: Iterable[bytes]) -> tuple[ChangeState, SessionTable, LastBlock]:
-        """Return the library's own state from the first chunks; raise StorageError unless it is certified."""
+        """Read the reconfiguration state, the client sessions and the last block from a backup's first chunks.
+
+        Raises:
+            StorageError: The data is malformed or does not match the checkpoint.
+        """
         sessions = SessionTable(self.first.config.limits)
         if self.is_typed:
             library = LibraryRows.from_stream(chunks, self.checkpoint)
@@ -102,14 +112,14 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         try:
             sessions.load(header.sessions)
         except DECODE_ERRORS as error:
-            raise StorageError(f"its client sessions cannot be decoded: {error}") from error
+            raise StorageError(f"the client sessions cannot be decoded: {error}") from error
         found = header.height, sessions_root_of(sessions, header.changes, header.last_block)
         if found != (self.checkpoint.height, self.checkpoint.sessions_root):
-            raise StorageError("its height or its client sessions differ from the certified ones")
+            raise StorageError(f"the height ({header.height}) or client sessions do not match the certified checkpoint")
         return header.changes, sessions, header.last_block
 
     def encode(self) -> bytes:
-        """Return the file header: everything that precedes the state."""
+        """Encode the backup file's header, which precedes the state."""
         data = canonical(self)
         return encode_preamble(MAGIC, VERSION) + len(data).to_bytes(_LENGTH_BYTES, "big") + data + sha256(data).digest()
 
@@ -150,7 +160,7 @@ class BackupFile:
     def start_block(self, height: int, *, reset_time: bool) -> LastBlock:
         """Return the backup's last block, renumbered to the starting height of the restored cluster.
 
-        With `reset_time`, its time is no later than the moment at which the backup was saved.
+        If `reset_time` is true, the block's time is capped at the time when the backup was saved.
         """
         header = self._last_block.header
         time_ms = min(header.time_ms, milliseconds_of(self.manifest.saved_at)) if reset_time else header.time_ms
@@ -164,12 +174,15 @@ class BackupFile:
         return library._replace(height=last_block.header.height, changes=changes, last_block=last_block).sessions_root()
 
     def schema(self) -> Schema | None:
-        """Return the active schema, or None if the application is not typed. This reads the whole file."""
+        """Return the active schema, or None if the application is not typed.
+
+        This reads the whole file.
+        """
         data = row_in_stream(self.chunks(), SCHEMA_ROW) if self.manifest.is_typed else None
         return None if data is None else decode_schema(data)
 
     def _read_manifest(self) -> tuple[BackupManifest, int]:
-        """Return the manifest, and the offset of the state."""
+        """Return the manifest and the file offset at which the state begins."""
         with self.path.open("rb") as file:
             size, preamble = os.fstat(file.fileno()).st_size, file.read(PREAMBLE_BYTES)
             if not check_preamble(preamble, MAGIC, VERSION, str(self.path)):
@@ -192,9 +205,12 @@ class BackupFile:
         return manifest, state_at
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the state in chunks. Raises ConfigurationError after the last chunk if any chunk is damaged.
+        """Yield the state in chunks.
 
-        The reader of a typed state verifies each node itself.
+        The chunks of a typed state are not checked here, because their reader verifies each tree node.
+
+        Raises:
+            ConfigurationError: A chunk is damaged. This is detected only after the last chunk has been yielded.
         """
         head, digests = self.manifest.head, list[bytes]()
         with self.path.open("rb") as file:

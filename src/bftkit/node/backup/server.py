@@ -33,7 +33,7 @@ from bftkit.protocol.wire.codec import Codec
 from bftkit.replication.replica.inputs import SnapshotFetched, SnapshotWanted
 
 BACKUP_KIND = "backup"
-"""Statement kind that an operator signs."""
+"""The kind of statement that an operator signs to authorize a backup."""
 _DOWNLOADS_KEPT = 16
 
 
@@ -43,7 +43,10 @@ def _permission_bytes(first: Genesis, asker: bytes) -> bytes:
 
 
 def signed_snapshot_request(first: Genesis, asker: bytes, key: PrivateKey) -> GetSnapshot:
-    """Return a request for the current snapshots; `asker` is the public key of the client that sends it."""
+    """Build a request for a node's snapshot list, signed with an operator's key.
+
+    `asker` is the public key of the client that will send the request.
+    """
     return GetSnapshot(key.public_key, key.sign(_permission_bytes(first, asker)))
 
 
@@ -53,7 +56,7 @@ class SnapshotList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     snapshots: Annotated[tuple[tuple[CheckpointCertificate, MerkleRoot], ...], Meta(max_length=2)]
     """Certificate and Merkle root of each snapshot, newest first."""
     positions_missing: Number
-    """Positions that must be decided before the checkpoint at which the node takes the requested snapshot."""
+    """Number of log positions that must still be decided before the node takes the requested snapshot."""
 
 
 SNAPSHOT_LISTS: Codec[SnapshotList] = Codec(SnapshotList)
@@ -72,10 +75,12 @@ class BackupServer:
         self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
         """Client, operator and height of recent downloads that are already in the audit log."""
         self.served_at: datetime | None = None
-        """When the node last served the final chunk of a snapshot; None if it has not since startup."""
+        """The time at which the node last served a snapshot's final chunk, or None if no backup has finished."""
 
     async def answer(self, request: GetSnapshot, asker: ClientConnection | None) -> bytes:
-        """Return the encoded response. `asker` is None for in-process requests, which need no signature.
+        """Return the encoded response to a snapshot request.
+
+        `asker` is None for in-process requests, which need no signature.
 
         Raises:
             Rejected: the request lacks a valid operator signature, or the chunk is unavailable.
@@ -95,7 +100,11 @@ class BackupServer:
         return BACKUP_CHUNKS.encode(await self._chunk(request.height, request.chunk))
 
     def _authority_problem(self, request: GetSnapshot, asker: bytes) -> str:
-        """Return why a request is not authorized by a current operator, or an empty string."""
+        """Check that a current operator signed the request.
+
+        Returns:
+            The reason for refusing the request, or an empty string if the request is authorized.
+        """
         if request.operator not in self._driver.replica.settings.genesis.config.operators.keys:
             return "only operators of the group may fetch its state"
         is_valid = verify(request.operator, _permission_bytes(self._first, asker), request.signature)
@@ -120,9 +129,9 @@ class BackupServer:
             try:
                 chunk = await anyio.to_thread.run_sync(self._state.serve, height, number)
             except StorageError as error:
-                raise Rejected(f"the snapshot cannot be read: {error}") from error
+                raise Rejected(f"chunk {number} of the snapshot cannot be read: {error}") from error
         if head is None or chunk is None:
-            raise Rejected(f"the snapshot at height {height} was replaced or is damaged")
+            raise Rejected(f"the snapshot at height {height} was replaced or is damaged: start the backup again")
         if number == head.chunks - 1:
             self.served_at = self._clock.wall_time()
         return chunk

@@ -1,4 +1,7 @@
-"""Bootstrap a member of a restored cluster: verify the backup against the genesis and install it as a snapshot."""
+"""Bootstrap a member of a restored cluster from a backup.
+
+The backup is verified against the genesis and then installed as a snapshot.
+"""
 
 from pathlib import Path
 

@@ -1,1 +1,4 @@
-"""Failpoints: named locations where tests inject faults into a running node. Start with `failpoints.py`."""
+"""Failpoints: named locations where tests inject faults into a running node.
+
+Start with `failpoints.py`.
+"""

@@ -31,11 +31,17 @@ VARIABLE = "BFTKIT_FAILPOINT"
 MAX_SLEEP_MS = 600_000
 
 Hit = Callable[[str], None]
-"""Called with the name of a failpoint when the node reaches it. It may raise, or never return."""
+"""A callback that receives the name of each failpoint that the node reaches.
+
+The callback may raise an exception or never return.
+"""
 
 
 def ignore_hit(name: str) -> None:
-    """Do nothing: no failpoint is armed."""
+    """Ignore a failpoint hit.
+
+    This is the default callback when no failpoint is armed.
+    """
 
 
 # -- actions ----------------------------------------------------------------------------------------
@@ -47,19 +53,22 @@ class Action(Enum):
     KILL = "kill"
     """Kill the process, as `kill -9` does."""
     EXIT = "exit"
-    """`exit=CODE`: exit immediately with this code, without any cleanup."""
+    """Exit immediately with the given code, without any cleanup (`exit=CODE`)."""
     ERROR = "error"
     """Raise StorageError to simulate a disk failure."""
     FULL = "full"
-    """Raise StorageFull to simulate a full disk. Valid only before a step that needs disk space."""
+    """Raise StorageFull to simulate a full disk.
+
+    This action is valid only before a step that needs disk space.
+    """
     SLEEP = "sleep"
-    """`sleep=MS`: block the thread for MS milliseconds."""
+    """Block the thread for the given number of milliseconds (`sleep=MS`)."""
     STOP = "stop"
     """Stop the process until it receives SIGCONT."""
 
 
 _NUMBERS = {Action.EXIT: ("a code", 255), Action.SLEEP: ("milliseconds", MAX_SLEEP_MS)}
-"""Description and maximum value of the argument, for actions that take one."""
+"""The description and maximum value of each action's numeric argument."""
 
 
 class Armed(msgspec.Struct, frozen=True):
@@ -70,7 +79,7 @@ class Armed(msgspec.Struct, frozen=True):
     number: int = 0
     """The action's argument: an exit code, or a duration in milliseconds."""
     first: int = 1
-    """The first hit that triggers the action, starting at 1."""
+    """The number of the first hit that triggers the action, counting from 1."""
     again: bool = True
     """Whether later hits also trigger the action."""
     chance: float = 1.0
@@ -95,7 +104,10 @@ def act_on_process(armed: Armed) -> None:
 
 
 class Failpoints:
-    """The armed failpoints and their hit counts. `hit` is thread-safe."""
+    """The armed failpoints and their hit counts.
+
+    The `hit` method is thread-safe.
+    """
 
     def __init__(self, armed: Iterable[Armed], *, seed: int = 0, act: Act = act_on_process) -> None:
         """Arm the given failpoints.
@@ -109,10 +121,10 @@ class Failpoints:
         for each in armed:
             known = failpoint(each.name)
             if each.name in self._armed:
-                raise ConfigurationError(f"the failpoint {each.name} is armed twice")
+                raise ConfigurationError(f"the failpoint {each.name} is armed twice: remove one of the entries")
             if each.action is Action.FULL and not known.may_be_full:
                 raise ConfigurationError(
-                    f"the failpoint {each.name} does not support full: the step after it needs no space"
+                    f"the failpoint {each.name} does not support the action 'full': the next step needs no space"
                 )
             self._armed[each.name] = each
         self._hits = dict.fromkeys(self._armed, 0)
@@ -128,7 +140,7 @@ class Failpoints:
         return tuple(self._armed.values())
 
     def hit(self, name: str) -> None:
-        """Perform the action of a failpoint if it is armed and its condition is met. This method is a `Hit`."""
+        """Perform the action for the failpoint `name` if the failpoint is armed and its trigger condition is met."""
         armed = self._armed.get(name)
         if armed is None or not self._is_due(armed):
             return
@@ -155,7 +167,11 @@ _ENTRY = re.compile(
 
 
 def parse_failpoints(text: str, *, act: Act = act_on_process) -> Failpoints:
-    """Parse a string in the format of `BFTKIT_FAILPOINT`. Raises ConfigurationError if it is invalid."""
+    """Parse a string in the format of `BFTKIT_FAILPOINT`.
+
+    Raises:
+        ConfigurationError: The string is invalid.
+    """
     armed, seed = [], 0
     for entry in filter(None, map(str.strip, text.split(";"))):
         key, _, value = entry.partition("=")

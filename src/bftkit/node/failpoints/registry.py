@@ -1,7 +1,7 @@
-"""The names of all failpoints: places in the code at which a test can kill, stop, delay or fail a node.
+"""The registry of failpoints, which are places where a test can kill, suspend, delay or fail a node.
 
-Users arm these names in their own tests, so a renamed one needs a line in the changelog. The documentation's
-list is generated from this registry.
+Renaming a failpoint requires a changelog entry, because users refer to these names in their own tests. The list in the
+documentation is generated from this registry.
 """
 
 import re
@@ -19,7 +19,7 @@ class Failpoint(msgspec.Struct, frozen=True):
     sentence: str
     """Description of the node's state when it reaches the failpoint."""
     may_be_full: bool = False
-    """Whether the next step needs space on the disk, and may fail for lack of it."""
+    """Whether the step after the failpoint can fail because the disk is full."""
 
 
 _NAME = re.compile(r"[a-z_]+\.[a-z_]+")
@@ -27,7 +27,11 @@ _registry: dict[str, Failpoint] = {}
 
 
 def register(name: str, sentence: str, *, may_be_full: bool = False) -> str:
-    """Register a failpoint and return its name. Raises ConfigurationError if the name is taken or malformed."""
+    """Register a failpoint and return its name.
+
+    Raises:
+        ConfigurationError: The name is malformed or already registered.
+    """
     if not _NAME.fullmatch(name):
         raise ConfigurationError(f"invalid failpoint name {name!r}: expected the form component.event")
     if name in _registry:
@@ -37,12 +41,16 @@ def register(name: str, sentence: str, *, may_be_full: bool = False) -> str:
 
 
 def registered() -> tuple[Failpoint, ...]:
-    """Return all failpoints, in the order of their registration."""
+    """Return all failpoints in registration order."""
     return tuple(_registry.values())
 
 
 def failpoint(name: str) -> Failpoint:
-    """Look up a failpoint by name. Raises ConfigurationError if it is unknown."""
+    """Look up a failpoint by name.
+
+    Raises:
+        ConfigurationError: No failpoint has this name.
+    """
     if name not in _registry:
         close = get_close_matches(name, _registry, n=1)
         hint = f"; did you mean {close[0]}?" if close else ""

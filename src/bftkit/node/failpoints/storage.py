@@ -1,7 +1,8 @@
-"""Failpoints before and after disk operations, derived from the operation and the path of a `Storage` call.
+"""Failpoints before and after disk operations.
 
-`bftkit.host.storage` has no code for them. If a failpoint is armed, the node wraps its storage in a `FailpointStorage`.
-The simulated disk calls `StorageFailpoints` from its hooks.
+Each failpoint name is derived from the operation and path of a `Storage` call, so `bftkit.host.storage` needs no
+failpoint code. If a failpoint is armed, the node wraps its storage in a `FailpointStorage`. The simulated disk calls
+`StorageFailpoints` from its hooks.
 """
 
 import builtins
@@ -35,7 +36,7 @@ _WORDS = {
 
 
 def _names(moment: str) -> dict[tuple[str, str], str]:
-    """Return the names of the failpoints "before" or "after" an operation, by kind of file and operation."""
+    """Return the failpoint names for `moment` ("before" or "after"), keyed by file kind and operation."""
     kinds = (_WAL, _SEGMENT, _MARK, _SNAPSHOT, _DIRECTORY, _AUDIT, _DATABASE)
     named = {(kind, operation): f"{kind}.{moment}_{word}" for kind in kinds for operation, word in _WORDS.items()}
     named[_DIRECTORY, "sync_directory"] = f"{_DIRECTORY}.{moment}_fsync"
@@ -47,21 +48,27 @@ _BEFORE, _AFTER = _names("before"), _names("after")
 
 
 class StorageFailpoints:
-    """Hits the failpoints of disk operations. Call `before` and `after` for each operation, in order."""
+    """Triggers the failpoints around disk operations.
+
+    Call `before` and `after` for each operation, in order.
+    """
 
     def __init__(self, hit: Hit) -> None:
         self._hit = hit
         self._changed: dict[str, str] = {}
-        """Per directory, the kind of file last created, renamed or removed. It selects the next sync's failpoint."""
+        """The kind of file that was last created, renamed or removed in each directory.
+
+        This kind determines which failpoint the next directory sync triggers.
+        """
 
     def before(self, operation: str, path: str) -> None:
-        """Hit the failpoint before an operation, if it has one."""
+        """Trigger the failpoint that precedes a disk operation, if such a failpoint exists."""
         name = _BEFORE.get((self._kind(operation, path), operation))
         if name is not None:
             self._hit(name)
 
     def after(self, operation: str, path: str) -> None:
-        """Hit the failpoint after a successful operation, if it has one."""
+        """Trigger the failpoint that follows a successful disk operation, if such a failpoint exists."""
         kind = self._kind(operation, path)
         if operation in ("rename", "remove", "make_directory"):
             self._changed[parent(path)] = kind
@@ -78,7 +85,10 @@ class StorageFailpoints:
 
 
 def _kind_of_file(path: str, *, changing: bool) -> str:
-    """Return the kind of a file. Appends to a segment are "wal"; its creation and removal are "segment"."""
+    """Classify a file to determine the prefix of its failpoint names.
+
+    A log segment counts as "wal" when it is appended to, and as "segment" when it is created or removed.
+    """
     name = path.rpartition("/")[2]
     whole = name.removesuffix(TEMPORARY_SUFFIX)  # a temporary file is of the same kind as the one that it becomes
     if whole.startswith(f"{MARK_NAME}."):
@@ -95,7 +105,7 @@ def _kind_of_file(path: str, *, changing: bool) -> str:
 
 
 class FailpointStorage:
-    """A storage that hits failpoints before and after each operation."""
+    """A storage wrapper that triggers failpoints before and after each operation."""
 
     def __init__(self, storage: Storage, hit: Hit) -> None:
         self.storage = storage
@@ -104,10 +114,14 @@ class FailpointStorage:
         self._poisoned: set[str] = set()
 
     def open_append(self, path: str) -> AppendFile:
-        """Open a file for appending. Raises StorageError if a sync failure was injected for the file earlier."""
+        """Open a file for appending.
+
+        Raises:
+            StorageError: A sync failure was previously injected for this file.
+        """
         # The wrapped storage would open the file, as it knows nothing of the injected error.
         if path in self._poisoned:
-            raise StorageError(f"cannot open {path!r}: an earlier sync of it failed", path)
+            raise StorageError(f"cannot open {path!r}: an earlier sync of this file failed", path)
         return _FailpointFile(self.storage.open_append(path), path, self._points, self._poisoned)
 
     def read(self, path: str, offset: int, length: int) -> bytes:
@@ -128,7 +142,7 @@ class FailpointStorage:
         return self.storage.exists(path)
 
     def rename(self, source: str, destination: str) -> None:
-        """Rename a file, replacing a file that has the new name."""
+        """Rename a file, overwriting `destination` if it exists."""
         self._points.before("rename", source)
         self.storage.rename(source, destination)
         # Another file has this name now.
@@ -143,7 +157,7 @@ class FailpointStorage:
         self._points.after("remove", path)
 
     def make_directory(self, path: str) -> None:
-        """Create a directory unless it exists."""
+        """Create a directory if it does not already exist."""
         self._points.before("make_directory", path)
         self.storage.make_directory(path)
         self._points.after("make_directory", path)
@@ -174,7 +188,7 @@ class FailpointStorage:
 
 
 class _FailpointDatabase:
-    """An open database of a `FailpointStorage`."""
+    """A database wrapper that triggers failpoints on reads, commits and syncs."""
 
     def __init__(self, database: Database, path: str, points: StorageFailpoints) -> None:
         self._database = database
@@ -185,12 +199,12 @@ class _FailpointDatabase:
         self.close = database.close
 
     def blob(self, number: int) -> bytes | None:
-        """Return a blob, or None."""
+        """Return the blob with the given number, or None if there is no such blob."""
         self._points.before("read", self._path)
         return self._database.blob(number)
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
-        """Store and remove blobs, and commit."""
+        """Store `blobs` and delete the blobs in `removed` in a single transaction."""
         self._points.before("write", self._path)
         self._database.commit(blobs, removed)
         self._points.after("write", self._path)
@@ -203,7 +217,10 @@ class _FailpointDatabase:
 
 
 class _FailpointFile:
-    """An open file in a `FailpointStorage`. Like any `AppendFile`, it is unusable after a failed sync."""
+    """A file wrapper that triggers failpoints on writes and syncs.
+
+    Like any `AppendFile`, the file is unusable after a failed sync.
+    """
 
     def __init__(self, file: AppendFile, path: str, points: StorageFailpoints, poisoned: set[str]) -> None:
         self._file = file
@@ -243,4 +260,4 @@ class _FailpointFile:
 
     def _check(self) -> None:
         if self._poisoned:
-            raise StorageError(f"cannot use {self._path!r}: an earlier sync of it failed", self._path)
+            raise StorageError(f"cannot use {self._path!r}: an earlier sync of this file failed", self._path)

@@ -1,4 +1,4 @@
-"""Administrative requests to one node: status, explanation, reads, proofs, changes, backups."""
+"""Handle a node's admin requests, such as status queries, reads, proofs, reconfigurations and backups."""
 
 import weakref
 from collections.abc import Awaitable, Callable
@@ -51,7 +51,15 @@ HistoryOperation = (
 async def serve_history(
     operation: HistoryOperation, waiter: Waiter, blocks: BlockServer, watches: Watches, prover: Prover
 ) -> bytes | None:
-    """Return the response body, or None if the waiter receives it later. Raises Rejected or NotReady."""
+    """Serve a request for blocks, a watch or a proof.
+
+    Returns:
+        The response body, or None if the response is delivered through `waiter`.
+
+    Raises:
+        Rejected: The request is invalid.
+        NotReady: The node cannot serve the request yet.
+    """
     match operation:
         case admin_messages.AwaitChange():
             waiter.weight += len(operation.query) // 1024
@@ -68,7 +76,11 @@ async def serve_history(
 
 
 async def respond(number: int, reply: Reply, work: Awaitable[bytes | None], height: Callable[[], int]) -> None:
-    """Reply with the body that `work` returns, if any, or with a refusal if it raises."""
+    """Await `work` and send the result as an admin response.
+
+    No response is sent if the result is None. If `work` raises NotReady, Rejected or MalformedMessage, a refusal is
+    sent instead.
+    """
     try:
         if (body := await work) is not None:
             reply(admin_messages.AdminResponse(number, body, height()))
@@ -79,13 +91,15 @@ async def respond(number: int, reply: Reply, work: Awaitable[bytes | None], heig
 
 
 class AdminHandler:
-    """Answers the administrative requests to one node."""
+    """Answers the admin requests that a node receives."""
 
     def __init__(self, node: NodeView) -> None:
         self._node = node
 
     async def take(self, ask: admin_messages.AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
-        """Handle an authorized request. `asker` is the client's connection, or None for the embedding program.
+        """Handle an authorized request.
+
+        `asker` is the client's connection, or None for the embedding program.
 
         The reply to a read or subscription may be sent after this method returns.
         """
@@ -103,7 +117,10 @@ class AdminHandler:
     def read(
         self, number: int, operation: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None
     ) -> None:
-        """Start a read. `asker` is the client's connection, or None for the embedding program."""
+        """Start a query whose result will be passed to `reply`.
+
+        `asker` is the client's connection, or None for the embedding program.
+        """
         node, query, client = self._node, operation.query, b"" if asker is None else asker.holder
         limits, problem = node.replica.settings.limits, None
         if isinstance(operation, admin_messages.LinearizableQuery):
@@ -129,7 +146,15 @@ class AdminHandler:
         asker: ClientConnection | None,
         height: int,
     ) -> bytes | None:
-        """Return the response body, or None if the waiter receives it later. Raises Rejected or NotReady."""
+        """Perform an admin operation on this member.
+
+        Returns:
+            The response body, or None if the response is delivered through `waiter`.
+
+        Raises:
+            Rejected: The request is invalid.
+            NotReady: The node cannot serve the request yet.
+        """
         node = self._node
         if node.member.requests.closed and not isinstance(operation, _ALWAYS_SERVED):
             raise NotReady(node.member.requests.closed)
@@ -137,7 +162,9 @@ class AdminHandler:
             if node.apply_loop.is_replaying:
                 raise NotReady(REPLAYING)
             if len(operation.query) > node.replica.settings.limits.max_command_bytes:
-                raise NotReady("the query exceeds max_command_bytes in this member's epoch")
+                raise NotReady(
+                    f"the {len(operation.query)}-byte query exceeds max_command_bytes in this member's epoch"
+                )
         if isinstance(operation, HistoryOperation):
             return await serve_history(operation, waiter, node.blocks, node.watches, node.prover)
         match operation:
@@ -180,7 +207,10 @@ def _with_named_leader(node: NodeView) -> EngineStatus:
 
 
 async def _roots_unless_stalled(node: NodeView) -> tuple[int, bytes, bytes]:
-    """Return the state's height and roots. The roots are empty if a stall prevents computing them."""
+    """Return the state's height and roots.
+
+    If the node stalls before the roots have been computed, empty roots are returned.
+    """
 
     async def give_up_when_stalled() -> None:
         await anyio.sleep(CHECK_S)

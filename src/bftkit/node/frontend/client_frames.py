@@ -1,4 +1,7 @@
-"""Dispatch client frames: commands go to the member, and admin requests go to the admin handler."""
+"""Dispatch the frames received from clients.
+
+Commands go to the member, and admin requests go to the admin handler.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -16,14 +19,14 @@ from bftkit.replication.member.requests import ClientRequests
 from bftkit.replication.replica.outputs import SendConfirmation
 
 Reply = Callable[[AdminResponse], None]
-"""Called with the response to one request, now or later."""
+"""A callback that receives the response to an admin request."""
 
 
 class Administration(Protocol):
-    """Answers the administrative requests of clients."""
+    """The interface for answering admin requests from clients."""
 
     def read(self, number: int, query: AnyQuery, reply: Reply, asker: ClientConnection) -> None:
-        """Begin a read."""
+        """Start a query whose result will be passed to `reply`."""
         ...
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection) -> None:
@@ -32,7 +35,7 @@ class Administration(Protocol):
 
 
 class ClientFrames:
-    """Dispatches the requests of remote clients and of the in-process client. Implements `ClientHandler`."""
+    """A `ClientHandler` that dispatches requests from remote clients and the in-process client."""
 
     def __init__(
         self,
@@ -42,14 +45,20 @@ class ClientFrames:
         start_task: Callable[..., None],
         traces: MemberTraces | None,
     ) -> None:
-        """Initialize the dispatcher. `wake` schedules a turn; `start_task` spawns a task in the node's task group."""
+        """Initialize the dispatcher.
+
+        `wake` schedules the member to process its inputs, and `start_task` spawns a task in the node's task group.
+        """
         self.requests = requests
         self._traces = traces
         self._wake = wake
         self._admin = admin
         self._start_task = start_task
         self._pauses = Counter[Any]()
-        """Number of outstanding pauses per connection. Reading resumes when it drops to zero."""
+        """Number of outstanding pause requests for each connection.
+
+        Reading resumes when the count drops to zero.
+        """
         self.connect: Callable[[Connection], None] = requests.connect
 
     def performers(self) -> dict[type[Any], Callable[[Any], None]]:
@@ -62,23 +71,30 @@ class ClientFrames:
         }
 
     def disconnect(self, connection: Connection) -> None:
-        """Forget a connection that has ended."""
+        """Discard the state kept for a closed connection."""
         self.requests.disconnect(connection)
         self._pauses.pop(connection, None)
 
     def take(self, connection: Connection, requests: Sequence[bytes | memoryview]) -> None:
-        """Queue encoded requests for the member's next turn."""
+        """Queue encoded client requests for the member to process."""
         self.requests.receive(connection, requests)
         self._wake()
 
     def take_notes(self, connection: Connection, notes: Sequence[bytes | memoryview]) -> None:
-        """Record the trace contexts of queued or upcoming requests. They are dropped if tracing is disabled."""
+        """Record the trace contexts of queued or upcoming requests.
+
+        The contexts are dropped if tracing is disabled.
+        """
         if self._traces is not None:
             for note in notes:
                 self._traces.on_client_note(connection, note)
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
-        """Handle frames received from a client. If this raises WireError, the caller closes the connection."""
+        """Handle frames received from a client.
+
+        Raises:
+            WireError: A frame is malformed. The caller must close the connection.
+        """
         if connection.is_backlogged:
             self._pause(connection, is_paused=True)
             self._start_task(self._answer, connection, [])
@@ -103,7 +119,10 @@ class ClientFrames:
             self._start_task(self._answer, connection, asks)
 
     async def _answer(self, connection: ClientConnection, asks: list[AdminRequest]) -> None:
-        """Answer requests in order, no faster than the client reads, then release one pause on the connection."""
+        """Answer admin requests in order, no faster than the client reads the responses.
+
+        Afterwards, the pause that the caller placed on the connection is released.
+        """
         await connection.wait_for_reader()
         for ask in asks:
             await self._admin.take_admin(ask, partial(_reply, connection), connection)

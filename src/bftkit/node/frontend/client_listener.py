@@ -1,4 +1,7 @@
-"""The port that clients and operators connect to. Each connection has its own bounded outbox."""
+"""The port that clients and operators connect to.
+
+Each connection has its own bounded outbox.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -27,15 +30,27 @@ from bftkit.protocol.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 CLIENT_ROLES: Final = frozenset({"client", "admin", "observer"})
 """Certificate roles that may connect to the client port."""
 MAX_OPERATOR_CONNECTIONS: Final = 64
-"""Maximum number of connections per operator. These do not count towards the client limit."""
+"""Maximum number of connections per operator.
+
+Operator connections do not count towards the client limit.
+"""
 MAX_OBSERVER_CONNECTIONS: Final = 4
-"""Maximum number of connections per observer. An observer may reconnect before its old connection has closed."""
+"""Maximum number of connections per observer.
+
+Several are allowed because an observer may reconnect before its old connection has closed.
+"""
 CLIENT_BACKLOG_BYTES: Final = 16 * 1024 * 1024
 """Outbox size at which the node stops reading a client's requests."""
 CLIENT_UNREAD_BYTES: Final = 64 * 1024 * 1024
-"""Outbox size at which the node drops replies to a client. The client then retries those requests."""
+"""Outbox size at which the node drops replies to a client.
+
+The client retries the requests whose replies were dropped.
+"""
 CLIENT_OUTBOX_BYTES: Final = 1024 * 1024 * 1024
-"""Default capacity of a client's outbox. It exceeds `CLIENT_UNREAD_BYTES` plus the largest possible reply."""
+"""Default capacity of a client's outbox.
+
+The capacity exceeds `CLIENT_UNREAD_BYTES` plus the largest possible reply.
+"""
 
 _SENDER_ROLES: Final = {
     "client": SenderRole.CLIENT,
@@ -46,7 +61,10 @@ _SENDER_ROLES: Final = {
 
 
 class ClientConnection:
-    """One connection of a client or operator, compared by identity: a client may have several."""
+    """A connection from a client or operator.
+
+    Instances are compared by identity because one client may have several connections.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -63,15 +81,25 @@ class ClientConnection:
     def __init__(self, connection: FramedConnection) -> None:
         self._connection = connection
         self.role: str = connection.peer.role
-        """"client", "admin" or "observer"; "peer" for a member that an observer has dialled."""
+        """The role of the remote side.
+
+        The role is "client", "admin" or "observer" for incoming connections, and "peer" for a member that an observer
+        has dialled.
+        """
         self.name: str = connection.peer.name
-        """The name in the client's certificate. Without TLS, the name is unverified."""
+        """The name in the client's certificate.
+
+        Without TLS, the name is unverified.
+        """
         self.holder: bytes = self.name.encode()
-        """`name` as bytes, which is how the member identifies the client."""
+        """The client's name as bytes, which the member uses to identify the client."""
         self.certificate_digest: bytes = connection.peer.certificate_digest
-        """SHA-256 of the certificate's signed part; empty on an insecure port."""
+        """SHA-256 of the certificate's signed part, or empty on an insecure port."""
         self.sender_role: SenderRole = _SENDER_ROLES[self.role]
-        """The role used for authorization. Without TLS, a client is only a reader, since it could claim any role."""
+        """The role used for authorization.
+
+        Without TLS, a client gets read-only access because its claimed role cannot be verified.
+        """
         if self.role == "client" and (connection.peer.is_reader or not self.certificate_digest):
             self.sender_role = SenderRole.READER
         self.public_key: bytes = connection.peer.public_key
@@ -81,7 +109,7 @@ class ClientConnection:
 
     @property
     def reason(self) -> str | None:
-        """Why the connection has ended; None while it is open."""
+        """The reason why the connection was closed, or None if it is still open."""
         return self._connection.reason
 
     @property
@@ -90,7 +118,9 @@ class ClientConnection:
         return self._connection.outbox.waiting_bytes >= CLIENT_BACKLOG_BYTES
 
     def authorized_requests(self, frames: Iterable[Frame]) -> Iterator[AdminRequest]:
-        """Decode ADMIN frames; yield the requests that this role may send, and refuse the others.
+        """Decode ADMIN frames and yield the requests that this connection's role may send.
+
+        Unauthorized requests are answered with a refusal.
 
         Raises:
             MalformedMessage: a frame does not hold a request.
@@ -104,13 +134,19 @@ class ClientConnection:
                 self.send([reply_frame(FrameType.ADMIN_REPLY, refusal)])
 
     async def wait_for_reader(self) -> None:
-        """Wait until the client is not backlogged. The connection ends if it reads nothing for `write_timeout_ms`."""
+        """Wait until the client's unread replies fall below the backlog limit.
+
+        The connection is closed if the client reads nothing for `write_timeout_ms`.
+        """
         await self._connection.wait_until_below(CLIENT_BACKLOG_BYTES)
 
     def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Queue replies without blocking. Return False if any reply was dropped because the outbox is too full.
+        """Queue replies without blocking.
 
         Each buffer holds one complete message with its header and must not be modified afterwards.
+
+        Returns:
+            False if any reply was dropped because the outbox is too full, and True otherwise.
         """
         connection = self._connection
         if connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and sum(map(len, buffers)) <= PIECE_PAYLOAD_BYTES:
@@ -118,7 +154,11 @@ class ClientConnection:
         return all(connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and self.notify(each) for each in buffers)
 
     def notify(self, message: bytes | memoryview) -> bool:
-        """Queue a message regardless of the client's backlog. Return False if the connection is closed."""
+        """Queue a message regardless of the client's backlog.
+
+        Returns:
+            True if the message was queued, or False if the connection is closed.
+        """
         # Queue each piece separately, so that the event loop can do other work between writes.
         return all(self._connection.send(piece, CLIENTS) for piece in pieces_of(message)) or self._give_up()
 
@@ -127,25 +167,35 @@ class ClientConnection:
         return False
 
     def pause_reading(self) -> None:
-        """Stop delivering frames from this connection until `resume_reading` is called. Idempotent."""
+        """Stop delivering frames from this connection until `resume_reading` is called.
+
+        Pausing a connection that is already paused has no effect.
+        """
         self._connection.pause_reading()
 
     def resume_reading(self) -> None:
-        """Resume delivering frames if paused. No frames are delivered during this call."""
+        """Resume delivering frames if paused.
+
+        No frames are delivered during this call.
+        """
         self._connection.resume_reading()
 
     def close(self, reason: str, key: str = "") -> None:
-        """End the connection and send the client the reason; unsent frames are lost."""
+        """Send the client a reason and close the connection.
+
+        Any frames that have not been sent yet are discarded.
+        """
         self._connection.close(reason, tell=True, key=key)
 
 
 class ClientHandler(Protocol):
-    """Receives the frames of all clients."""
+    """The interface that receives connection events and frames from the client listener."""
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame], /) -> None:
-        """Handle frames, in the order in which the client sent them; the event loop may call this outside any task.
+        """Handle frames in the order in which the client sent them.
 
-        The port closes the connection on a `WireError`; `ClientListener.run` raises any other error.
+        The event loop may call this method outside any task. If the method raises `WireError`, the listener closes the
+        connection. Any other error propagates from `ClientListener.run`.
         """
         ...
 
@@ -154,12 +204,15 @@ class ClientHandler(Protocol):
         ...
 
     def disconnect(self, connection: ClientConnection, /) -> None:
-        """Handle the end of a connection; called once after every `connect`."""
+        """Handle a closed connection.
+
+        This method is called exactly once for each call to `connect`.
+        """
         ...
 
 
 class ClientListener:
-    """Accepts connections of clients and operators."""
+    """Accepts connections from clients and operators."""
 
     def __init__(
         self,
@@ -173,13 +226,15 @@ class ClientListener:
         max_connections: int = MAX_CLIENTS,
         clock: Clock | None = None,
     ) -> None:
-        """Initialize a listener for a "host:port" address. `hello` identifies this replica in handshakes.
+        """Initialize a listener for a "host:port" address.
+
+        `hello` identifies this replica in handshakes.
 
         Without `credentials`, TLS is disabled and client names are not verified; this is meant for tests and the
         `insecure` setting. New clients receive the address records in `addresses`.
         """
         self.refusals: Refusals = Refusals()
-        """The latest refused connections."""
+        """The most recently refused connections."""
         self.connections: list[ClientConnection] = []
         """The open connections."""
         tuning = tuning or NetworkTuning(outbox_bytes=CLIENT_OUTBOX_BYTES)
@@ -197,12 +252,18 @@ class ClientListener:
 
     @property
     def address(self) -> str:
-        """The listening address as "host:port". Port 0 is replaced by the assigned port once the socket is bound."""
+        """The listening address as "host:port".
+
+        Port 0 is replaced by the assigned port once the socket is bound.
+        """
         return self._listener.address
 
     @property
     def is_open(self) -> bool:
-        """Whether the port is listening. False while its host name or address is not yet available."""
+        """Whether the port is listening.
+
+        This is false until the configured host name or address becomes available.
+        """
         return self._listener.is_open
 
     @property
@@ -218,7 +279,10 @@ class ClientListener:
         *,
         task_status: TaskStatus[None] = TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled; calls `task_status.started()` once clients can connect.
+        """Accept and serve connections until cancelled.
+
+        The task reports that it has started once clients can connect. Connections from observers go to the `observers`
+        handler, or are refused if that handler is None.
 
         `observers` handles the connections of observers; without it they are refused.
 
@@ -237,7 +301,10 @@ class ClientListener:
                 connection.notify(frame)
 
     def announce(self, news: AdminResponse) -> None:
-        """Broadcast a notification and repeat it to each new client, until another with the same ID replaces it."""
+        """Broadcast a notification to current and future clients.
+
+        New clients receive the notification until a later announcement with the same ID replaces it.
+        """
         self._announcements[news.id] = reply_frame(FrameType.ADMIN_REPLY, news)
         self.broadcast(news)
 
@@ -299,9 +366,12 @@ class ClientListener:
                 del by_name[client.name]
 
     def _make_room(self, client: ClientConnection) -> str | None:
-        """Enforce the connection limits. Return the reason for refusing `client`, or None to accept it.
+        """Enforce the connection limits for a new client.
 
-        If the port is full, the client with the most connections loses one to make room for other clients.
+        If the port is full, the client with the most connections loses its newest connection to make room.
+
+        Returns:
+            The reason for refusing `client`, or None if the client is accepted.
         """
         by_name = self._by_name[client.role]
         own = len(by_name.get(client.name, ()))
@@ -321,6 +391,6 @@ class ClientListener:
 
 
 def reply_frame(kind: FrameType, message: msgspec.Struct) -> bytes:
-    """Encode a message to a client, including its header."""
+    """Encode a client-bound message and prepend the message header."""
     payload = msgspec.msgpack.encode(message)
     return message_header(kind, len(payload)) + payload

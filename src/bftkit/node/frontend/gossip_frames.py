@@ -16,11 +16,11 @@ class GossipEnd(Protocol):
     """One side of the gossip protocol, which either serves observers or follows sources."""
 
     def receive(self, connection: Connection, payloads: Sequence[bytes | memoryview], /) -> None:
-        """Queue encoded messages for the next turn."""
+        """Queue encoded gossip messages for processing."""
         ...
 
     def disconnect(self, connection: Connection, /) -> None:
-        """Forget a connection that has ended."""
+        """Discard the state kept for a closed connection."""
         ...
 
 
@@ -28,7 +28,10 @@ class GossipFrames:
     """The `ClientHandler` for connections between observers and their sources."""
 
     def __init__(self, end: GossipEnd, connect: Callable[[ClientConnection], None], wake: Callable[[], None]) -> None:
-        """Initialize the handler. `connect` registers a new connection with `end`; `wake` schedules a turn."""
+        """Initialize the handler.
+
+        `connect` registers a new connection with `end`, and `wake` schedules the processing of queued messages.
+        """
         self._end, self._connect, self._wake = end, connect, wake
         self._pieces: dict[ClientConnection, PieceJoiner] = {}
 
@@ -39,13 +42,17 @@ class GossipFrames:
         self._wake()
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
-        """Handle received frames. If this raises WireError, the caller closes the connection."""
+        """Reassemble gossip messages from received frames and queue the messages.
+
+        Raises:
+            WireError: A frame is malformed. The caller must close the connection.
+        """
         if messages := self._pieces[connection].join(frames, MAX_GOSSIP_BYTES):
             self._end.receive(connection, [message.payload for message in messages])
             self._wake()
 
     def disconnect(self, connection: ClientConnection) -> None:
-        """Handle the end of a connection."""
+        """Handle a closed connection."""
         del self._pieces[connection]
         self._end.disconnect(connection)
         self._wake()
@@ -54,7 +61,10 @@ class GossipFrames:
 def gossip_performers(
     bodies: BodyCache, on_fault: Callable[[str, str], None]
 ) -> dict[type[Any], Callable[[Any], None]]:
-    """Return the handlers for gossip effects. `on_fault` is called with a faulty peer's name and the reason."""
+    """Return the handlers for gossip effects.
+
+    `on_fault` is called with a faulty peer's name and the reason.
+    """
 
     def send(effect: Any) -> None:
         connection: ClientConnection = effect.connection

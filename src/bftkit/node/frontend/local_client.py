@@ -1,4 +1,7 @@
-"""The client for callers in the node's own process. It uses no socket and trusts the node."""
+"""The client for callers in the node's own process.
+
+This client trusts the node and calls it directly, without a socket.
+"""
 
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -36,14 +39,17 @@ if TYPE_CHECKING:
     from bftkit.client.spans import Spans
 
 PROBE_S = 2 * ORDER_AFTER_MS / 1000
-"""Initial timeout of the probe read in `MemberClient.ready`."""
+"""Initial timeout for the probe read in `MemberClient.ready`."""
 
 CLOSE_S = 0.25
 """Maximum time that a stopping node waits for its client session to close."""
 
 
 class LocalClient:
-    """Submits the commands of the program that embeds a member or observer. The node is the client's only replica."""
+    """Submits commands for the program that embeds a member or observer.
+
+    The client talks only to the embedded node.
+    """
 
     def __init__(
         self,
@@ -64,28 +70,33 @@ class LocalClient:
         self._key = SigningKey.generate()
 
     async def submit(self, command: bytes, timeout: float) -> Receipt:
-        """Submit one command; see `Node.submit`."""
+        """Submit one command (see `Node.submit`)."""
         with self._explained():
             client, timeout = await self._open(timeout)
             return self._proofs.proven(await client.submit(command, timeout=timeout))
 
     async def submit_many(self, commands: Sequence[bytes], timeout: float) -> list[Receipt]:
-        """Submit commands in order; see `Node.submit_many`."""
+        """Submit commands in order (see `Node.submit_many`)."""
         with self._explained():
             client, timeout = await self._open(timeout)
             return [self._proofs.proven(receipt) for receipt in await client.submit_many(commands, timeout=timeout)]
 
     async def resubmit(self, command_id: CommandId, timeout: float) -> Receipt:
-        """Continue to wait for a command that timed out; see `Node.resubmit`."""
+        """Continue to wait for a command that timed out (see `Node.resubmit`)."""
         with self._explained():
             client, timeout = await self._open(timeout)
             return self._proofs.proven(await client.resubmit(command_id, timeout=timeout))
 
     async def _open(self, timeout: float, spent: float = 0) -> tuple[Client, float]:
-        """Return the client and the remaining timeout in seconds. The first call opens the client.
+        """Open the client on first use and wait for its session.
 
-        Raises NotReady if the node is refusing requests or no session opens in time. The client keeps trying to open a
-        session for the next caller.
+        After a timeout, the client keeps trying to open a session for the next caller.
+
+        Returns:
+            The client and the remaining timeout in seconds.
+
+        Raises:
+            NotReady: The node is refusing requests, or no session was opened in time.
         """
         self._require_writable()
         self._wanted.set()
@@ -99,7 +110,7 @@ class LocalClient:
         return self._client, scope.deadline - anyio.current_time()
 
     async def run(self) -> None:
-        """Run the client once it is needed, until cancelled."""
+        """Start the client on first use and keep it running until cancelled."""
         await self._wanted.wait()
         key, holder, limits = self._key, self._holder, self._limits()
         connector = self._connector = LocalConnector(key.public_key, self._edge, holder)
@@ -137,7 +148,7 @@ class LocalClient:
         self._scope.cancel()
 
     def _require_writable(self) -> None:
-        """Raise NotReady if the node does not accept commands."""
+        """Raise NotReady if the node is not accepting commands."""
         if self._requests.closed:
             raise NotReady(self._requests.closed)
 
@@ -148,7 +159,7 @@ class LocalClient:
 
 
 class MemberClient(LocalClient):
-    """The local client of a member. It adds linearizable reads, and certificates in receipts."""
+    """A member's in-process client, which adds linearizable reads and attaches certificates to receipts."""
 
     def __init__(
         self,
@@ -163,14 +174,17 @@ class MemberClient(LocalClient):
         holder = f"node {name}".encode()  # no certificate can have this name
         super().__init__(name, holder, edge, lambda: replica.settings.limits, group)
         self.spans: Spans | None = spans
-        """Records tracing spans for local calls; None if tracing is disabled."""
+        """Records tracing spans for local calls, or None if tracing is disabled."""
         self._activity = activity
         self._replica = replica
         self._reads = reads
         self._clients_by_key: dict[bytes, MemberClient] = {}
 
     def signed_by(self, key: SigningKey, start: Callable[[Callable[[], Awaitable[None]]], None]) -> "MemberClient":
-        """Return the client that signs with `key`, creating it if needed. `start` spawns a new client's task."""
+        """Get or create the client that signs with `key`.
+
+        If a client is created, `start` is called to spawn its task.
+        """
         self._require_work()
         if key.public_key not in self._clients_by_key:
             client = MemberClient(self._replica, self._edge, self._reads, self._activity, self.spans, self._group)
@@ -180,7 +194,7 @@ class MemberClient(LocalClient):
         return self._clients_by_key[key.public_key]
 
     async def query(self, request: bytes, timeout: float, *, stale_ok: bool) -> bytes:
-        """Query the state machine; see `Node.query`."""
+        """Query the state machine (see `Node.query`)."""
         if stale_ok:
             deadline = anyio.current_time() + timeout
             while self._replica.commits.lacks_state:
@@ -201,7 +215,7 @@ class MemberClient(LocalClient):
             return await client.query(request, timeout=timeout)
 
     async def barrier(self, timeout: float) -> int:
-        """Order a no-op request through consensus; see `ClientAdmin.changed_height`."""
+        """Order a no-op request through consensus (see `ClientAdmin.changed_height`)."""
         with self._explained():
             client, timeout = await self._open(timeout)
             return await client.admin.changed_height(timeout=timeout)
@@ -224,13 +238,13 @@ class MemberClient(LocalClient):
         return True
 
     def executed(self, jobs: Sequence[Execute]) -> None:
-        """Keep the certificates of executed positions, for receipts."""
+        """Store the certificates for executed log positions so that receipts can include them."""
         for job in jobs:
             self._proofs.note(job)
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
-        """Add the node's current activity to errors that are raised while it is not ready."""
+        """Add the node's current activity to errors raised while the node is not ready."""
         try:
             yield
         except (NotReady, OutcomeUnknown) as error:
@@ -247,7 +261,10 @@ class MemberClient(LocalClient):
             raise NotReady(f"{error}: {lack}", activity) from None
 
     async def end_session(self) -> None:
-        """Close the session before the node stops. Waits briefly, and only if enough members are connected."""
+        """Close the session before the node stops.
+
+        This method waits for at most `CLOSE_S`, and does nothing if too few members are connected.
+        """
         replica = self._replica
         if self._client is None or self._scope.cancel_called or lack_of_members(replica.settings, replica.peers):
             return
@@ -286,7 +303,10 @@ class LocalChannel:
         self._sink = sink
 
     def send(self, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Deliver replies to the client. Each buffer holds one complete reply with its header."""
+        """Deliver replies to the client.
+
+        Each buffer holds one complete reply with its header.
+        """
         self._sink.on_replies(0, [buffer[HEADER_BYTES:] for buffer in buffers])
         return True
 
@@ -297,9 +317,9 @@ class LocalChannel:
 
 
 class LocalConnector:
-    """Pass requests to one node in this process, which the client sees as replica 0.
+    """Connects a client to a node in the same process.
 
-    The client is built with a quorum of one, because a program trusts the node that it runs.
+    The client sees the node as replica 0 and uses a quorum of one, because a program trusts its own node.
     """
 
     def __init__(self, public_key: bytes, edge: ClientFrames, holder: bytes) -> None:
@@ -308,10 +328,10 @@ class LocalConnector:
         self._edge = edge
         self._channel: LocalChannel | None = None
         self.sink: ClientSink | None = None
-        """The client's receiver for replies; None until `run` starts."""
+        """The client's receiver for replies, or None until `run` starts."""
 
     async def run(self, sink: ClientSink, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Stay connected until cancelled."""
+        """Keep the client connected to the node until cancelled."""
         channel = self._channel = LocalChannel(self._public_key, sink, self._holder)
         self.sink = sink
         self._edge.connect(channel)
@@ -324,18 +344,18 @@ class LocalConnector:
             self._edge.disconnect(channel)
 
     def send(self, replica: int, requests: Sequence[bytes]) -> None:
-        """Queue encoded requests for the member's next turn."""
+        """Queue encoded client requests for the member to process."""
         if self._channel is not None:
             self._edge.take(self._channel, requests)
 
     def send_notes(self, replica: int, notes: Sequence[bytes]) -> None:
-        """Pass on the trace contexts of the next requests."""
+        """Forward the trace contexts for upcoming requests to the node."""
         if self._channel is not None:
             self._edge.take_notes(self._channel, notes)
 
     def ask(self, replica: int, question: bytes) -> bool:
-        """Refuse admin requests: the program can call the node itself."""
+        """Refuse an admin request, because the embedding program can call the node directly."""
         return False
 
     def follow(self, members: Sequence[Member], changed: Sequence[int]) -> None:
-        """Do nothing: the client stays with this node when the members change."""
+        """Ignore a membership change, because this client always uses the embedded node."""

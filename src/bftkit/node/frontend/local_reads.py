@@ -1,4 +1,7 @@
-"""Serve reads without a log entry. The member determines when the state is recent enough for each read."""
+"""Serve reads without a log entry.
+
+The member determines when the state is recent enough for each read.
+"""
 
 from collections.abc import Callable
 
@@ -16,7 +19,10 @@ from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, S
 from bftkit.replication.member.reads import NO_READ_INDEX, Read
 
 REPLAYING = "the node is replaying its log after a restart: try again later"
-"""The refusal for reads during log replay, when the state is older than it was before the restart."""
+"""The message for reads that are refused during log replay.
+
+Reads are refused because the state may be older than the state that clients saw before the restart.
+"""
 
 MAX_READS_PER_CALL = 64
 """Maximum number of reads per call into the application's thread."""
@@ -29,13 +35,13 @@ class ReadOutcome(msgspec.Struct, frozen=True, gc=False):
     """The result of a read."""
 
     body: bytes = b""
-    """The encoded `Result` of the query; empty if the read is refused."""
+    """The encoded `Result` of the query, or empty if the read is refused."""
     height: int = 0
     """Height of the state that was read."""
     refusal: Reason | None = None
 
     def answer(self, number: int) -> AdminResponse:
-        """Return the outcome as the response to the request with this id."""
+        """Convert the outcome to a response for the request whose ID is `number`."""
         return AdminResponse(number, self.body, self.height, self.refusal)
 
 
@@ -45,7 +51,10 @@ _REFUSED = ReadOutcome(refusal=OVERLOADED)
 
 
 def query_state(executor: Executor, request: bytes) -> ReadOutcome:
-    """Query the current state. An oversized answer is turned into a refusal."""
+    """Query the current state.
+
+    An oversized answer is turned into a refusal.
+    """
     answer = executor.query(request)
     if problem := answer_problem(answer, executor.limits):
         return ReadOutcome(b"", executor.height, problem)
@@ -69,10 +78,16 @@ class _Reader(msgspec.Struct, eq=False):
 
 
 class LocalReads:
-    """Serves a node's reads. Each read's `done` callback is called exactly once, even if the node stops."""
+    """Serves a node's reads.
+
+    Each read's `done` callback is called exactly once, even if the node stops.
+    """
 
     def __init__(self, application: ApplyLoop, wait: Callable[[Read], None], done: Callable[[Queried], None]) -> None:
-        """Initialize the service. `wait` submits a read to the member; `done` reports finished queries to it."""
+        """Initialize the service.
+
+        `wait` submits a read to the member, and `done` tells the member how many queries have finished.
+        """
         self._application = application
         self._wait, self._done = wait, done
         self._open: dict[_Reader, None] = {}
@@ -151,7 +166,7 @@ class LocalReads:
         self._wake.set()
 
     def on_refused(self, effect: RefuseRead) -> None:
-        """Pass a refusal on to its reader."""
+        """Notify a waiting reader that its read was refused."""
         self._finish(effect.reader, ReadOutcome(refusal=effect.reason))
 
     def on_still_reading(self, effect: StillReading) -> None:
@@ -174,7 +189,7 @@ class LocalReads:
             reader.done(outcome)
 
     async def run(self) -> None:
-        """Serve readers until cancelled."""
+        """Run queued queries until cancelled."""
         while True:
             await self._wake.wait()
             self._wake = anyio.Event()
@@ -205,7 +220,10 @@ class LocalReads:
         return outcomes
 
     def close(self, reason: str) -> None:
-        """Refuse all pending and future reads. This works without the member, which may have failed."""
+        """Refuse all pending and future reads.
+
+        This method does not involve the member, because the member may have failed.
+        """
         self._closed = self._closed or Reason.unavailable(reason)
         for reader in tuple(self._open):
             self._finish(reader, ReadOutcome(refusal=self._closed))

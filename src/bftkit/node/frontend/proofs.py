@@ -26,10 +26,13 @@ CERTIFICATE_BYTES = 64 * 1024
 """Space reserved in a reply for the proof's certificate."""
 
 CHECKPOINT_PAUSE_S = 1.0
-"""Minimum delay between checkpoints forced for proofs. Each uses up to a checkpoint interval of log positions."""
+"""Minimum delay between checkpoints that are forced in order to serve proofs.
+
+Forcing a checkpoint can consume a whole checkpoint interval of log positions.
+"""
 BARRIER_S = 5.0
 POLL_S = 0.02
-"""Interval at which a proof for the embedding program polls the stable checkpoint."""
+"""Polling interval while an in-process proof request is waiting for a stable checkpoint."""
 
 
 class Prover:
@@ -64,10 +67,13 @@ class Prover:
         """Set when a row proof is waiting for a checkpoint."""
 
     def prove(self, height: int) -> InclusionProof:
-        """Return a proof that a batch is in the log at a height; `inclusion_problem` verifies it.
+        """Return an inclusion proof for the batch at `height`.
 
-        Raises NotReady if no certified checkpoint covers the height yet, Rejected if the log is trimmed there or the
-        proof is too large to be sent.
+        Use `inclusion_problem` to verify the proof.
+
+        Raises:
+            NotReady: No certified checkpoint covers the height yet.
+            Rejected: The batch has been trimmed or cannot be read, or the proof is too large to send.
         """
         commits, stable = self._replica.commits, self._replica.checkpoints.stable
         if height < 1:
@@ -88,7 +94,7 @@ class Prover:
         return InclusionProof(path, stable, body[0], bytes(body[1]))
 
     async def prove_row(self, request: ProveRow) -> RowAnswer:
-        """Return the proof of a row at the stable checkpoint.
+        """Return a proof for a row at the stable checkpoint.
 
         Raises:
             NotReady: The stable checkpoint is older than the requested height, or its state is unavailable.
@@ -111,18 +117,24 @@ class Prover:
         except StorageError as error:
             raise NotReady(f"the node's state cannot be read: {error}") from error
         if steps is None or schema is None:
-            raise NotReady("the node does not have the state of its stable checkpoint")
+            raise NotReady(f"the node lacks the state at height {stable.checkpoint.height}: try another member")
         self._require_room("the proof of this row", sum(map(len, steps + schema)))
         return RowAnswer(stable, tuple(steps), tuple(schema))
 
     def _require_room(self, what: str, size: int) -> None:
-        """Raise Rejected if a proof exceeds the reply size limit, which would make the client disconnect."""
+        """Raise Rejected if a proof exceeds the reply size limit.
+
+        Sending an oversized proof would make the client disconnect.
+        """
         limits = self._replica.settings.limits
         if size + CERTIFICATE_BYTES > longest_reply(limits):
             raise Rejected(excess(what, size, limits, "max_answer_bytes"))
 
     async def own_proof(self, first: Genesis, row: bytes, height: int, deadline: float) -> RowEvidence:
-        """Prove a row at `height` or later for the embedding program. Raises the same errors as `Node.prove`."""
+        """Prove a row at `height` or later for the embedding program.
+
+        The possible errors are the same as for `Node.prove`.
+        """
         request = ProveRow(row, height)
         while True:
             try:
@@ -136,7 +148,10 @@ class Prover:
             await anyio.sleep(POLL_S)
 
     async def run(self) -> None:
-        """Advance the log to the next checkpoint whenever a proof needs one, until cancelled."""
+        """Advance the log to the next checkpoint whenever a proof is waiting for a checkpoint.
+
+        This task runs until cancelled.
+        """
         while True:
             await self._wanted.wait()
             commits = self._replica.commits

@@ -1,4 +1,4 @@
-"""A machine in a sharded cluster: a supervisor and the worker processes that run one node per group.
+"""The supervisor and worker processes that run one node per group on a machine in a sharded cluster.
 
 Start with `supervisor.py`.
 """

@@ -60,10 +60,16 @@ from bftkit.protocol.wire.framing import Frame, FrameType
 from bftkit.replication.replica.replica import Replica
 
 LEFT_DIR = "left"
-"""Subdirectory that holds the data of groups that have moved to other machines. Operators may delete it."""
+"""Subdirectory that holds the data of groups that have moved to other machines.
+
+Operators may safely delete this subdirectory.
+"""
 ABSENT = "the group is not on this machine"
 MAX_STANDBY_CLIENTS = 64
-"""Maximum number of client connections on standby. Clients disconnect once they have the epoch chain."""
+"""Maximum number of client connections on standby.
+
+Clients disconnect once they have the epoch chain.
+"""
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -75,7 +81,11 @@ class GroupPlacement:
     """
 
     def __init__(self, config: NodeConfig) -> None:
-        """Load the epoch chain and keys for the group of `config`. Raises ConfigurationError if a file is damaged."""
+        """Load the epoch chain and keys for the group that `config` describes.
+
+        Raises:
+            ConfigurationError: A chain or key file is damaged.
+        """
         self._config, self._data = config, Path(config.node.data)
         genesis, absent = config.genesis, self._data / ABSENT_FILE
         self.chain: ChainFile = (
@@ -83,17 +93,20 @@ class GroupPlacement:
             if absent.is_file()
             else ChainFile(first_genesis(genesis, load_engine(genesis.cluster.engine)), ())
         )
-        """The longest verified chain."""
+        """The longest epoch chain verified so far."""
         self.keys: KeyFiles | SignerLink = own_keys(config)
 
     async def wait_until_placed(self, on_standby: Callable[[], object] = lambda: None) -> None:
-        """Stand by until this machine can start a node in the group; call `on_standby` if it has to wait."""
+        """Wait on standby until this machine can start a node in the group.
+
+        `on_standby` is called only if the machine has to wait.
+        """
         if not is_placed(self._config):
             self._archive_old_data()
             await self._stand_by(on_standby, has_failed=False)
 
     async def wait_until_dismissed(self) -> None:
-        """Listen in place of a node that has failed, until an offer shows that the group has moved away."""
+        """Listen in place of a failed node until an operator's epoch chain shows that the group has moved away."""
         await self._stand_by(lambda: None, has_failed=True)
 
     async def _stand_by(self, on_standby: Callable[[], object], *, has_failed: bool) -> None:
@@ -102,7 +115,10 @@ class GroupPlacement:
         await _Standby(self._config, self, has_failed=has_failed).run(on_standby)
 
     def dismisses_failed(self, offer: OfferEpochs) -> bool:
-        """Combine `dismisses` and `on_stopped` for a failed node, whose log may be unreadable."""
+        """Return whether an offered epoch chain shows that the group has moved away from a failed node.
+
+        If so, the departure is recorded durably. The node's log is not consulted because it may be unreadable.
+        """
         # The log began with this chain at the latest, and cannot reach beyond a later epoch without this machine.
         arrival = len(own_chain(self._config).links) if self._config.node.chain else 0
         if has_left := self.dismisses(offer, arrival):
@@ -110,7 +126,11 @@ class GroupPlacement:
         return has_left
 
     def admits(self, offer: OfferEpochs) -> bool:
-        """Process an offer on standby and return whether a node can start. Raises Rejected if it is unusable."""
+        """Process an epoch chain offered during standby and return whether a node can start.
+
+        Raises:
+            Rejected: The chain is invalid, or this machine lacks the data or key that the chain requires.
+        """
         self._extend(offer)
         config, name = _newest(self.chain).config, self._config.node.name
         if not offer.is_last:
@@ -122,7 +142,7 @@ class GroupPlacement:
             raise Rejected(f"{name} is a member, but has lost the group's data: move the group to another machine")
         # Reload the keys: the signer may have received new keys since standby began.
         if key_listed_in(config, name, own_keys(self._config)) is None:
-            raise Rejected(f"the group lists a key for {name} that this machine does not have")
+            raise Rejected(f"the group lists a key for {name} that is missing from this machine's keys")
         write_json(self._data / CHAIN_FILE, self.chain)
         (self._data / ABSENT_FILE).unlink(missing_ok=True)
         sync_directory(str(self._data))  # before any vote, or a restart could archive the new log
@@ -130,12 +150,16 @@ class GroupPlacement:
         return True
 
     def dismisses(self, offer: OfferEpochs, epoch: int) -> bool:
-        """Return whether an offer shows that the node was removed after `epoch`. Raises Rejected if it is invalid."""
+        """Return whether an offered epoch chain shows that the node was removed after `epoch`.
+
+        Raises:
+            Rejected: The chain is invalid.
+        """
         self._extend(offer)
         return offer.is_last and self._has_left(epoch)
 
     def on_stopped(self, first: Genesis, replica: Replica) -> None:
-        """Record durably that the node has left the group, if that is why it has stopped."""
+        """Record the departure durably if the node stopped because it left the group."""
         if replica.halted and replica.next_epoch.removal:
             self.chain = ChainFile(first, (*replica.transitions, *replica.next_epoch.removal))
         if self._has_left(replica.settings.epoch):
@@ -161,7 +185,10 @@ class GroupPlacement:
         self.chain = ChainFile(chain.genesis, chain.links + links, addresses=offer.addresses)
 
     def _archive_old_data(self) -> None:
-        """Move the previous node's data out of the group's directory. Safe to repeat after a crash."""
+        """Move the previous node's data out of the group's directory.
+
+        This operation is safe to repeat after a crash.
+        """
         old = [path for path in self._data.glob("*") if path.name not in (ABSENT_FILE, ADDRESSES_FILE)]
         if not (self._data / ABSENT_FILE).is_file():
             if any(path.is_dir() for path in old):
@@ -234,7 +261,10 @@ class _Standby:
         """Do nothing, because a standby keeps no per-connection state."""
 
     def take_frames(self, connection: ClientConnection, frames: list[Frame]) -> None:
-        """Answer admin requests. Commands are dropped; clients resend them to the current members."""
+        """Answer admin requests.
+
+        Commands are dropped, because clients resend them to the current members.
+        """
         for ask in connection.authorized_requests(frame for frame in frames if frame.type is FrameType.ADMIN):
             if connection.is_backlogged:
                 connection.close("the client is reading replies too slowly")

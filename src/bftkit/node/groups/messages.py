@@ -1,4 +1,7 @@
-"""Control messages between a supervisor and its workers. Peer and client traffic bypasses the supervisor."""
+"""Control messages between a supervisor and its workers.
+
+Peer and client traffic bypasses the supervisor.
+"""
 
 from collections.abc import Mapping
 from enum import IntEnum
@@ -10,12 +13,12 @@ from bftkit.node.monitoring.metrics import Distribution
 
 
 class WorkerRequest(IntEnum):
-    """A request for a `WorkerReport`, as one byte."""
+    """A one-byte request from the supervisor for a `WorkerReport`."""
 
     STATES = 0
     METRICS = 1
     RELOAD = 2
-    """Reload the settings, then report as for `STATES`."""
+    """Reload the settings and then report the group states."""
 
 
 class GroupState(msgspec.Struct, frozen=True):
@@ -24,10 +27,11 @@ class GroupState(msgspec.Struct, frozen=True):
     mode: Literal["starting", "running", "frozen", "failed", "silent"]
     """The group's lifecycle state.
 
-    A failed group is restarted. "silent" means that the worker is unresponsive; it is killed if it does not recover.
+    A "failed" group is restarted automatically. "silent" means that the group's worker is unresponsive and will be
+    killed unless it recovers.
     """
     problem: str
-    """Why the group cannot serve requests; empty if it can."""
+    """The reason why the group cannot serve requests, or an empty string if the group is ready."""
     worker: int
     """Process ID of the group's worker."""
     has_invalid_files: bool = False

@@ -28,9 +28,12 @@ from bftkit.node.signature_process import LENGTH_BYTES
 from bftkit.plugins import load_engines
 
 ANSWER_S = 2.0
-"""Timeout for a worker's report, after which its groups are reported as silent."""
+"""Time to wait for a worker's report before marking the worker's groups as silent."""
 SILENT_S = 60.0
-"""Time after which an unresponsive worker is killed. The systemd watchdog period overrides it, if set."""
+"""Time after which an unresponsive worker is killed.
+
+If a systemd watchdog period is configured, that period is used instead.
+"""
 POLL_S = 0.1
 """Polling interval while waiting for groups to start or become ready."""
 STOP_S = 20.0
@@ -42,13 +45,16 @@ _decode = msgspec.msgpack.Decoder(WorkerReport | WorkerLog).decode
 
 
 class RestartBackoff:
-    """Exponential backoff between restarts. The delay resets after a long run."""
+    """Exponential backoff between restarts.
+
+    The delay is reset once a restart has lasted longer than `MAX_BACKOFF_S`.
+    """
 
     def __init__(self) -> None:
         self._pause_s = self._started_s = 0.0
 
     def next_s(self) -> float:
-        """Return the seconds until the next start."""
+        """Return the delay before the next restart, in seconds."""
         has_lasted = anyio.current_time() > self._started_s + MAX_BACKOFF_S or not self._pause_s
         self._pause_s = MIN_BACKOFF_S if has_lasted else min(2 * self._pause_s, MAX_BACKOFF_S)
         self._started_s = anyio.current_time() + self._pause_s
@@ -65,14 +71,20 @@ class _WorkerProcess:
         """The groups that this machine was a member of at the last report."""
         self._silent_s = 0.0
         self._is_watched = False
-        """Whether to kill the worker if it hangs. False during startup, when loading a large state blocks it."""
+        """Whether to kill the worker if it hangs.
+
+        This is false during startup, because loading a large state can block the worker for a long time.
+        """
         self._socket: socket.socket | None = None
         self._asked: dict[WorkerRequest, anyio.Event] = {}
         self._reports: dict[WorkerRequest, WorkerReport] = {}
         self._without_report = GroupState("starting", "its worker is starting", 0)
 
     async def run(self) -> None:
-        """Keep the process alive until cancelled; then stop it."""
+        """Run the worker process, restarting it whenever it exits.
+
+        Cancelling this task stops the process.
+        """
         pause = RestartBackoff()
         while True:
             try:
@@ -86,7 +98,10 @@ class _WorkerProcess:
             await anyio.sleep(pause_s)
 
     async def watch(self) -> None:
-        """Kill the process whenever its event loop hangs, until cancelled; `run` starts another one."""
+        """Kill the worker process whenever its event loop hangs.
+
+        The `run` task then starts a replacement. This task runs until cancelled.
+        """
         limit_s = usual_s = watchdog_s() or SILENT_S
         while True:
             await anyio.sleep(usual_s / 10)
@@ -167,7 +182,10 @@ class _WorkerProcess:
             self._asked.pop(message.request).set()
 
     async def report(self, request: WorkerRequest) -> WorkerReport:
-        """Return the worker's report, or a placeholder if it does not respond. Concurrent callers share a request."""
+        """Return the worker's report, or a placeholder if the worker does not respond.
+
+        Concurrent callers share a single request.
+        """
         with anyio.move_on_after(ANSWER_S), suppress(ConnectionError):
             if self._socket is not None:
                 if request not in self._asked:
@@ -268,12 +286,18 @@ class ShardedNode(BackgroundNode):
             await anyio.sleep(POLL_S)
 
     async def run_until_stopped(self) -> None:
-        """Wait until the node has stopped or failed. After a failure, `close` raises the error."""
+        """Wait until the node has stopped or failed.
+
+        After a failure, `close` raises the error.
+        """
         if self._task is not None:
             await self._task.ended.wait()
 
     def stop(self) -> None:
-        """Ask all groups to transfer leadership and stop. Use `run_until_stopped` to wait for the workers."""
+        """Ask all groups to transfer leadership and stop.
+
+        Use `run_until_stopped` to wait for the workers.
+        """
         self._stopped.set()
 
     async def reload(self) -> None:

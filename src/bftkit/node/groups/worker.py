@@ -1,6 +1,7 @@
-"""A worker process: it runs the nodes of some groups on one event loop, and reports to its supervisor.
+"""A worker process that runs the nodes for several groups on one event loop.
 
-``python -m bftkit.node.groups.worker PARENT DESCRIPTOR FILE GROUP...``. Each node listens at its own ports.
+The supervisor starts the worker as ``python -m bftkit.node.groups.worker PARENT DESCRIPTOR FILE GROUP...`` and receives
+its reports. Each node listens on its own ports.
 """
 
 import logging
@@ -45,7 +46,10 @@ from bftkit.node.signature_process import with_length
 from bftkit.plugins import load_engines
 
 MAX_QUEUED_RECORDS = 10_000
-"""Maximum number of log records queued for the supervisor. Additional records are dropped."""
+"""Maximum number of log records queued for the supervisor.
+
+Additional records are dropped.
+"""
 
 _LOGGER = logging.getLogger("bftkit.process")
 _group: ContextVar[int | None] = ContextVar("bftkit_group", default=None)
@@ -111,7 +115,7 @@ class _Worker:
                     node.stop()
 
     async def _keep_group(self, group: int) -> None:
-        """Run a node whenever this machine is in the group, and start it again when it fails."""
+        """Run a node whenever this machine belongs to the group, restarting the node after failures."""
         _group.set(group)
         pause = RestartBackoff()
         while True:

@@ -18,7 +18,10 @@ from bftkit.errors import (
 from bftkit.host.storage.plain_file import is_wrong_path
 
 FAILED = 1
-"""The node failed, but a restart may succeed. With the other failure codes, restarting does not help."""
+"""The exit code for a failure that a restart may fix.
+
+Restarting does not help after any of the other failure codes.
+"""
 INVALID_FILES = 2
 FROZEN = 4
 REMOVED = 5
@@ -34,7 +37,10 @@ def is_temporary(error: BaseException | None) -> bool:
 
 
 def start_error(error: Exception) -> Exception:
-    """Return the error to report for a failed start. Permanent storage errors become ConfigurationError."""
+    """Return the error to report for a failed start.
+
+    Permanent storage errors become ConfigurationError.
+    """
     if not isinstance(error, StorageError) or is_temporary(error):
         return error
     more = "; examine the log with `bftkit wal inspect`" if isinstance(error, CorruptLog) else ""
@@ -44,7 +50,7 @@ def start_error(error: Exception) -> Exception:
 
 
 def exit_code(error: Exception) -> int:
-    """Return the exit code of a node that has failed, or cannot start."""
+    """Return the process exit code for an error that stopped a node or prevented it from starting."""
     if isinstance(error, ConfigurationError | UnsupportedFormat) and not is_temporary(error):
         return INVALID_FILES
     return FROZEN if isinstance(error, StateDiverged | DiskRolledBack) else FAILED

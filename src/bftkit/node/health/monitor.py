@@ -1,4 +1,7 @@
-"""Check periodically for stalled work, and report stalls to the member and as events."""
+"""Check periodically for stalled work.
+
+Stalls are reported to the member and published as events.
+"""
 
 import time
 from contextlib import nullcontext
@@ -41,7 +44,7 @@ class HealthMonitor:
         self._is_time_reported = False
 
     async def run(self) -> None:
-        """Sample until cancelled."""
+        """Run periodic health checks until cancelled."""
         port = self._parts.port
         watchdog = Watchdog(self.stalls, None if port is None else port.listener, self._log_stall)
         # An embedded node does no blocking work on the event loop, which belongs to its program.
@@ -59,11 +62,14 @@ class HealthMonitor:
                 self.loop_pauses_ms.record(max(0, round(1_000 * (anyio.current_time() - due_s))))
 
     def time_ahead_ms(self) -> int:
-        """Return how far the agreed time is ahead of this node's clock; 0 if it is not ahead."""
+        """Return the number of milliseconds by which the agreed time is ahead of this node's clock, or 0."""
         return max(0, self._driver.member.replica.readings.agreed_ms - milliseconds_of(self._parts.clock.wall_time()))
 
     def _check_time(self) -> None:
-        """Report that the agreed time is ahead of the local clock. Reports only once until the clock catches up."""
+        """Publish an event if the agreed time is too far ahead of the local clock.
+
+        The event is not repeated until the clock has caught up.
+        """
         ahead_ms = self.time_ahead_ms()
         if not ahead_ms:
             self._is_time_reported = False
@@ -79,7 +85,10 @@ class HealthMonitor:
         return sentences
 
     def _log_stall(self, reason: str) -> None:
-        """Log a stall. Called by the watchdog, outside the event loop's thread."""
+        """Log a stall.
+
+        The watchdog calls this method from outside the event loop's thread.
+        """
         if not self._is_reported:
             self._is_reported = True
             self._events.log(Stalled(reason))

@@ -7,7 +7,10 @@ from bftkit.replication.member.health import STALL_MS, Duration
 
 
 class StallSampler:
-    """Samples the work in progress periodically, so that the work itself need not read a clock. Thread-safe."""
+    """Detects stalls by periodically sampling the work in progress.
+
+    With sampling, the work itself never needs to read a clock. This class is thread-safe.
+    """
 
     def __init__(self, sync: Callable[[], int | None], command: Callable[[], tuple[int, int] | None]) -> None:
         """Initialize the sampler.
@@ -19,14 +22,17 @@ class StallSampler:
         self._of_sync, self._of_command, self._of_loop = Duration(), Duration(), Duration()
         self._lock = threading.Lock()
         self.reason: str = ""
-        """A description of the stall found by the last sample; empty if there was none."""
+        """A description of the stall found by the last sample, or empty if there was none."""
         self.stalled_command: tuple[int, int] | None = None
         """The height and index of the stalled command, if a command is the cause."""
         self.disk_hangs: bool = False
         """Whether a sync was stalled at the last sample."""
 
     def sample(self, now_ms: int, blocked_in: str | None = None) -> str:
-        """Update and return `reason`. `blocked_in` names the function that is blocking the event loop, if any."""
+        """Sample the work in progress and return a description of any stall.
+
+        `blocked_in` names the function that is blocking the event loop, if any.
+        """
         with self._lock:
             command = self._command()
             sync_ms = self._of_sync.sample(self._sync(), now_ms)

@@ -37,10 +37,16 @@ _decode_question = msgspec.msgpack.Decoder(AdminRequest).decode
 
 
 class Watchdog:
-    """Watches the event loop of the thread that creates it."""
+    """Detects a blocked event loop from a separate thread.
+
+    Create the watchdog in the thread that runs the event loop.
+    """
 
     def __init__(self, stalls: StallSampler, listener: Listener | None, log: Callable[[str], None]) -> None:
-        """Initialize the watchdog for the client port's `listener`. `log` is called in a thread for each stall."""
+        """Initialize the watchdog for the client port's `listener`.
+
+        `log` is called in a thread for each stall.
+        """
         self._stalls = stalls
         self._listener = listener
         self._log = log

@@ -1,4 +1,7 @@
-"""Serve a node's block history. Readers pull one request at a time, so a slow reader costs nothing in between."""
+"""Serve a node's block history.
+
+Readers pull one request at a time, so a slow reader costs nothing in between.
+"""
 
 import anyio
 import anyio.to_thread
@@ -13,7 +16,7 @@ from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog
 
 
 class BlockServer:
-    """Answers `GetBlocks` and `GetBodies`."""
+    """Serves `GetBlocks` and `GetBodies` requests from the block history."""
 
     def __init__(self, history: BlockStore, executor: Executor, commits: CommitLog) -> None:
         self._commits = commits
@@ -29,7 +32,11 @@ class BlockServer:
         del self._after[waiter]
 
     async def list_after(self, after: int, waiter: Waiter) -> None:
-        """Reply with the block summaries above a height, as soon as there are any. May raise NotReady."""
+        """Reply with summaries of the blocks above height `after`, waiting for a new block if necessary.
+
+        Raises:
+            NotReady: The node has no verified state.
+        """
         if after < self._executor.height:
             waiter.reply(AdminResponse(waiter.number, await self._list(after)))
         elif self.waiting.add(waiter):
@@ -42,12 +49,16 @@ class BlockServer:
         return BLOCK_LISTS.encode(BlockList(oldest, tuple(blocks) if oldest == after + 1 else ()))
 
     async def bodies(self, request: GetBodies) -> bytes:
-        """Return a byte range of consecutive block bodies. Raises NotReady if the node does not have the blocks."""
+        """Return a byte range of consecutive block bodies.
+
+        Raises:
+            NotReady: The node does not have the requested blocks.
+        """
         parts, offset, missing, height = list[bytes](), request.offset, min(request.length, BODIES_BYTES), request.first
         while missing:
             blocks = await self._read(height)
             if not blocks or blocks[0][0].header.height != height or height - request.first >= MAX_SUMMARIES:
-                raise NotReady(f"the node does not have the block at height {height}")
+                raise NotReady(f"the node does not have the block at height {height}: try another member")
             for _, body in blocks:
                 parts.append(body[offset : offset + missing])
                 offset, missing = max(0, offset - len(body)), missing - len(parts[-1])
@@ -56,7 +67,7 @@ class BlockServer:
 
     async def _read(self, height: int) -> list[StoredBlock]:
         if self._executor.is_unverified:
-            raise NotReady("the node is installing a snapshot")
+            raise NotReady("the node is installing a snapshot: try again later")
         if self._commits.lacks_state:  # the latest blocks may be wrong; installing a snapshot discards them
             raise NotReady(NO_STATE)
         history = self._history

@@ -1,4 +1,7 @@
-"""Subscriptions to nodes in the same process. A program trusts the nodes that it runs, so one of them suffices."""
+"""Subscriptions to nodes in the same process.
+
+A response from a single node is sufficient, because a program trusts its own nodes.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -14,7 +17,10 @@ from bftkit.node.runtime import NodeTasks
 def own_feed(
     names: Sequence[str], find: Callable[[str], NodeTasks | None], require_open: Callable[[], object], first: Genesis
 ) -> Feed:
-    """Return a feed from the named in-process nodes. `find` returns None for a node that is not running."""
+    """Return a feed from the named in-process nodes.
+
+    `find` returns None for a node that is not running.
+    """
     queries = AdminQueries(Quorum.of(FaultModel.CRASH, len(names)), names)
 
     def send(index: int, request: AdminRequest) -> bool:

@@ -1,4 +1,6 @@
-"""Store executed blocks: the most recent in memory, and a configurable amount in files.
+"""Store the history of executed blocks.
+
+The most recent blocks are kept in memory, and a configurable amount of history is kept in files.
 
 A *segment* is a run of consecutive blocks, stored in a file named after its first height. A block is synced before the
 resulting state is committed. After a restart or a snapshot installation, the node starts a new segment, so files never
@@ -33,7 +35,10 @@ SEGMENT_BYTES = 4 * 1024 * 1024
 BLOCK_OVERHEAD_BYTES = 512
 """Estimated memory use of a block, excluding its body."""
 SEGMENTS_IN_MEMORY = 2
-"""Number of recent segments kept in memory, and also the size of the cache for segments read from disk."""
+"""Number of recent history segments kept in memory.
+
+The same limit applies to the cache for segments read from disk.
+"""
 
 _RECORD = struct.Struct(">IIQ")
 """The record header: CRC-32 of the summary and body, summary length, and body length."""
@@ -50,24 +55,36 @@ class _Segment(NamedTuple):
     blocks: list[StoredBlock]
 
     def starting_at(self, height: int, limit: int) -> list[StoredBlock]:
-        """Return up to `limit` blocks starting at `height`; empty if this segment does not contain that height."""
+        """Return up to `limit` blocks starting at `height`, or an empty list if the segment lacks that height."""
         return self.blocks[height - self.first : height - self.first + limit] if height >= self.first else []
 
 
 class BlockStore:
-    """A node's block history. Only one thread may append, but any thread may sync or read."""
+    """A node's block history.
+
+    Only one thread may append, but any thread may sync or read.
+    """
 
     def __init__(self, storage: Storage, max_bytes: int | None, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Open a store that keeps about `max_bytes` on disk (0: nothing, None: no limit). May raise StorageError."""
+        """Open a block store that keeps about `max_bytes` of history on disk.
+
+        A limit of 0 disables writing, and None keeps all blocks.
+
+        Raises:
+            StorageError: The history directory cannot be created or read.
+        """
         self._storage = storage
         self._max_bytes = max_bytes
         self._segment_bytes = segment_bytes
         self._lock = Lock()
-        """Guards the segment lists. Never held during disk I/O."""
+        """The lock that protects the segment lists.
+
+        This lock is never held during disk I/O.
+        """
         self._syncing = Lock()
-        """Held while files are synced or removed."""
+        """The lock that is held while files are being synced or removed."""
         self._listed = 0
-        """First height of the newest file whose directory entry is durable."""
+        """The starting height of the newest history file whose directory entry is durable."""
         self._newest: list[_Segment] = []
         self._loaded: deque[_Segment] = deque(maxlen=SEGMENTS_IN_MEMORY)
         self._next, self._room = 0, 0
@@ -77,9 +94,9 @@ class BlockStore:
         """Number of blocks written to the last segment's file, and whether the last write failed."""
         self._unsynced: set[int] = set()
         self._damaged: set[int] = set()
-        """Files whose damage has already been logged, by first height."""
+        """The starting heights of the files whose damage has already been logged."""
         self._sizes: dict[int, int] = {}
-        """The length of each file, by its first height."""
+        """The size of each history file in bytes, keyed by the file's starting height."""
         # With a limit of 0, leave existing files alone: a configuration mistake must not destroy an archive.
         if max_bytes != 0:
             storage.make_directory(DIRECTORY)
@@ -91,7 +108,10 @@ class BlockStore:
         self._remove(self._beyond_limit())
 
     def append(self, summary: BlockSummary, body: bytes) -> None:
-        """Store a newly executed block, replacing any blocks at or above its height. Disk errors are only logged."""
+        """Store a newly executed block, replacing any blocks at or above its height.
+
+        Disk errors are logged instead of raised.
+        """
         height = summary.header.height
         if height != self._next or self._room <= 0:
             self._begin(height)
@@ -120,7 +140,11 @@ class BlockStore:
         self._remove(self._beyond_limit())
 
     def discard_after(self, height: int) -> None:
-        """Durably remove the blocks above a height. Raises StorageError, since incorrect blocks must not survive."""
+        """Durably remove the blocks above `height`.
+
+        Raises:
+            StorageError: The disk failed. This error is not suppressed, because incorrect blocks must not survive.
+        """
         self.close()
         kept = bisect_right(self._firsts, height)
         with self._syncing:
@@ -153,7 +177,10 @@ class BlockStore:
         self._listed = 0
 
     def _write(self, segment: _Segment) -> None:
-        """Append the segment's unwritten blocks to its file. There may be several after a failed write."""
+        """Append the segment's unwritten blocks to its file.
+
+        More than one block may be pending if an earlier write failed.
+        """
         first = segment.first
         if self._file is None:
             self._file = self._storage.open_append(_path(first))
@@ -192,7 +219,10 @@ class BlockStore:
         return self._firsts[: sum(end <= excess for end in ends)]
 
     def sync(self) -> None:
-        """Make the appended blocks durable. Disk errors are only logged."""
+        """Make the appended blocks durable.
+
+        Disk errors are logged instead of raised.
+        """
         with self._syncing:
             with self._lock:
                 unsynced, self._unsynced = sorted(self._unsynced), set()
@@ -207,7 +237,7 @@ class BlockStore:
                 _log.error("the history may not survive a power failure: %s", error)
 
     def in_memory(self, height: int, limit: int) -> list[StoredBlock]:
-        """Return up to `limit` consecutive blocks starting at `height`; empty if they are not in memory."""
+        """Return up to `limit` consecutive blocks starting at `height`, or an empty list on a cache miss."""
         with self._lock:
             segments = [*self._newest, *self._loaded]
         return next(filter(None, (segment.starting_at(height, limit) for segment in segments)), [])
@@ -230,7 +260,7 @@ class BlockStore:
         return []
 
     def _load(self, first: int, end: int | None) -> _Segment:
-        """Read a segment file up to height `end` or its first damaged record."""
+        """Read a segment file, stopping at height `end` or at the first damaged record."""
         path, segment, cache = _path(first), _Segment(first, []), self._loaded
         try:
             data = self._storage.read(path, 0, self._storage.size(path))
@@ -271,7 +301,7 @@ class BlockStore:
             _log.error("the history has a gap that readers must fetch from other members: %s", problem)
 
     def close(self) -> None:
-        """Release the file that is being written."""
+        """Close the history file that is being written."""
         file, self._file = self._file, None
         if file is not None:
             try:

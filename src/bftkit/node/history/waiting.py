@@ -1,4 +1,7 @@
-"""Long-poll requests, which a node answers when something changes. Their number and duration are bounded."""
+"""Long-poll requests, which a node answers when something changes.
+
+Their number and duration are bounded.
+"""
 
 from collections import Counter
 from collections.abc import Callable
@@ -10,9 +13,15 @@ from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.client.admin_messages import AdminResponse
 
 WAIT_S = 30.0
-"""Long-poll timeout. A client that is still interested repeats its request, so no cancellation is needed."""
+"""Timeout for a long-poll request, in seconds.
+
+Requests need no explicit cancellation, because a client that is still interested repeats its request.
+"""
 MAX_WAITING = 8_192
-"""Maximum number of pending requests of one kind per client. Each KiB of a query counts as an extra request."""
+"""Maximum number of pending requests of one kind per client.
+
+Each KiB of a query counts as an extra request.
+"""
 
 NOTHING_NEW = Reason.unavailable("nothing has changed")
 
@@ -23,7 +32,7 @@ class Waiter(msgspec.Struct, eq=False):
     number: int
     reply: Callable[[AdminResponse], None]
     client: bytes
-    """The name in the client's certificate; empty for the embedding program."""
+    """The name in the client's certificate, or empty for the embedding program."""
     weight: int = 1
     deadline: float = 0.0
 
@@ -32,7 +41,10 @@ class Waiting:
     """The pending long-poll requests of one kind, oldest first."""
 
     def __init__(self, forget: Callable[[Waiter], None]) -> None:
-        """Initialize the queue. `forget` is called whenever a pending request is answered or refused."""
+        """Initialize the queue.
+
+        `forget` is called whenever a pending request is answered or refused.
+        """
         self._forget = forget
         self._waiters: dict[Waiter, None] = {}
         self._weights = Counter[bytes]()
@@ -42,7 +54,10 @@ class Waiting:
         return len(self._waiters)
 
     def add(self, waiter: Waiter) -> bool:
-        """Add a pending request. If its client is over the limit, refuse the request and return False."""
+        """Add a long-poll request and return whether it was accepted.
+
+        The request is refused if the client already has too many pending requests.
+        """
         if self._weights[waiter.client] + waiter.weight > MAX_WAITING:
             waiter.reply(AdminResponse(waiter.number, refusal=OVERLOADED))
             return False

@@ -18,13 +18,19 @@ from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.history.waiting import Waiter, Waiting
 
 MAX_ROWS = 64
-"""Maximum number of rows tracked per query. A query that reads more is rerun after every block."""
+"""Maximum number of rows tracked per query.
+
+A query that reads more rows is rerun after every block.
+"""
 ROUND_S = 0.005
-"""The time budget for one round of queries, and also the minimum delay between rounds."""
+"""The time budget for one round of watch queries, and also the minimum delay between rounds."""
 PAUSE_FACTOR = 9
-"""Delay after a round, as a multiple of its duration. Limits watches to a tenth of the application thread's time."""
+"""Delay after a round of watch queries, as a multiple of the round's duration.
+
+This factor limits watches to a tenth of the application thread's time.
+"""
 MAX_QUERIES_PER_ROUND = 256
-"""Maximum number of queries per round."""
+"""Maximum number of watch queries run in one call into the application thread."""
 
 Source = bytes | str
 """A dependency of a query result: a row key, `_BLOCK`, `_KEYS` or `_STATE`."""
@@ -32,7 +38,10 @@ _BLOCK, _KEYS, _STATE = "the block", "the set of keys", "the state as a whole"
 
 
 class _RowsRead(set[bytes | None]):
-    """The keys that a query has read. To bound memory use, the set stops growing once it exceeds `MAX_ROWS`."""
+    """The keys that a query has read.
+
+    To bound memory use, the set stops growing once it exceeds `MAX_ROWS`.
+    """
 
     def add(self, key: bytes | None, /) -> None:
         if len(self) <= MAX_ROWS:
@@ -40,7 +49,7 @@ class _RowsRead(set[bytes | None]):
 
 
 class Watches:
-    """Answers `AwaitChange`."""
+    """Serves `AwaitChange` requests, which wait until a query's result changes."""
 
     def __init__(self, application: ApplyLoop) -> None:
         self._application = application
@@ -128,7 +137,11 @@ class Watches:
 
 
 def _run_queries(executor: Executor, requests: list[AwaitChange]) -> tuple[list[list[Source] | None], float]:
-    """Run queries for about `ROUND_S` at most. Return their `_sources_of` results and the elapsed seconds."""
+    """Run watch queries until all have finished or `ROUND_S` has elapsed.
+
+    Returns:
+        The `_sources_of` result for each query that ran, and the elapsed time in seconds.
+    """
     began, outcomes = perf_counter(), []
     for request in requests:
         outcomes.append(_sources_of(executor, request))
@@ -138,7 +151,7 @@ def _run_queries(executor: Executor, requests: list[AwaitChange]) -> tuple[list[
 
 
 def _sources_of(executor: Executor, request: AwaitChange) -> list[Source] | None:
-    """Run a query and return its dependencies, or None if the result differs from the one the client has."""
+    """Run a watch query and return its dependencies, or None if the client's last result is out of date."""
     rows, use, read = executor.rows, BlockUse(), _RowsRead()
     if rows is not None:
         rows.read = read

@@ -1,1 +1,4 @@
-"""Node observability: metrics, health probes, events, traces and audit recording. Start with `metrics.py`."""
+"""Node observability: metrics, health probes, events, traces and audit recording.
+
+Start with `metrics.py`.
+"""

@@ -49,10 +49,14 @@ class AuditRecorder:
     """Creates the entries of one node's audit log."""
 
     _anchor: Anchor
-    """Epoch, height and log digest of the last entry; set by `begin`."""
+    """The epoch, height and log digest of the last audit entry, initialized by `begin`."""
 
     def __init__(self, parts: NodeComponents, replica: Replica, executor: Executor) -> None:
-        """Open the audit log for appending. Raises StorageError if it belongs to another node."""
+        """Open the audit log for appending.
+
+        Raises:
+            StorageError: The audit log belongs to another node.
+        """
         self._name = parts.settings.name
         self._replica = replica
         self._executor = executor
@@ -64,15 +68,18 @@ class AuditRecorder:
         """One throttle for each kind of event, so that a flood of refusals cannot hide other events."""
         self._executed = self._recorded = 0
         self.refusals: int = 0
-        """Connections that either side has refused since the start."""
+        """Number of connections refused by either side since startup."""
         file = AuditFile(parts.audit.storage, keep_files=parts.audit.keep_files)
         last = file.last.entry if file.last is not None else None
         if last is not None and (last.cluster, last.node) != (self._cluster, self._name):
-            raise StorageError(f"the audit log belongs to node {last.node} of cluster {last.cluster}")
+            raise StorageError(
+                f"the audit log belongs to node {last.node} of cluster {last.cluster}, "
+                f"not to {self._name} of {self._cluster}: use this node's own data directory"
+            )
         self._writer = AuditWriter(file)
 
     def begin(self) -> None:
-        """Record the start of the node, and which watched files have changed since the last start."""
+        """Record the node's startup and any changes to watched files since the previous startup."""
         file, replica = self._writer.file, self._replica
         if file.last is not None:
             self._anchor = file.last.entry.anchor
@@ -97,11 +104,19 @@ class AuditRecorder:
         self._record(Event(AuditAction.STARTED, self._name, (Actor("user", account()),), details=details))
 
     async def run(self) -> None:
-        """Write the entries until cancelled. Raises StorageError, which stops the node."""
+        """Write audit entries until cancelled.
+
+        Raises:
+            StorageError: The disk failed.
+        """
         await self._writer.run()
 
     def close(self, failure: BaseException | None) -> None:
-        """Record the shutdown and flush all queued entries. Raises StorageError if writing fails."""
+        """Record the shutdown and flush all queued entries.
+
+        Raises:
+            StorageError: The entries cannot be written.
+        """
         event = Event(AuditAction.STOPPED, self._name)
         if failure is not None:
             event = event._replace(outcome="failed", reason=str(failure) or type(failure).__name__)
@@ -109,14 +124,19 @@ class AuditRecorder:
         self._writer.close()
 
     def head(self) -> AuditHead | None:
-        """Return the last durable entry's sequence number and digest, and the queue depth; None if the log is empty."""
+        """Describe the head of the audit log.
+
+        Returns:
+            The last durable entry's sequence number and digest together with the queue depth, or None if the log is
+            empty.
+        """
         last, waiting = self._writer.file.last, self._writer.depth
         return None if last is None else AuditHead(last.entry.sequence, last.digest, waiting)
 
     # -- events in the replicated log -------------------------------------------------------------
 
     def executed(self, result: ApplyResult) -> None:
-        """Record the reconfiguration commands among executed batches, and the invalid batches."""
+        """Record the reconfiguration commands and invalid batches in an execution result."""
         for followed in result.followed:
             event = log_followed(self._config_of(followed.before.epoch), followed)
             if event is not None and followed.height > self._recorded:
@@ -131,7 +151,7 @@ class AuditRecorder:
         self._executed = self._executor.height
 
     def entered(self, epoch: int) -> None:
-        """Record all epochs up to the current one."""
+        """Record the start of each epoch up to `epoch` that is not yet in the audit log."""
         for link in self._replica.transitions[self._anchor.epoch : epoch]:
             self._anchor = start_anchor(link.genesis())
             self._record(epoch_begun(self._config_of(link.config.epoch - 1), link))
@@ -146,7 +166,10 @@ class AuditRecorder:
     # -- local events -----------------------------------------------------------------------------
 
     def asked(self, command: ProposeChange | CancelChange, problem: str | None, asker: ClientConnection | None) -> None:
-        """Record an operator request to this node. `asker` is None for in-process requests."""
+        """Record an operator request to this node.
+
+        `asker` is None for in-process requests.
+        """
         by = Actor("user", account()) if asker is None else _actor_of(asker)
         if problem is not None:
             # Do not name the operators: the signatures may be forged.
@@ -156,7 +179,10 @@ class AuditRecorder:
         self._record_once(event._replace(actors=(*event.actors, by), outcome="accepted"))
 
     def snapshot_read(self, height: int, operator: bytes, problem: str, asker: ClientConnection) -> None:
-        """Record a snapshot download. A non-empty `problem` is the reason why the request was refused."""
+        """Record a snapshot download.
+
+        A non-empty `problem` is the reason why the request was refused.
+        """
         by = _actor_of(asker)
         if problem:
             self._record_once(Event(AuditAction.SNAPSHOT_READ, self._name, (by,), "refused", problem))
@@ -195,7 +221,7 @@ class AuditRecorder:
         self._record(Event(AuditAction.DISK_ROLLED_BACK, self._name, (), "failed", reason, details))
 
     def _owner(self, name: str) -> tuple[Actor, ...]:
-        """Return the owner of a watched file, who has most likely edited it."""
+        """Return the owner of a watched file as the most likely author of an edit."""
         owner = owner_of(self._watched[name]) if name in self._watched else None
         return () if owner is None else (Actor("user", owner),)
 
@@ -230,7 +256,7 @@ class AuditRecorder:
         )
 
     def _log_root_at(self, height: int) -> str:
-        """Return the digest of the log up to an executed height; empty if the log is trimmed there."""
+        """Return the log digest at an executed height, or an empty string if that height has been trimmed."""
         commits = self._replica.commits
         if height == commits.height:
             return commits.log_root.hex()

@@ -9,7 +9,10 @@ from bftkit.node.events import CertificateExpires, CertificateRefused, Certifica
 
 
 async def watch_certificate(watch: CertificateWatch | None, publish: Callable[[NodeEvent], None]) -> None:
-    """Watch the certificate until cancelled. Return immediately if the node does not use TLS."""
+    """Watch the node's TLS certificate until cancelled.
+
+    If the node does not use TLS, this function returns immediately.
+    """
     if watch is None:
         return
     async with anyio.create_task_group() as tasks:

@@ -1,4 +1,7 @@
-"""Export node metrics through `prometheus_client`. Only this module imports that library, and it is loaded lazily."""
+"""Export node metrics through `prometheus_client`.
+
+This module is loaded lazily and is the only module that imports `prometheus_client`.
+"""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -15,20 +18,30 @@ from bftkit.node.monitoring.metrics import LIVE, METRICS, NODE_LABELS, Distribut
 from bftkit.node.monitoring.metrics_source import MetricsSource, MetricValues
 
 SCRAPE_TIMEOUT_S = 2.0
-"""How long a scrape waits for the nodes' event loops. A node that times out reports only `bftkit_live 0`."""
+"""How long a scrape waits for the nodes' event loops.
+
+A node that times out reports only `bftkit_live 0`.
+"""
 
 _Labels = tuple[str, str, str]
 
 
 class NodeCollector(Collector):
-    """Collects from all nodes in a registry, because a registry allows only one collector per metric name."""
+    """Collects the metrics of all nodes that share a Prometheus registry.
+
+    The nodes need a shared collector because a registry allows only one collector per metric name.
+    """
 
     def __init__(self) -> None:
         self._sources: dict[_Labels, MetricsSource] = {}
         self._lock = threading.Lock()
 
     def add(self, source: MetricsSource) -> None:
-        """Collect from a node until it stops; raises ConfigurationError if another node has the same labels."""
+        """Include a node's metrics until the node stops.
+
+        Raises:
+            ConfigurationError: Another running node has the same labels.
+        """
         with self._lock:
             self._drop_ended()
             if self._sources.setdefault(source.labels, source) is not source:
@@ -81,7 +94,10 @@ _registering = threading.Lock()
 
 
 def export(source: MetricsSource, registry: CollectorRegistry | None) -> None:
-    """Add a node to a registry, or to the global one; see `bftkit.Node.export_metrics`."""
+    """Add a node's metrics to `registry`, or to the global registry if `registry` is None.
+
+    See `bftkit.Node.export_metrics`.
+    """
     registry = REGISTRY if registry is None else registry
     if not isinstance(registry, CollectorRegistry):
         raise ConfigurationError(f"registry must be a prometheus_client.CollectorRegistry, not {registry!r}")
@@ -116,7 +132,10 @@ class _Collected(Collector):
 
 
 def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]]) -> bytes:
-    """Render observer and process metrics. `values` holds each metric's name, help text and value."""
+    """Render observer and process metrics.
+
+    `values` holds each metric's name, help text and value.
+    """
     families = list(ProcessCollector(registry=None).collect())
     for name, text, value in values:
         family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
@@ -128,7 +147,10 @@ def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]
 
 
 def page_of_groups(nodes: dict[_Labels, MetricValues], workers: dict[int, int]) -> bytes:
-    """Render the metrics of one machine in a sharded cluster. `workers` maps worker numbers to process IDs."""
+    """Render the metrics of one machine in a sharded cluster.
+
+    `workers` maps worker numbers to process IDs.
+    """
     families = {metric.name: family for metric in METRICS if (family := _family(metric, nodes)).samples}
     for number, pid in workers.items():
         for own in ProcessCollector(pid=partial(int, pid), registry=None).collect():

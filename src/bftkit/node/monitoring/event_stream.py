@@ -12,7 +12,10 @@ from bftkit.host.log_lines import defect_in, log_event
 from bftkit.node.events import Committed, Missed, NodeEvent, Started, Stopped
 
 MAX_QUEUED = 1024
-"""Maximum number of events queued per listener. When the queue is full, the oldest event is dropped."""
+"""Maximum number of events queued per listener.
+
+When the queue is full, the oldest event is dropped.
+"""
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -79,19 +82,22 @@ class NodeEvents:
         self._send(event)
 
     def log(self, event: NodeEvent) -> None:
-        """Log an event without notifying listeners. This method is thread-safe."""
+        """Log an event without notifying listeners.
+
+        This method is thread-safe.
+        """
         name = str(event.__struct_config__.tag)
         log_event(_LOGGER, event.level, self._node, name, event, **msgspec.structs.asdict(event))
 
     def committed(self, height: int, commands: int) -> None:
-        """Send `Committed` to all listeners. It is not logged."""
+        """Send a `Committed` event to all listeners without logging the event."""
         if self._streams and commands:
             self._send(Committed(height, commands))
 
     def stopped(self, reason: str, error: BaseException | None = None) -> None:
         """Log and broadcast `Stopped` after a clean shutdown or a failure.
 
-        A failed start is not logged: its caller gets the exception.
+        A failed start is not logged, because the caller receives the exception.
         """
         self._last = Stopped(reason, type(error).__name__ if error is not None else "")
         if error is None:
@@ -102,7 +108,10 @@ class NodeEvents:
         self._send(self._last)
 
     def listen(self) -> EventStream:
-        """Return a stream of future events. If the node has stopped, the stream yields only `Stopped`."""
+        """Return a stream of future events.
+
+        If the node has stopped, the stream yields only `Stopped`.
+        """
         stream = EventStream()
         if self._last is None:
             self._streams.add(stream)

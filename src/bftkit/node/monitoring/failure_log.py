@@ -1,4 +1,7 @@
-"""Log exceptions raised by commands and queries. Clients see only the exception type."""
+"""Log exceptions raised by commands and queries.
+
+Clients see only the exception type.
+"""
 
 import logging
 import traceback
@@ -9,7 +12,10 @@ from bftkit.host.clock import Clock
 from bftkit.host.log_lines import log_event
 
 PAUSE_MS = 60_000
-"""Minimum interval between tracebacks for the same exception, which clients can trigger at any rate."""
+"""Minimum interval between logged tracebacks for the same exception.
+
+The limit is needed because clients can trigger exceptions at any rate.
+"""
 
 _logger = logging.getLogger("bftkit.application")
 
@@ -21,10 +27,10 @@ class FailureLog:
         self._node = node
         self._clock = clock
         self._latest: dict[tuple[str, str], tuple[int, int]] = {}
-        """Per exception type and source line: the time last logged, and the number of occurrences since."""
+        """The last logging time and the number of suppressed repeats, keyed by exception type and source line."""
 
     def note(self, failed: FailedCall) -> None:
-        """Log a failure, unless the same one was logged a short while ago."""
+        """Log a failed call, unless the same failure was logged within the last `PAUSE_MS`."""
         kind, now = type(failed.error).__name__, self._clock.now_ms()
         place = _place(failed.error)
         logged_at, more = self._latest.get((kind, place), (now - PAUSE_MS, 0))
@@ -45,7 +51,7 @@ class FailureLog:
         log_event(_logger, logging.WARNING, self._node, "command_failed", text, error, **about)
 
     def note_skip(self, entries: str) -> None:
-        """Warn that `node.skip` is set, because a wrong value undoes commands."""
+        """Warn that `node.skip` is set, because an incorrect setting can undo executed commands."""
         log_event(_logger, logging.WARNING, self._node, "skips_entries", f"does not execute {entries}: see node.skip")
 
     def note_large_field(self, field: str, size: int) -> None:
@@ -54,7 +60,7 @@ class FailureLog:
         log_event(_logger, logging.WARNING, self._node, "large_field", text, field=field, bytes=size)
 
     def note_pending_upgrade(self, changes: list[str], version: int) -> None:
-        """Log that the program is newer than the active schema."""
+        """Warn that the application's code is newer than the active schema."""
         text = (
             f"its program {', '.join(changes)}. Until `bftkit cluster upgrade {version}`, new calls are refused, and "
             "new fields and attributes are not stored"
@@ -68,6 +74,6 @@ class FailureLog:
 
 
 def _place(error: BaseException) -> str:
-    """Return file and line where an exception was raised."""
+    """Return the file name and line number at which an exception was raised."""
     frames = list(traceback.walk_tb(error.__traceback__))
     return f"{frames[-1][0].f_code.co_filename}:{frames[-1][1]}" if frames else ""

@@ -1,4 +1,7 @@
-"""Histograms of integers: fixed buckets for metrics, and log-linear ones for the quantiles of benchmarks."""
+"""Integer histograms.
+
+Metrics use fixed buckets, and benchmarks use log-linear buckets to estimate quantiles.
+"""
 
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -7,11 +10,16 @@ from itertools import pairwise
 from bftkit.errors import ConfigurationError
 
 MAX_VALUE = (1 << 63) - 1
-"""Maximum value in a log-linear histogram. Larger values are clamped."""
+"""Maximum value in a log-linear histogram.
+
+Larger values are clamped.
+"""
 
 
 class Histogram:
-    """A histogram with fixed buckets. It is not thread-safe.
+    """A histogram with fixed buckets.
+
+    This class is not thread-safe.
 
     Raises:
         ConfigurationError: the bounds are empty or not strictly increasing.
@@ -23,7 +31,10 @@ class Histogram:
         if not bounds or any(lower >= upper for lower, upper in pairwise(bounds)):
             raise ConfigurationError(f"histogram bounds must be non-empty and increasing, got {list(bounds)}")
         self.bounds: tuple[int, ...] = tuple(bounds)
-        """Inclusive upper bound of each bucket. An additional overflow bucket counts larger values."""
+        """Inclusive upper bound of each bucket.
+
+        An additional overflow bucket counts larger values.
+        """
         self.counts: list[int] = [0] * (len(bounds) + 1)
         """Non-cumulative count for each bucket."""
         self.total: int = 0
@@ -35,7 +46,7 @@ class Histogram:
         return sum(self.counts)
 
     def record(self, value: int) -> None:
-        """Count a value."""
+        """Add a value to the histogram."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
 
@@ -59,12 +70,12 @@ class LogLinearHistogram:
         self.precision_bits: int = precision_bits
         self._counts: list[int] = []
         self.count: int = 0
-        """How many values were recorded."""
+        """Number of recorded values."""
         self.greatest: int = 0
         """The exact maximum recorded value, or 0 if the histogram is empty."""
 
     def record(self, value: int, times: int = 1) -> None:
-        """Count a value `times` times."""
+        """Add `times` occurrences of a value to the histogram."""
         value = min(max(value, 0), MAX_VALUE)
         # Keep the `precision_bits` + 1 highest bits of the value. The first of them is always 1 for a shifted value, so
         # each shift has 2 ** `precision_bits` buckets.

@@ -29,7 +29,10 @@ _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MonitoringServer:
-    """A minimal HTTP server for the monitoring endpoints. It serves one GET or HEAD request per connection."""
+    """A minimal HTTP server for the monitoring endpoints.
+
+    The server handles one GET or HEAD request per connection.
+    """
 
     def __init__(
         self,
@@ -49,7 +52,9 @@ class MonitoringServer:
         self._node = node
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled, first waiting for the address to be assigned to this machine.
+        """Serve HTTP requests until cancelled.
+
+        If the address is not yet assigned to this machine, the server keeps trying to bind it.
 
         Raises:
             ConfigurationError: the address is in use.

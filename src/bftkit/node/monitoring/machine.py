@@ -1,4 +1,4 @@
-"""Describe the machine of a running node."""
+"""Describe the machine that a node is running on."""
 
 import socket
 from functools import cache
@@ -12,7 +12,11 @@ from bftkit.replication.replica.replica import Replica
 
 @cache
 def host_digest() -> str:
-    """Identify the host by a digest of the Linux boot ID, which containers share, or else of the host name."""
+    """Return a short digest that identifies the host.
+
+    The digest is derived from the Linux boot ID, which all containers on a host share. If there is no boot ID, the host
+    name is used.
+    """
     identity = (boot_id() or socket.gethostname()).encode()
     return sha256(b"bftkit/host\x00" + identity).hexdigest()[:12]
 

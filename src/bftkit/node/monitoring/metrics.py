@@ -20,7 +20,7 @@ from bftkit.replication.member.leadership import PingResult
 from bftkit.replication.signer.messages import SignerStatus
 
 NODE_LABELS = ("cluster_id", "group", "member")
-"""The labels of every metric."""
+"""The label names that all node metrics share."""
 
 _MS, _US = 1_000, 1_000_000
 """Milliseconds and microseconds in a second."""
@@ -30,7 +30,7 @@ _USUAL_REFUSALS = (RefusalCode.INVALID, RefusalCode.OVERLOADED, RefusalCode.UNAV
 
 
 class Distribution(NamedTuple):
-    """A copy of a histogram, in seconds."""
+    """A snapshot of a histogram, with values converted to seconds."""
 
     buckets: list[tuple[str, int]]
     """Upper bound and cumulative count of each bucket."""
@@ -63,7 +63,7 @@ def counters_of(node: NodeView) -> dict[str, int]:
 
 
 def _gauge(name: str, text: str, read: Callable[[NodeView], float | None]) -> NodeMetric:
-    """Return a gauge that is absent while `read` returns None."""
+    """Define a gauge that has no sample while `read` returns None."""
     return NodeMetric(name, "gauge", text, lambda node: {} if (value := read(node)) is None else {(): value})
 
 
@@ -72,7 +72,7 @@ def _counter(name: str, text: str, read: Callable[[NodeView], float]) -> NodeMet
 
 
 def _counted(key: str, text: str) -> NodeMetric:
-    """Return the counter for one key of `counters_of`."""
+    """Define a counter metric that exports the `counters_of` value named `key`."""
     return _counter(f"bftkit_{key}_total", text, lambda node: counters_of(node)[key])
 
 
@@ -91,7 +91,7 @@ def _of_disk(name: str, text: str, field: str) -> NodeMetric:
 
 
 def _of_signer(name: str, text: str, value: Callable[[SignerStatus], float]) -> NodeMetric:
-    """Return a metric that only a node with a signer has."""
+    """Define a metric that is exported only if the node uses a remote signer."""
     gauge = _gauge(name, text, lambda node: None if (queue := node.member.signing) is None else value(queue.status()))
     return gauge._replace(kind="counter") if name.endswith("_total") else gauge
 
@@ -357,7 +357,7 @@ _SIGNER = (
 )
 
 WITHOUT_SIGNER: dict[str, Series] = {LIVE.name: {(): 1}, "bftkit_ready": {(): 0}, "bftkit_signer_up": {(): 0}}
-"""The metrics that a node reports while it waits for its signer at startup."""
+"""The metrics that a starting node reports while it is waiting for its signer."""
 
 METRICS = (*_HEALTH, *_CONSENSUS, *_CLIENTS, *_PEERS, *_DISK, *_SIGNER, *_WORK)
 """All node metrics, in the order used by `/metrics` and the reference documentation."""

@@ -1,4 +1,7 @@
-"""Thread-safe access to a node's metrics. Values are always read on the node's event loop, between turns."""
+"""Thread-safe access to a node's metrics.
+
+Values are always read on the node's event loop, so they never reflect a partly processed input.
+"""
 
 import threading
 from collections.abc import Callable
@@ -13,7 +16,7 @@ from bftkit.node.view import NodeView
 from bftkit.replication.replica.settings import ReplicaSettings
 
 MetricValues = dict[str, Series]
-"""A sample of all of a node's metrics, keyed by name; empty if the node is not running."""
+"""A sample of all of a node's metrics, keyed by name, or empty if the node is not running."""
 
 
 class MetricsSource:
@@ -22,7 +25,7 @@ class MetricsSource:
     def __init__(self, settings: ReplicaSettings) -> None:
         config = settings.genesis.config
         self.labels: tuple[str, str, str] = config.cluster, str(config.group), settings.name
-        """The values of `NODE_LABELS`."""
+        """This node's values for the labels in `NODE_LABELS`."""
         self.before_start: MetricValues = {}
         """The values to report until `open` is called."""
         self._node: NodeView | None = None
@@ -30,7 +33,10 @@ class MetricsSource:
         self._forks = fork_count()
 
     def open(self, node: NodeView) -> None:
-        """Attach to a running node. Must be called on the node's event loop."""
+        """Attach to a running node.
+
+        This method must be called on the node's event loop.
+        """
         loop: Any = anyio.lowlevel.current_token().native_token
         # Use the native Trio or asyncio method, because anyio's equivalent blocks until the callback has run.
         self._call_soon: Callable[..., object] = getattr(loop, "run_sync_soon", None) or loop.call_soon_threadsafe
@@ -43,11 +49,14 @@ class MetricsSource:
 
     @property
     def has_ended(self) -> bool:
-        """Return whether the node has stopped, or runs in the parent of this process."""
+        """Return whether the node has stopped or was inherited from a parent process through a fork."""
         return self._has_stopped or self._forks != fork_count()
 
     def request(self) -> Future[MetricValues]:
-        """Request the current values from any thread. On the event loop's thread, the future completes immediately."""
+        """Request the current values from any thread.
+
+        On the event loop's thread, the future completes immediately.
+        """
         future = Future[MetricValues]()
         if self._node is None:
             future.set_result({} if self._has_stopped else self.before_start)

@@ -11,7 +11,10 @@ from bftkit.replication.replica import reports
 from bftkit.replication.signer.messages import SignerState
 
 QUIET_MS = 60_000
-"""How long duplicate reports are suppressed. A Byzantine member can send any number of invalid messages."""
+"""Period during which duplicate reports are suppressed.
+
+Suppression is needed because a Byzantine member can send any number of invalid messages.
+"""
 
 REASONS_PER_ADDRESS = 8
 """Maximum number of distinct refusal reasons reported per address within `QUIET_MS`."""
@@ -26,10 +29,13 @@ class ReportEvents:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._reported_ms: dict[tuple[str, str | None], int] = {}
-        """When the misbehaviour of a member, or the refusal of an address, last became an event."""
+        """The time at which an event was last published, keyed by event kind and member name or address."""
 
     def event(self, report: reports.Report, membership: Membership, position: int) -> events.NodeEvent | None:  # noqa: PLR0911  # a table
-        """Return the event for a report, or None; `position` is the last locally decided position."""
+        """Return the node event for a replica report, or None if nothing should be published.
+
+        `position` is the last log position decided on this node.
+        """
         match report:
             case LeaderReport():
                 return events.LeaderChanged(report.leader, report.view)
@@ -69,7 +75,10 @@ class ReportEvents:
         return None
 
     def refusal(self, address: str, reason: str) -> events.PeerRefused | None:
-        """Return the event for a refused connection, or None if it is a duplicate or the address is rate-limited."""
+        """Return the event for a refused connection.
+
+        The result is None if the refusal is a duplicate or the address is rate-limited.
+        """
         now, repeated = self._clock.now_ms(), (f"refused: {reason}", address)
         if repeated in self._reported_ms and now < self._reported_ms[repeated] + QUIET_MS:
             return None
@@ -80,7 +89,7 @@ class ReportEvents:
         return None
 
     def misbehaviour(self, member: str | None, reason: str) -> events.PeerMisbehaved | None:
-        """Return the event for a faulty member or observer; None if it was reported recently."""
+        """Return the event for a faulty member or observer, or None if the same peer was reported recently."""
         return events.PeerMisbehaved(member, reason) if self._is_due(("misbehaved", member)) else None
 
     def _is_due(self, subject: tuple[str, str | None]) -> bool:

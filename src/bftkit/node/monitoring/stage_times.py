@@ -7,7 +7,10 @@ from time import perf_counter_ns
 
 
 class StageTimes:
-    """Cumulative statistics for a stage. Subtract two readings to get the values for an interval."""
+    """Cumulative statistics for a processing stage.
+
+    Subtract two readings to get the values for an interval.
+    """
 
     __slots__ = ("_at_work", "_oldest", "_taken", "items", "lists", "waited_ns", "worked_ns")
 
@@ -15,9 +18,11 @@ class StageTimes:
         self.items: int = 0
         """Number of items dequeued."""
         self.lists: int = 0
-        """Number of lists dequeued."""
+        """Number of times that the stage has dequeued a list of items."""
         self.waited_ns: int = 0
-        """Total queueing time of the first item in each list; an upper bound if it arrived while the stage was busy.
+        """Total queueing time of the first item in each dequeued list.
+
+        The value is an upper bound if items arrive while the stage is busy.
 
         The timer restarts for items that did not fit into a list, so this value never grows faster than real time.
         """
@@ -40,7 +45,11 @@ class StageTimes:
         self._at_work = True
 
     def resume(self) -> bool:
-        """Record the start of work that bypassed the queue. Return False if the stage is already busy."""
+        """Record the start of work that bypassed the queue.
+
+        Returns:
+            False if the stage was already busy, and True otherwise.
+        """
         if self._at_work:
             return False
         self._taken = perf_counter_ns()

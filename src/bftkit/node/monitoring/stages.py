@@ -1,11 +1,11 @@
-"""Queue depth, waiting time and working time of each stage of a node."""
+"""Report the queue depth, waiting time and busy time for each processing stage in a node."""
 
 from bftkit.client.status.node_status import Stage
 from bftkit.node.view import NodeView
 
 
 def stages_of(node: NodeView) -> list[Stage]:
-    """Return the stages of a node in the order in which a request passes them."""
+    """Return a node's processing stages in the order in which a request passes through them."""
     member, driver, times, workers = node.member, node.driver.counters, node.apply_loop.times, node.workers
     links, own = node.transport.statistics().values(), member.counters
     waiting = member.ingress.depth + member.requests.depth

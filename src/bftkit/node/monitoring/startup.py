@@ -12,13 +12,22 @@ from bftkit.host.log_lines import log_event
 from bftkit.host.systemd import notify
 
 POLL_S = 1.0
-"""Polling interval while a node is not ready. No progress is logged if startup takes less time."""
+"""Polling interval while a node is not ready.
+
+No progress is logged if startup finishes within the first interval.
+"""
 
 PROGRESS_S = 10.0
-"""Minimum interval between progress messages for one activity; also the polling interval once the node is ready."""
+"""Minimum interval between progress messages about the same startup activity.
+
+Once the node is ready, its systemd status is refreshed at the same interval.
+"""
 
 WhyNotReady = Callable[[], Awaitable[Activity | str]]
-"""Callback that returns the node's current activity, or "" if it is ready. May raise NotReady if it is not running."""
+"""A callback that returns the node's current activity, or an empty string if the node is ready.
+
+The callback may raise NotReady if the node is not running.
+"""
 
 _LOGGER = logging.getLogger("bftkit.process")
 
@@ -30,9 +39,10 @@ async def report_readiness(
     has_started: anyio.Event,
     give_up: Callable[[], Awaitable[None]],
 ) -> None:
-    """Log `not_ready` with each activity of a starting node, and then `ready`; keep systemd's status up to date.
+    """Report a node's startup progress to the log and to systemd.
 
-    Calls `give_up` if systemd waits for a node that will never be ready: the process must exit for the start to fail.
+    Each startup activity is logged as `not_ready`, followed by a final `ready` event. If systemd is waiting for a node
+    that will never be ready, `give_up` is called, because systemd reports a failed start only when the process exits.
     """
     states: dict[str, int] = {}
     async with anyio.create_task_group() as tasks:

@@ -34,16 +34,22 @@ if TYPE_CHECKING:
     from bftkit.client.spans import Spans
 
 CLIENT_RATE = 100
-"""Maximum trace notes per second accepted from clients that share a name."""
+"""Maximum number of TRACE frames accepted per second from clients that share a name."""
 
 ALL_CLIENTS_RATE = 200
-"""Maximum trace notes per second accepted from all clients combined; also the limit for forwarded notes."""
+"""Maximum number of TRACE frames accepted per second from all clients combined.
+
+The same limit applies to the frames that this member forwards to its peers.
+"""
 
 MEMBER_RATE = 2 * ALL_CLIENTS_RATE
-"""Maximum trace notes per second from a peer. Doubled because two of the peer's windows may overlap one of ours."""
+"""Maximum number of TRACE frames accepted per second from a peer.
+
+This is twice the sending limit, because one local rate window may overlap two of the peer's windows.
+"""
 
 LIFETIME_MS = 20_000
-"""How long a call is tracked: twice the default client timeout."""
+"""Maximum time for which a sampled call is tracked, equal to twice the default client timeout."""
 
 RECORD_S = 0.25
 """Interval between checks for calls whose spans are complete."""
@@ -59,13 +65,13 @@ _split_requests = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 class _Call:
     client: bytes
     arrived_ns: int = 0
-    """Arrival time of the client's trace note; 0 if another member received the request."""
+    """Arrival time of the client's trace note, or 0 if another member received the request."""
     answered_ns: int = 0
 
 
 @dataclass(slots=True)
 class _Request:
-    """The sampled calls in one request of a client."""
+    """The calls in one client request that were sampled for tracing."""
 
     expires_ms: int
     client: bytes
@@ -90,13 +96,19 @@ class _Batch:
 
 
 class MemberTraces:
-    """Tracks a member's in-flight sampled calls. Created only if the program uses an OpenTelemetry SDK."""
+    """Tracks a member's in-flight sampled calls.
+
+    An instance is created only if the program uses an OpenTelemetry SDK.
+    """
 
     def __init__(self, spans: "Spans", parts: NodeComponents, replica: Replica, log: Log) -> None:
         self._spans, self._replica, self._log = spans, replica, log
         self._clock, self._transport = parts.clock, parts.transport
         self._requests: dict[bytes, _Request] = {}
-        """Sampled requests by SHA-256 digest. Kept after batching, because an epoch change may rebatch a request."""
+        """Sampled requests, keyed by SHA-256 digest.
+
+        Requests are kept after batching because an epoch change may put a request into a new batch.
+        """
         self._batches: dict[bytes, _Batch] = {}
         self._unsynced: deque[_Batch] = deque()
         self._executing: deque[_Batch] = deque()
@@ -104,7 +116,10 @@ class MemberTraces:
         """Executed calls that await a reply, keyed by the client's public key."""
         self._second = 0
         self._taken = Counter[bytes | str | None]()
-        """Note counts for the current second: per client name (bytes), per member (str) and for all clients (None)."""
+        """Number of trace notes accepted in the current second, by sender.
+
+        A key is a client name (bytes), a member name (str), or None for all clients combined.
+        """
         self._warn_at_ms = 0
 
     @property
@@ -145,7 +160,7 @@ class MemberTraces:
             self._batch(note.subject).calls.setdefault(note.context, _Call(note.client))
 
     def _admits(self, rates: dict[bytes | str | None, int]) -> bool:
-        """Count a note for these senders, unless one of them has reached its rate limit."""
+        """Return whether a trace note is within all the given rate limits, and count the note if so."""
         now = self._clock.now_ms()
         if now // 1_000 != self._second:
             self._second = now // 1_000
@@ -166,7 +181,10 @@ class MemberTraces:
         return self._batches.setdefault(digest, _Batch(self._clock.now_ms() + LIFETIME_MS))
 
     def _pass_on(self, ref: BatchRef, blob: bytes | memoryview) -> None:
-        """Track the sampled calls in a locally created batch, and send their notes to peers ahead of its body."""
+        """Start tracking the sampled calls in a locally created batch.
+
+        The calls' trace notes are sent to peers before the batch body.
+        """
         settings, frames = self._replica.settings, list[bytes]()
         for data in _split_requests(blob):
             if (request := self._requests.get(sha256(data).digest())) is not None:
@@ -199,7 +217,10 @@ class MemberTraces:
             self._unsynced.append(batch)
 
     def _on_synced(self, index: int) -> None:
-        """Record that the log is durable up to `index`. May be called from the log's thread."""
+        """Record that the log is durable up to `index`.
+
+        This method may be called from the thread that syncs the log.
+        """
         while self._unsynced and self._unsynced[0].index <= index:
             self._unsynced.popleft().synced_ns = time_ns()
 
@@ -211,7 +232,10 @@ class MemberTraces:
                 self._executing.append(batch)
 
     def on_executed(self, height: int) -> None:
-        """Record that all batches up to `height` were executed. Called before their replies are sent."""
+        """Record that all batches up to `height` were executed.
+
+        This method is called before the replies for those batches are sent.
+        """
         while self._executing and self._executing[0].height <= height:
             batch = self._executing.popleft()
             batch.executed_ns = time_ns()

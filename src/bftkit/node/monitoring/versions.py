@@ -1,4 +1,4 @@
-"""The release of this installation, and the versions of the protocol and the formats that it uses."""
+"""Report the installed bftkit release and its protocol and file format versions."""
 
 from functools import cache
 from importlib import metadata
@@ -12,7 +12,10 @@ from bftkit.host.storage.wal import segment
 
 @cache
 def own_versions() -> Versions:
-    """Return the versions of this installation; the release is "unknown" if it has no package metadata."""
+    """Return the release, protocol and file format versions of this installation.
+
+    If the package metadata is missing, the release is reported as "unknown".
+    """
     try:
         release = metadata.version("bftkit")
     except metadata.PackageNotFoundError:

@@ -27,7 +27,9 @@ POLL_S = 0.02
 
 
 class ObserverNode(EmbeddedNode):
-    """A non-voting node that follows a group and verifies and executes its blocks. Run it with ``async with``.
+    """A non-voting node that verifies and executes a group's blocks.
+
+    Run an observer with ``async with``.
 
     Queries, watches and proofs use the observer's local state. That state reflects the commands submitted through this
     observer, but may lack recent commands from other clients. All calls must be made on the event loop that started the
@@ -120,7 +122,9 @@ class ObserverNode(EmbeddedNode):
         return QueryResult(answer_in(outcome.body), outcome.height)
 
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
-        """Query the observer's local state. Raises the same errors as `read`.
+        """Query the observer's local state.
+
+        The possible errors are the same as for `read`.
 
         Args:
             request: The encoded query.

@@ -28,7 +28,11 @@ class ObserverParts:
     """The settings, identity, disk and ports of one observer."""
 
     def __init__(self, path: Path) -> None:
-        """Load an observer's directory or `observer.toml`. Raises ConfigurationError if its files are invalid."""
+        """Load an observer's configuration from its directory or `observer.toml` file.
+
+        Raises:
+            ConfigurationError: The observer's files are invalid.
+        """
         self.file: ObserverFile = load_observer_file(path)
         self.clock: Clock = SystemClock()
         own, engines = self.file.observer, load_engines()
@@ -37,7 +41,7 @@ class ObserverParts:
         self.first: Genesis = first_genesis(genesis, engines[genesis.cluster.engine])
         anchor = (path if path.is_dir() else path.parent) / CHAIN_FILE
         self.links: tuple[EpochTransition, ...] = read_proved_links(anchor, Path(own.genesis), self.first.config.group)
-        """The transitions in the trust anchor, if the observer's directory has one."""
+        """The epoch transitions from the observer's trusted chain file, or an empty tuple if there is no such file."""
         # Users may give any of a machine's genesis addresses as a seed. Map each to this group's client port.
         shift = genesis.cluster.group if whole.groups else 0
         ports = {
@@ -73,11 +77,14 @@ class ObserverParts:
         if (files.cluster_id, files.role, files.name) != (own.cluster, own.role, own.name):
             raise ConfigurationError(
                 f"{files.certificate} is for {files.role} {files.name} of cluster {files.cluster_id}, "
-                f"not for observer {own.name} of {own.cluster}"
+                f"not for observer {own.name} of {own.cluster}: use this observer's own certificate"
             )
         return files
 
     def enter(self, config: EpochConfig) -> None:
-        """Enter an epoch: refuse its revoked certificates and close the connections that use them."""
+        """Apply a new epoch's certificate revocations.
+
+        Open connections that use a revoked certificate are closed, and new connections are refused.
+        """
         self.identity = msgspec.structs.replace(self.identity, epoch=config.epoch, revoked=config.revoked)
         self.port.close_revoked()

@@ -52,18 +52,27 @@ from bftkit.replication.replica import reports
 from bftkit.replication.replica.settings import ReplicaTuning
 
 POLL_S = 0.5
-"""Interval between checks for source and readiness changes to log and announce to clients."""
+"""Polling interval for changes to the observer's sources and readiness."""
 DIVERGED_FILE = "diverged"
-"""Marker file written when an observer's state diverges. The observer refuses to start while it exists."""
+"""Marker file written when an observer's state diverges.
+
+The observer refuses to start while this file exists.
+"""
 
 _LOGGER = logging.getLogger("bftkit.node")
 
 
 class ObserverRuntime(NodeTasks):
-    """Assembles and runs one observer. Programs use `bftkit.ObserverNode`."""
+    """Assembles and runs one observer.
+
+    Programs should use `bftkit.ObserverNode` instead of this class.
+    """
 
     def __init__(self, application: StateMachine, parts: ObserverParts, *, may_block: bool = False) -> None:
-        """Initialize the runtime. For `may_block`, see `NodeComponents.may_block`."""
+        """Initialize the runtime.
+
+        For `may_block`, see `NodeComponents.may_block`.
+        """
         super().__init__(parts.identity.name, parts.clock)
         self.parts = parts
         self._application, self._may_block = application, may_block
@@ -128,7 +137,10 @@ class ObserverRuntime(NodeTasks):
             self._events.publish(DiskDamaged(damage))
 
     async def _start(self, tasks: TaskGroup) -> None:
-        """Replay the log before opening the port, so that no client or observer sees the state go backwards."""
+        """Start the observer's tasks and open the client port.
+
+        The log is replayed before the port opens, so that no client or observer sees the state go backwards.
+        """
         parts, loop, service, served = self.parts, self.apply_loop, self.service, self.machine.observers
         for part in (self.driver, self.local, service.prover, service.reads, service.blocks, service.watches):
             self._start_task(part.run)
@@ -168,7 +180,7 @@ class ObserverRuntime(NodeTasks):
         self.local.end()
 
     def why_not_ready(self) -> str:
-        """Return why the observer cannot answer or may be lagging; empty if it is ready."""
+        """Return the reason why the observer is unavailable or lagging, or an empty string if it is ready."""
         if self.is_running and not self.parts.port.is_open:
             return f"it is waiting to bind {self.parts.port.address}"
         return (self.service.why_no_reads() or self.machine.problem) if self.is_running else "it is starting"

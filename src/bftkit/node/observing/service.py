@@ -30,7 +30,10 @@ from bftkit.replication.member.reads import Read
 from bftkit.replication.observer.machine import ObserverMachine
 
 FIRST_BARRIER_PAUSE_S = 0.005
-"""Initial delay between barrier requests. It doubles until a new position arrives."""
+"""Initial delay between barrier requests.
+
+The delay doubles until the log advances.
+"""
 
 
 class _Barriers:
@@ -52,7 +55,11 @@ class _Barriers:
     resume_reading = pause_reading
 
     async def barrier(self, timeout: float) -> None:
-        """Send empty reads until the log advances. Raises NotReady after `timeout` seconds."""
+        """Send empty reads until the log advances.
+
+        Raises:
+            NotReady: The log did not advance within `timeout` seconds.
+        """
         chain, requests, pause_s = self._machine.chain, self._machine.requests, FIRST_BARRIER_PAUSE_S
         position = chain.commits.position
         with anyio.move_on_after(timeout):
@@ -68,7 +75,10 @@ class _Barriers:
 
 
 class ObserverService:
-    """Implements `Administration` for an observer. `asker` is None for requests from the embedding program."""
+    """Answers the admin requests that an observer receives.
+
+    In all methods, `asker` is None for requests from the embedding program.
+    """
 
     def __init__(
         self,
@@ -90,7 +100,10 @@ class ObserverService:
         """Whether the observer started with an empty disk and has not yet caught up with its sources."""
 
     def why_no_reads(self) -> str:
-        """Return why reads must be refused; empty if the state is readable, even if stale."""
+        """Return the reason why reads must be refused, or an empty string if the state is readable.
+
+        A stale state counts as readable.
+        """
         machine = self._machine
         self._is_new = self._is_new and bool(machine.problem)
         if machine.requests.closed or self._loop.is_replaying:
@@ -132,19 +145,30 @@ class ObserverService:
         return Reason.unavailable(why) if (why := self.why_no_reads()) else None
 
     def epochs_after(self, epoch: int) -> bytes:
-        """Return an encoded `EpochHistory`."""
+        """Return an encoded `EpochHistory` with the transitions that follow `epoch`."""
         chain = self._machine.chain
         links = links_after(chain.transitions, epoch)
         history = admin_messages.EpochHistory(chain.newest.config.epoch, self._executor.height, None, b"", 0, links)
         return admin_messages.EPOCH_HISTORIES.encode(history)
 
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
-        """Handle an admin request. The reply to a subscription may be sent after this method returns."""
+        """Handle an admin request.
+
+        The reply to a subscription may be sent after this method returns.
+        """
         waiter = Waiter(ask.id, reply, asker.holder if asker else b"")
         await respond(ask.id, reply, self._perform(ask.operation, waiter), lambda: self._executor.height)
 
     async def _perform(self, operation: admin_messages.AdminOperation, waiter: Waiter) -> bytes | None:
-        """Return the body of the response, or None if the waiter gets it; raises Rejected or NotReady."""
+        """Perform an admin operation on this observer.
+
+        Returns:
+            The response body, or None if the response is delivered through `waiter`.
+
+        Raises:
+            Rejected: The request is invalid, or only members can serve it.
+            NotReady: The observer cannot serve the request yet.
+        """
         if isinstance(operation, admin_messages.GetEpochs):
             return self.epochs_after(operation.after)
         if why := self.why_no_reads():

@@ -83,7 +83,10 @@ class SourceLinks:
     def __init__(
         self, parts: ObserverParts, sources: Sources, wake: Callable[[], None], on_refused: Callable[[str, str], None]
     ) -> None:
-        """Initialize the links. `on_refused(address, reason)` reports refused handshakes and unreachable seeds."""
+        """Initialize the set of source connections.
+
+        `on_refused(address, reason)` is called for refused handshakes and unreachable seeds.
+        """
         self._parts, self._sources, self._on_refused = parts, sources, on_refused
         self._dialling: set[str] = set()
         self._open: dict[ClientConnection, str] = {}
@@ -117,14 +120,17 @@ class SourceLinks:
             self._frames.disconnect(link)
 
     def close_revoked(self) -> None:
-        """Disconnect from observers with revoked certificates, which must not receive any more client commands."""
+        """Disconnect from source observers whose certificates have been revoked.
+
+        Those observers must not receive any more client commands.
+        """
         for link in self._open:
             problem = revocation_problem(self._parts.identity, link.name, link.certificate_digest)
             if problem is not None and link.role == "observer":
                 link.close(problem, REVOKED)
 
     async def keep_saved(self) -> None:
-        """Write the known addresses whenever they have changed, until cancelled."""
+        """Save the known source addresses whenever they change, until cancelled."""
         saved: list[str] = []
         while True:
             await anyio.sleep(SAVE_S)

@@ -8,7 +8,7 @@ class ObserverStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     problem: str | None
-    """Why the observer is not ready; None if it has caught up with a source."""
+    """Why the observer is not ready, or None if it has caught up with a source."""
     epoch: int
     """The latest epoch that the observer has verified."""
     height: int

@@ -1,1 +1,4 @@
-"""The node's side of reconfiguration: proposals, dry runs and epoch changes. Start with `reconfigure.py`."""
+"""The node's side of reconfiguration: proposals, dry runs and epoch changes.
+
+Start with `reconfigure.py`.
+"""

@@ -16,11 +16,14 @@ from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.protocol.reconfig.proposal import EngineProposal
 
 POLL_S = 0.5
-"""How often a genesis file is read."""
+"""Polling interval for the genesis file, in seconds."""
 
 
 def read_requested(path: Path) -> EngineProposal | None:
-    """Return the engine in a genesis file; None if the file is not valid, as it may be half written."""
+    """Return the engine and options specified in a genesis file, or None if the file is invalid.
+
+    An invalid file is not an error, because an editor may still be writing the file.
+    """
     try:
         return _parse(path.read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError):
@@ -40,7 +43,7 @@ def _parse(text: str) -> EngineProposal | None:
 class RequestedEngines:
     """Detects edits to the engine in a genesis file.
 
-    The initial content is not treated as a request, because it may predate the running engine.
+    The file's initial content is not treated as a request, because that content may predate the running engine.
     """
 
     def __init__(self, path: Path) -> None:
@@ -48,7 +51,7 @@ class RequestedEngines:
         self._seen = read_requested(path)
 
     def newest(self) -> EngineProposal | None:
-        """Return the engine if it was edited since the last call, else None."""
+        """Return the engine settings if they have been edited since the last call, and None otherwise."""
         requested = read_requested(self._path)
         if requested is None or requested == self._seen:
             return None
@@ -57,9 +60,9 @@ class RequestedEngines:
 
 
 async def watch_genesis_file(path: Path, propose: Callable[[EngineProposal], Awaitable[bool]]) -> None:
-    """Call `propose` with every edit of the engine, until cancelled.
+    """Call `propose` whenever the engine in the genesis file is edited, until cancelled.
 
-    As long as `propose` returns False, it is called again, with the newest edit.
+    If `propose` returns False, the call is retried with the latest edit.
     """
     edits = await anyio.to_thread.run_sync(RequestedEngines, path)
     requested: EngineProposal | None = None

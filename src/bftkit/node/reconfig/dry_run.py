@@ -1,4 +1,7 @@
-"""Dry-run a reconfiguration: check that this node can apply it, and estimate the pause."""
+"""Dry-run a reconfiguration.
+
+A dry run checks that this node can apply the change and estimates how long the group would pause.
+"""
 
 import time
 import zlib
@@ -22,7 +25,10 @@ from bftkit.replication.replica.epochs.readiness import check_engines_build, eng
 from bftkit.replication.replica.replica import Replica
 
 ROUNDS = 3
-"""Approximate consensus rounds in a pause: ending the old epoch, certifying the new one, and its first decision."""
+"""Approximate number of consensus rounds for which a reconfiguration pauses the group.
+
+One round ends the old epoch, one certifies the new epoch, and one reaches the first decision.
+"""
 
 
 class DryRun(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,17 +38,20 @@ class DryRun(msgspec.Struct, frozen=True, kw_only=True):
     installed: bool
     version: LongText | None
     problem: LongText | None
-    """Why the node could not apply the change, or None."""
+    """The reason why the node cannot apply the change, or None if the dry run succeeded."""
     state_bytes: Integer
     predicted_pause_ms: Integer
     lacks_key: bool = False
-    """Whether the change gives the node a key that it cannot use now."""
+    """Whether the change assigns the node a signing key that is currently unavailable."""
     schema: Payload | msgspec.UnsetType = msgspec.UNSET
-    """For an upgrade, what `Change.schema` must be for the program of this node."""
+    """The value that `Change.schema` must have in an upgrade to this node's application version."""
 
 
 async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Histogram, change: Change) -> DryRun:
-    """Load and build the engine of a change, and estimate the pause; nothing is ordered."""
+    """Check a reconfiguration on this node without submitting it to the group.
+
+    The check loads and builds the new engine and estimates how long the group would pause.
+    """
     name, replica = change.config.engine, changes.replica
     spec, problem = None, None
     try:
@@ -84,14 +93,17 @@ def _state_bytes(executor: Executor) -> int:
 
 
 def _time_roots(executor: Executor) -> float:
-    """Return how many milliseconds it takes to compute the roots of the state."""
+    """Measure the time needed to compute the state's roots, in milliseconds."""
     began = time.perf_counter()
     executor.roots()
     return (time.perf_counter() - began) * 1000
 
 
 def _pause_ms(changes: Changes, finality_delay_ms: Histogram, roots_ms: float) -> int:
-    """Return the last measured pause or, if there is none, an estimate based on the mean finality delay."""
+    """Estimate how long a reconfiguration would pause the group, in milliseconds.
+
+    The estimate is based on the last measured pause, or on the mean finality delay if no pause has been measured.
+    """
     measured = changes.pauses()
     if measured:
         return max(measured[-1][1], round(roots_ms))  # the state may have grown since
@@ -99,7 +111,7 @@ def _pause_ms(changes: Changes, finality_delay_ms: Histogram, roots_ms: float) -
 
 
 def engine_problem(config: EpochConfig) -> str | None:
-    """Return why the engine could stall permanently with this membership, or None.
+    """Return the reason why the engine could stall permanently with this membership, or None if it cannot.
 
     The check is skipped if the engine is not installed, as may be the case on an operator's machine.
     """

@@ -12,11 +12,17 @@ from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 
 MAX_RESPONSE_BYTES = 768 * 1024
-"""Maximum total size of the transitions in a response. A transition that exceeds the limit is sent alone."""
+"""Maximum total size of the transitions in a response.
+
+A transition that exceeds the limit is sent alone.
+"""
 
 
 def epoch_history(changes: Changes, height: int, after: int, nonce: bytes = b"") -> EpochHistory:
-    """Return as many epochs following `after` as fit into one response. `height` is the last executed height."""
+    """Build a response with as many epoch transitions after epoch `after` as will fit.
+
+    `height` is the last executed height.
+    """
     replica = changes.replica
     pending = replica.changes.open
     return EpochHistory(
@@ -32,7 +38,7 @@ def epoch_history(changes: Changes, height: int, after: int, nonce: bytes = b"")
 
 
 def links_after(links: Sequence[EpochTransition], after: int) -> tuple[EpochTransition, ...]:
-    """Return the transitions of a chain after an epoch, as many as fit into one message."""
+    """Return the epoch transitions that follow epoch `after`, truncated to fit into one message."""
     return tuple(_fitting(links[after : after + MAX_LINKS]))
 
 

@@ -23,14 +23,20 @@ _LOGGER = logging.getLogger("bftkit.node.reconfig")
 READY_S = 60.0
 """How long to wait for members to become ready before cancelling a proposed change."""
 RETRY_S = 60.0
-"""Delay before retrying a refused proposal. Another change may be pending, or a member may not be ready."""
+"""Delay before retrying a refused proposal.
+
+A refusal may be temporary, because another change may be pending or a member may not be ready.
+"""
 
 
 class Proposer:
     """Proposes changes to a node's group, and logs the outcomes."""
 
     def __init__(self, changes: Changes, audit: AuditRecorder, *, has_key: bool) -> None:
-        """Create a proposer. `has_key` indicates whether the node holds an operator key."""
+        """Create a proposer.
+
+        `has_key` indicates whether the node holds an operator key.
+        """
         self.changes = changes
         self.replica: Replica = changes.replica
         self.name: str = self.replica.settings.name
@@ -39,7 +45,11 @@ class Proposer:
         self._recorded: EngineProposal | None = None
 
     async def propose(self, proposal: EngineProposal) -> bool:
-        """Request a change, and wait for its outcome; return whether the group has changed."""
+        """Propose a reconfiguration and wait for the outcome.
+
+        Returns:
+            Whether the reconfiguration took effect.
+        """
         if not self.has_key:
             at = f" --at {date_of(proposal.not_before_ms).isoformat()}" if proposal.not_before_ms else ""
             detail = f"{proposal.why}: an operator must request this reconfiguration: {proposal}{at}"
@@ -67,7 +77,7 @@ class Proposer:
         log_event(_LOGGER, level, self.name, event, detail, engine=engine)
 
     async def propose_edit(self, requested: EngineProposal) -> bool:
-        """Propose the engine that was written into the genesis file, unless the group runs it already.
+        """Propose the engine specified in an edited genesis file, unless the group is already running that engine.
 
         Returns False if another change is in progress, in which case the caller should retry later.
         """
@@ -90,7 +100,10 @@ class Proposer:
         return epoch == self.replica.settings.epoch and not self.changes.phase()
 
     async def has(self, engine: str, options: Mapping[str, Any]) -> bool:
-        """Return whether the group runs an engine with these options; False if the engine is not installed here."""
+        """Return whether the group is running `engine` with the given options.
+
+        The result is False if the engine is not installed on this node.
+        """
         present = self.replica.settings.genesis.config
         try:
             config = with_engine(present, await self.changes.find(engine), options)

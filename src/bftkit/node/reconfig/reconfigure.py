@@ -1,7 +1,7 @@
-"""Drive reconfigurations at a node: load engines, submit operator commands and follow epoch changes.
+"""Drive reconfigurations on a node.
 
 The protocol is in `bftkit.replication.replica.epochs.transition`. This module provides the I/O that the pure replica
-cannot perform.
+cannot perform, such as loading engines, submitting operator commands and connecting to new members.
 """
 
 from collections.abc import Callable, Sequence
@@ -44,9 +44,9 @@ from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.settings import ReplicaSettings
 
 POLL_S = 0.05
-"""Interval at which `Changes.swap` polls its change while waiting for the new epoch."""
+"""Polling interval while `Changes.swap` is waiting for the new epoch."""
 PAUSE_POLL_S = 0.005
-"""Interval at which `Changes.swap` polls for the end of the pause once the new epoch has begun."""
+"""Polling interval while `Changes.swap` is waiting for the new epoch to resume deciding."""
 
 
 class Changes:
@@ -60,7 +60,10 @@ class Changes:
         audit: AuditRecorder,
         verify: Callable[[bytes, bytes, bytes], bool],
     ) -> None:
-        """Attach to a member. `handle` passes inputs to its replica."""
+        """Attach to a member.
+
+        The `handle` callback passes inputs to the member's replica.
+        """
         self.replica: Replica = member.replica
         self._parts = parts
         self._pauses = member.pauses
@@ -80,26 +83,36 @@ class Changes:
     # -- engines ----------------------------------------------------------------------------------
 
     def load(self, name: str) -> None:
-        """Load an engine in the background; the replica receives it as `EngineLoaded`."""
+        """Load a consensus engine in the background.
+
+        The replica receives the result as an `EngineLoaded` input.
+        """
         self._engines_to_load.append(name)
         self._wake.set()
 
     def lacks_key(self, config: EpochConfig) -> bool:
-        """Return whether a configuration lists this node with a key that neither it nor its signer holds."""
+        """Return whether `config` assigns this node a key that neither the node nor its signer holds."""
         held = {key.public_key for key in (self._parts.key, *self._parts.later_keys())}
         return any(each.name == self.replica.settings.name and each.public_key not in held for each in config.members)
 
     @property
     def signer_problem(self) -> str:
-        """Return why the signer is unavailable, or an empty string. Every reconfiguration requires signatures."""
+        """Return the reason why the remote signer is unavailable, or an empty string if there is no problem."""
         return "" if self._signing is None else self._signing.problem
 
     async def find(self, name: str) -> EngineSpec:
-        """Load an installed engine by name. Raises EngineError if it is not found."""
+        """Load an installed engine by name.
+
+        Raises:
+            EngineError: The engine is not installed.
+        """
         return await anyio.to_thread.run_sync(self._parts.find_engine, name)
 
     async def run(self) -> None:
-        """Load requested engines until cancelled. Imports can take seconds, so they run in a thread."""
+        """Load requested engines until cancelled.
+
+        Imports can take seconds, so they run in a thread.
+        """
         while True:
             await self._wake.wait()
             self._wake = anyio.Event()
@@ -133,7 +146,7 @@ class Changes:
     # -- requests ---------------------------------------------------------------------------------
 
     def problem(self, command: AnyControl) -> str | None:
-        """Return why a command can have no effect, or None."""
+        """Return the reason why a control command cannot take effect, or None if the command may be ordered."""
         replica = self.replica
         genesis = replica.settings.genesis
         if command.epoch != genesis.config.epoch:
@@ -164,7 +177,9 @@ class Changes:
         return None
 
     def order(self, command: OperatorsCommand, asker: ClientConnection | None = None) -> None:
-        """Submit an operator command for ordering. `asker` is None for in-process requests.
+        """Submit an operator command for ordering.
+
+        `asker` is None for in-process requests.
 
         The request is recorded in the audit log whether or not it is accepted.
 
@@ -176,7 +191,11 @@ class Changes:
         self._handle(OrderControlCommand(self._parts.clock.now_ms(), command))
 
     def take_offer(self, offer: OfferEpochs) -> bytes:
-        """Pass an operator's chain to the worker that runs this node; return the body of the response."""
+        """Pass an operator's epoch chain to the worker that runs this node.
+
+        Returns:
+            The response body, which names this machine's failure domain.
+        """
         self._parts.on_offer(offer)
         return self._parts.failure_domain.encode()
 
@@ -211,7 +230,7 @@ class Changes:
         pending = replica.changes.open
         # If another operator has requested the same change, wait for that one.
         if pending is not None and pending.change != change:
-            raise Rejected(f"a change to {pending.change.config.engine} is in progress")
+            raise Rejected(f"a change to {pending.change.config.engine} is in progress: wait for it or cancel it")
         command = prepare(genesis, change, keys)
         self._require_effect(command)
         try:
@@ -224,8 +243,8 @@ class Changes:
     async def _outcome(self, change: Change, keys: Sequence[PrivateKey], timeout: float | None) -> EpochRecord:
         """Wait until a submitted change takes effect on this node or has definitely failed.
 
-        A remote operator (`Operator.carry_out`) has to infer this from the replies of a quorum; a member reads it
-        from its own log, which also names the members that are not ready.
+        A member reads the outcome from its own log and also knows which members are not ready. In contrast, a remote
+        operator (`Operator.carry_out`) has to infer the outcome from a quorum of replies.
         """
         replica, epoch, now_ms = self.replica, change.config.epoch, self._parts.clock.now_ms
         unready_since, taken_back = now_ms(), ""
@@ -249,14 +268,18 @@ class Changes:
             elif timeout is not None and not taken_back and now_ms() - unready_since > 1_000 * timeout:
                 taken_back = self._cancel_pending(phase, keys)
         if replica.transitions[epoch - 1].config != change.config:
-            raise Rejected("another change came first")
+            raise Rejected(f"another change came first and started epoch {epoch}: submit the request again")
         with anyio.move_on_after(PAUSE_KNOWN_S):
             while self._pauses.is_measuring and epoch not in self._pauses.pauses_ms and not self._has_stopped:
                 await anyio.sleep(PAUSE_POLL_S)
         return self.history()[epoch]
 
     def _cancel_pending(self, phase: ChangePhase | None, keys: Sequence[PrivateKey]) -> str:
-        """Cancel the pending change and return the reason. Raises ChangePending if our change has not begun."""
+        """Cancel the pending reconfiguration and return a message that explains why.
+
+        Raises:
+            ChangePending: The requested reconfiguration has not been ordered yet.
+        """
         replica = self.replica
         pending = replica.changes.open
         if pending is None or phase is None:
@@ -270,18 +293,18 @@ class Changes:
     # -- epochs -----------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Make pending `swap` calls raise NotReady, because the node is stopping or no longer participates."""
+        """Make pending `swap` calls raise NotReady, because the node is stopping or is no longer participating."""
         self._has_stopped = True
         self._entered.set()
 
     def enter(self, output: EnterEpoch) -> None:
-        """Follow the replica into an epoch; see `follow`."""
+        """Connect to the members of a new epoch and wake any waiting `swap` calls."""
         self.follow(output.settings)
         entered, self._entered = self._entered, anyio.Event()
         entered.set()
 
     def follow(self, settings: ReplicaSettings) -> None:
-        """Connect to the members of an epoch, with the key that it lists for this node."""
+        """Connect to an epoch's members, using this node's key for that epoch."""
         parts, membership, key = self._parts, settings.membership, self._parts.key_in(settings)
         parts.transport.change_members({member.name: member.public_key for member in membership.replicas})
         if parts.addresses is not None:
@@ -297,12 +320,12 @@ class Changes:
         )
 
     def history(self) -> list[EpochRecord]:
-        """List the epochs of the group from the first one on, with the pauses that this node measured."""
+        """List all of the group's epochs, including the reconfiguration pauses that this node measured."""
         measured = {epoch: [(pause_ms, handover_ms)] for epoch, pause_ms, handover_ms in self.pauses()}
         return epoch_records(self._parts.first_genesis, self.replica.transitions, measured)
 
     def tolerance(self) -> Tolerance:
-        """Return the Byzantine faults that the group tolerates right now, as far as this node knows."""
+        """Return the group's current Byzantine fault tolerance, as seen by this node."""
         first, replica = self._parts.first_genesis.config, self.replica
         sightings = with_signers(first, replica.transitions, replica.peers.sightings, replica.settings.name)
         configs = first, *(link.config for link in replica.transitions)

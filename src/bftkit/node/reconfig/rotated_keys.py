@@ -33,15 +33,22 @@ def read_rotated_keys(keys: Path) -> tuple[SigningKey, ...]:
 
 
 class KeyFiles:
-    """The keys of a node that has no signer; `SignerLink` has the same methods."""
+    """The file-based signing keys of a node that has no remote signer.
+
+    `SignerLink` provides the same methods for a node that has a signer.
+    """
 
     def __init__(self, first: Path) -> None:
-        """Read the original key. Raises ConfigurationError if its file is unusable."""
+        """Read the member's original signing key.
+
+        Raises:
+            ConfigurationError: The key file is unusable.
+        """
         self.first: SigningKey = read_signing_key(first)
         self._directory = first.parent
 
     def later(self) -> tuple[SigningKey, ...]:
-        """Return the rotated keys, the newest last."""
+        """Return the rotated keys, oldest first."""
         return read_rotated_keys(self._directory)
 
     def find(self, public_key: bytes) -> SigningKey | None:
@@ -50,7 +57,11 @@ class KeyFiles:
 
 
 def write_rotated_key(keys: Path, key: SigningKey | TokenKey, out: Path | None = None) -> Path:
-    """Write the next rotated key for the directory `keys`, into `out` if given, and return its path."""
+    """Write a rotated key to a new file and return the file's path.
+
+    The file takes the next free number in the `keys` directory. If `out` is given, the file is written there instead of
+    to `keys`.
+    """
     path = (out or keys) / f"consensus-{max(rotated_key_files(keys), default=0) + 1}.key"
     write_signing_key(path, key)
     return path

@@ -1,7 +1,7 @@
-"""Propose the hot swaps that a genesis file schedules for a height, time or slot, shortly before they are due.
+"""Propose the hot swaps scheduled in a genesis file shortly before they are due.
 
-The file alone switches nothing, and members need not have the same one. A node that holds an operator's key proposes
-the change to the group; one such node is enough.
+A swap can be scheduled for a height, time or slot. The schedule has no effect by itself and may differ between members.
+A single node with an operator key is enough to propose the change to the group.
 """
 
 import tomllib
@@ -21,17 +21,18 @@ from bftkit.protocol.reconfig.proposal import EngineProposal
 POLL_S = 0.5
 """Polling interval for the genesis file and the current height."""
 AHEAD = 2_000
-"""How many heights in advance a scheduled hot swap is proposed."""
+"""Lead time, in batches, for proposing a hot swap that is scheduled by height."""
 AHEAD_MS = 60_000
-"""How long in advance a hot swap scheduled by time is proposed."""
+"""Lead time, in milliseconds, for proposing a hot swap that is scheduled by time."""
 LATE_MS = 3_600_000
 """Grace period during which an overdue hot swap is still proposed."""
 
 
 def read_schedule(path: Path, before: Sequence[EpochSection] = ()) -> Sequence[EpochSection]:
-    """Return the schedule in a genesis file, or `before` if the file is not valid, as it may be half written.
+    """Read the hot swap schedule from a genesis file.
 
-    An entry for a slot gets the time at which the slot begins.
+    Entries scheduled by slot are assigned the slot's start time. If the file is invalid, `before` is returned, because
+    an editor may still be writing the file.
     """
     try:
         content = tomllib.loads(path.read_text(encoding="utf-8"))
@@ -52,10 +53,11 @@ def _with_time(entry: EpochSection, slots: SlotsSection) -> EpochSection:
 
 
 def due(schedule: Sequence[EpochSection], height: int, epoch_start: int, ahead_by: int = AHEAD) -> EpochSection | None:
-    """Return the entry to propose at a height, or None; `epoch_start` is the height before the current epoch.
+    """Return the schedule entry to propose at `height`, or None if no entry is due.
 
-    An epoch that began at the height of an entry or later replaces that entry, even with another engine: it is the
-    operators' newer decision. Of several missed entries only the last one counts.
+    `epoch_start` is the last height before the current epoch. An epoch that began at or after an entry's height
+    supersedes the entry, even with a different engine, because the epoch reflects a newer operator decision. If several
+    entries are overdue, only the latest is returned.
     """
     heights = [(entry.from_height, entry) for entry in schedule if entry.from_height is not None]
     return _next_of([pair for pair in heights if pair[0] > epoch_start + 1], height + 1, ahead_by - 1)
@@ -64,17 +66,21 @@ def due(schedule: Sequence[EpochSection], height: int, epoch_start: int, ahead_b
 def due_by_time(
     schedule: Sequence[EpochSection], now_ms: int, requested_ms: int, ahead_ms: int = AHEAD_MS
 ) -> EpochSection | None:
-    """Return the entry to propose at a time, or None.
+    """Return the schedule entry to propose at `now_ms`, or None if no entry is due.
 
-    `requested_ms` is the latest time for which any epoch was requested: entries up to there are done. Entries older
-    than `LATE_MS` are skipped, as the log does not show when operators have chosen another engine since.
+    `requested_ms` is the latest time for which an epoch was requested, so entries up to that time are complete. Entries
+    older than `LATE_MS` are skipped, because the log does not show whether operators have since chosen another engine.
     """
     times = [(milliseconds(entry.from_time), entry) for entry in schedule if entry.from_time is not None]
     return _next_of([pair for pair in times if pair[0] > max(requested_ms, now_ms - LATE_MS)], now_ms, ahead_ms)
 
 
 def _next_of(open_entries: list[tuple[int, EpochSection]], now: int, ahead_by: int) -> EpochSection | None:
-    """Return the latest overdue entry, else the next entry if it is due within `ahead_by`, else None."""
+    """Select the next schedule entry to propose.
+
+    The latest overdue entry takes priority, followed by the first entry that is due within `ahead_by`. If there is
+    neither, the result is None.
+    """
     open_entries.sort(key=lambda pair: pair[0])
     missed = [entry for moment, entry in open_entries if moment <= now]
     if missed:
@@ -83,9 +89,9 @@ def _next_of(open_entries: list[tuple[int, EpochSection]], now: int, ahead_by: i
 
 
 async def keep_schedule(path: Path, proposer: Proposer) -> None:
-    """Propose the entries of the schedule in a genesis file, until cancelled.
+    """Propose the hot swaps scheduled in a genesis file, until cancelled.
 
-    A node without an operator's key only logs the entries that were missed.
+    A node without an operator key only logs the overdue entries.
     """
     replica, changes, schedule = proposer.replica, proposer.changes, read_schedule(path)
     done_height, done_ms = 0, 0  # entries up to here are done

@@ -1,1 +1,4 @@
-"""Safeguards that stop a node whose votes or state could be wrong, and collect evidence. Start with `freeze.py`."""
+"""Safeguards that stop a node whose votes or state could be wrong, and collect evidence.
+
+Start with `freeze.py`.
+"""

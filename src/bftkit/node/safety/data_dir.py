@@ -1,4 +1,4 @@
-"""Open a node's data directory, report damage in it, and reserve file descriptors for storage."""
+"""Open a node's data directory, report disk damage, and reserve file descriptors for storage."""
 
 import os
 from pathlib import Path
@@ -14,7 +14,10 @@ from bftkit.node.state.keeper import StateKeeper
 
 
 def open_data_dir(path: Path) -> Storage:
-    """Open the storage in a data directory. Raises the same errors as `prepare_data_dir`."""
+    """Open the storage in a data directory.
+
+    The possible errors are the same as for `prepare_data_dir`.
+    """
     prepare_data_dir(path)
     return FileStorage(path)
 
@@ -42,7 +45,7 @@ def prepare_data_dir(path: Path) -> None:
 
 
 def dir_problem(path: Path) -> str | None:
-    """Return why the current user lacks read and write access to a directory, or None."""
+    """Return the reason why the current user cannot read and write a directory, or None if access is allowed."""
     if os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
         return None
     try:
@@ -56,7 +59,10 @@ def dir_problem(path: Path) -> str | None:
 
 
 def damage_found(log: Log, state: StateKeeper) -> str:
-    """Describe the damage that recovery has found on the disk, and how the node repairs it; empty without damage."""
+    """Describe the disk damage found during recovery and how the node will repair it.
+
+    The result is empty if no damage was found.
+    """
     damages = [
         f"the snapshot at height {damaged.height} cannot be used ({damaged.reason}): "
         "the node starts from an older one and the log"
@@ -74,16 +80,22 @@ def damage_found(log: Log, state: StateKeeper) -> str:
 
 
 TARGET_OPEN_FILES: Final = 4096
-"""Open file limit sufficient for 1,024 clients plus peers and storage. The usual system default is 1,024."""
+"""Open file limit sufficient for 1,024 clients plus peers and storage.
+
+The usual system default is 1,024.
+"""
 
 
 def raise_open_files(clients: int = 0) -> None:
-    """Raise the open file limit to `TARGET_OPEN_FILES`, or higher if `clients` requires it, up to the hard limit."""
+    """Raise the process's open file limit to accommodate `clients` connections.
+
+    The target is at least `TARGET_OPEN_FILES`, but the hard limit is never exceeded.
+    """
     raise_open_file_limit(max(TARGET_OPEN_FILES, 4 * clients))
 
 
 def client_limit(most: int) -> int:
-    """Return the client limit: `most`, capped so that clients use at most half of the file descriptors.
+    """Cap the configured client limit so that clients use at most half of the file descriptors.
 
     Each client uses two descriptors. The other half is reserved for the log, snapshots, peers and unauthenticated
     connections. Without the cap, clients could prevent the log from opening a segment. Because clients connect to every

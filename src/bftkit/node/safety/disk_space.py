@@ -21,14 +21,21 @@ MEASURE_EVERY_S = 0.5
 
 
 def free_bytes_in(directory: Path) -> int:
-    """Return the bytes available to unprivileged users on a directory's file system. Raises OSError on failure."""
+    """Return the bytes available to unprivileged users on a directory's file system.
+
+    Raises:
+        OSError: The file system cannot be queried.
+    """
     return shutil.disk_usage(directory).free
 
 
 async def measure_disk(
     free_bytes: Callable[[], int] | None, disk: ReplicaDisk, driver: MemberDriver, clock: Clock
 ) -> None:
-    """Pass measurements to the replica and fit the log's segments to its limit, until cancelled."""
+    """Report disk usage to the replica periodically, until cancelled.
+
+    After each measurement, the log's segment size is adjusted to the current log size limit.
+    """
     limiter = anyio.CapacityLimiter(1)
 
     def fit_segments() -> None:

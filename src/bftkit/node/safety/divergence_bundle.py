@@ -1,4 +1,6 @@
-"""Divergence bundles: directories of evidence from which a diverged node's last commands can be replayed anywhere.
+"""Write and read divergence bundles.
+
+A bundle is a directory of evidence from which a diverged node's last commands can be replayed on any machine.
 
 ::
 
@@ -29,14 +31,20 @@ from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.interface import Storage
 
 DIRECTORY = "divergence"
-"""Subdirectory of the data directory that holds the bundles."""
+"""Subdirectory of the data directory that holds divergence bundles."""
 REPORT = "report.json"
 FORMAT = 1
-"""Version of the layout, written into the report."""
+"""The bundle format version, which is stored in the report."""
 BUNDLES_KEPT = 4
-"""Maximum number of bundles per node. The earliest are the most useful, so later bundles are not written."""
+"""Maximum number of divergence bundles per node.
+
+Once the limit is reached, no more bundles are written, because the earliest bundles are the most useful.
+"""
 MAX_BUNDLE_BYTES = 8 * 1024**3
-"""Maximum bundle size. Files that exceed it or do not fit on the disk are omitted and listed in the report."""
+"""Maximum size of a divergence bundle.
+
+Files that would exceed this size or fill the disk are omitted and listed in the report.
+"""
 _LENGTH_BYTES = 4
 
 
@@ -51,13 +59,13 @@ class Roots(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, checkpoint: Checkpoint) -> Self:
-        """Return the readable form of a checkpoint."""
+        """Convert a checkpoint's digests to hexadecimal."""
         roots = (checkpoint.log_root, checkpoint.state_root, checkpoint.sessions_root)
         return cls(checkpoint.position, checkpoint.height, *(root.hex() for root in roots))
 
 
 class DivergenceReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of `report.json`."""
+    """The contents of a divergence bundle's `report.json` file."""
 
     format: int = FORMAT
     node: str
@@ -65,13 +73,13 @@ class DivergenceReport(msgspec.Struct, frozen=True, kw_only=True):
     engine: str
     epoch: int
     time: str
-    """Time of the freeze by the node's clock, RFC 3339."""
+    """The time at which the node froze according to its own clock, in RFC 3339 format."""
     application: str
-    """Class of the state machine, "package.module:Class"."""
+    """The state machine's class, as "package.module:Class"."""
     own: Roots
     """The node's checkpoint at the position where the divergence was detected."""
     certified: Roots
-    """The certified checkpoint at the position of `own`."""
+    """The checkpoint that a quorum certified at the position where the divergence was detected."""
     agreed: Roots
     """The latest checkpoint at which the node still agreed with the group."""
     checkpoints: tuple[Roots, ...]
@@ -79,7 +87,7 @@ class DivergenceReport(msgspec.Struct, frozen=True, kw_only=True):
     height: int = 0
     """Last executed height, at which the sessions and digests were captured."""
     files: Mapping[str, str] = {}
-    """Hexadecimal SHA-256 digest of each other file."""
+    """The hexadecimal SHA-256 digest of each file in the bundle except the report, keyed by file name."""
     left_out: tuple[str, ...] = ()
     """Files that were too large for the bundle or the disk."""
 
@@ -100,10 +108,12 @@ def keep_bundle(
     *,
     largest_bytes: int = MAX_BUNDLE_BYTES,
 ) -> str:
-    """Write a bundle durably, and return its path in the storage.
+    """Write a divergence bundle durably and return its path within `storage`.
 
-    `contents` has the blocks of each file, the most important file first. Raises StorageError if there are
-    `BUNDLES_KEPT` bundles already, or if the disk fails.
+    `contents` maps each file name to the file's blocks, with the most important file first.
+
+    Raises:
+        StorageError: There are already `BUNDLES_KEPT` bundles, or the disk failed.
     """
     make_durable_directory(storage, DIRECTORY)
     directory = _unused_directory(storage, report.certified.height)
@@ -142,7 +152,7 @@ def _unused_directory(storage: Storage, height: int) -> str:
 
 
 class _File:
-    """Encodes the blocks of one file, up to a size limit, and computes its digest."""
+    """Encodes and hashes the blocks of one bundle file, up to a size limit."""
 
     def __init__(self, largest_bytes: int) -> None:
         self._largest = largest_bytes
@@ -163,10 +173,14 @@ class _File:
 
 
 class Bundle:
-    """A complete bundle, opened for reading."""
+    """A complete divergence bundle, opened for reading."""
 
     def __init__(self, storage: Storage, directory: str) -> None:
-        """Open a bundle and verify its file digests. Raises ConfigurationError if it is missing or damaged."""
+        """Open a divergence bundle and verify its file digests.
+
+        Raises:
+            ConfigurationError: The bundle is missing or damaged.
+        """
         self._storage = storage
         self._directory = directory
         path = join(directory, REPORT)
@@ -186,7 +200,7 @@ class Bundle:
 
     @classmethod
     def open(cls, directory: Path) -> Self:
-        """Open the bundle in a directory."""
+        """Open the divergence bundle stored in `directory`."""
         if not directory.is_dir():
             raise ConfigurationError(
                 f"{directory} is not a directory: specify the bundle directory containing {REPORT}"
@@ -198,7 +212,7 @@ class Bundle:
         return name in self.report.files
 
     def blocks(self, name: str) -> Iterator[bytes]:
-        """Yield the blocks of a file."""
+        """Yield the length-prefixed blocks stored in the bundle file `name`, without their prefixes."""
         path, offset = join(self._directory, name), 0
         size = self._storage.size(path)
         while offset < size:
@@ -208,7 +222,10 @@ class Bundle:
             offset += length
 
     def commands(self) -> Iterator[bytes]:
-        """Yield the client commands of all batches, in order; the executor may have refused some of them."""
+        """Yield the client commands from all batches, in order.
+
+        Commands that the executor refused are included.
+        """
         for block in self.blocks("batches") if self.has("batches") else ():
             batch = msgspec.msgpack.decode(block, type=LoggedBatch)
             # A Byzantine member may have ordered a malformed batch, which has no commands.

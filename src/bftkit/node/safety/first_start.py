@@ -33,7 +33,10 @@ class FirstStart:
     """Tracks whether a node has ever started in a data directory."""
 
     def __init__(self, data: Path, *, has_run: bool = False) -> None:
-        """`has_run` is the `node.has_run` setting, which survives the loss of the data directory."""
+        """Initialize the tracker for the data directory `data`.
+
+        `has_run` is the `node.has_run` setting, which survives the loss of the data directory.
+        """
         self._data = data
         self._has_run = has_run
 
@@ -51,7 +54,9 @@ class FirstStart:
         )
 
     def mark_started(self) -> None:
-        """Durably record the first start. The log must already be durable.
+        """Durably record the first start.
+
+        The log must already be durable.
 
         Raises:
             ConfigurationError: the marker file cannot be written.
@@ -72,14 +77,14 @@ def open_log(
     *,
     segment_bytes: int = SEGMENT_BYTES,
 ) -> Log:
-    """Open the log of a node; create it only at the first start in its data directory.
+    """Open a node's log, creating the log only on the node's first start.
 
-    `first` is None for a node in memory, whose identity ends with its storage: it may always create a log. Damaged
-    batch bodies are tolerated because they can be fetched from other members.
+    `first` is None for an in-memory node, which may always create a log because its identity does not outlive its
+    storage. Damaged batch bodies are tolerated because they can be fetched from other members.
 
     Raises:
-        ConfigurationError: the log is missing, and this is not the first start.
-        StorageError: as `Log.open`.
+        ConfigurationError: The log is missing, and this is not the first start.
+        StorageError: The log cannot be opened (see `Log.open`).
     """
     may_create = first is None or first.is_allowed()
     if first is not None and not may_create and not _holds_log(storage, directory):

@@ -33,7 +33,7 @@ from bftkit.replication.replica.reports import (
 from bftkit.replication.replica.rollback.incarnation import ProgressMark
 
 PAIRS_IN_BLOCK = 1024
-"""Number of key-digest pairs per block in a bundle."""
+"""Number of key-digest pairs per block in a divergence bundle."""
 ROLLBACK_ADVICE = (
     "A replica whose log lacks votes that it has cast could break the cluster's safety, so it is frozen. If its "
     "latest data directory still exists, put it back; otherwise replace this member, using a new identity: "
@@ -43,14 +43,14 @@ ROLLBACK_ADVICE = (
 
 
 def refuse_rolled_back(replica: Replica) -> None:
-    """Raise DiskRolledBack if an earlier run of this replica has found that its disk was rolled back."""
+    """Raise DiskRolledBack if the replica detected a disk rollback before the last restart."""
     if replica.incarnations.lost_mark is not None:
         found = "an earlier run found that this data directory was emptied or restored from a backup"
         raise DiskRolledBack(f"{found}. {ROLLBACK_ADVICE}")
 
 
 class Freezer:
-    """Freezes one node when the replica reports a divergence or a rollback; idle until then."""
+    """Freezes a node when its replica reports a state divergence or a disk rollback."""
 
     def __init__(self, parts: NodeComponents, replica: Replica, apply_loop: ApplyLoop, disk: ReplicaDisk) -> None:
         self._replica = replica
@@ -65,11 +65,11 @@ class Freezer:
         self.states: DivergedState | None = None
         """The local and certified checkpoints, if the state has diverged."""
         self.forgot: ProgressMark | None = None
-        """The progress mark that the log lacks, if the disk was rolled back."""
+        """The signed progress mark that proves a disk rollback, or None if no rollback was detected."""
         self.bundle: str = ""
-        """Path of the divergence bundle; empty until the bundle is complete."""
+        """Path of the divergence bundle, or empty until the bundle is complete."""
         self.problem: str = ""
-        """Why the bundle could not be written; empty otherwise."""
+        """The error that prevented the divergence bundle from being written, or an empty string."""
         self.difference: FirstDifference | None = None
         """The first divergence found by replaying the bundle."""
 
@@ -97,7 +97,7 @@ class Freezer:
         return msgspec.structs.replace(status, mode="frozen", waiting_for=waits, waiting_on=(), peers=(), frozen=frozen)
 
     def explain(self) -> list[str]:
-        """Return messages about the evidence or the recovery steps; empty if the node is not frozen."""
+        """Return messages about the evidence or the recovery steps, or empty if the node is not frozen."""
         if self.forgot is not None:
             return [ROLLBACK_ADVICE]
         if self.states is None:
@@ -113,7 +113,13 @@ class Freezer:
         return self.begun.is_set()
 
     def begin(self, report: DivergedReport | RollbackReport) -> BftkitError:
-        """Freeze the node because of a report, and return the error for its callers. The replica has halted itself."""
+        """Freeze the node in response to a divergence or rollback report.
+
+        The replica has already halted by the time this method is called.
+
+        Returns:
+            The error to raise to the node's callers.
+        """
         failure: BftkitError
         if isinstance(report, RollbackReport):
             self.forgot, failure = report.mark, DiskRolledBack(f"{report.detail}. {ROLLBACK_ADVICE}")
@@ -185,12 +191,12 @@ class Freezer:
     def _with_body(self, batch: LoggedBatch) -> bytes:
         body = self._disk.bodies.get(batch.ref.digest)
         if body is None:
-            raise StorageError(f"the body of the batch at height {batch.height} is missing")
+            raise StorageError(f"the body of the batch at height {batch.height} is missing from the log")
         return canonical(msgspec.structs.replace(batch, blob=bytes(body[1])))
 
 
 def executed_since(base: Checkpoint, replica: Replica) -> Iterator[LoggedBatch]:
-    """Yield the batches after a checkpoint in the order of their execution, without their contents."""
+    """Yield the batches that follow a checkpoint, in execution order and without their bodies."""
     batches = ((position, ref) for position, ref in replica.commits.batches() if position > base.position)
     for height, (position, ref) in enumerate(batches, base.height + 1):
         yield LoggedBatch(epoch_at(replica.transitions, position), height, ref, b"")

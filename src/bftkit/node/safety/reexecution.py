@@ -39,12 +39,12 @@ class KeyDifference(msgspec.Struct, frozen=True):
     first_height: int
     """Lowest height at which the divergence could have begun."""
     last_height: int
-    """Highest height at which the divergence could have begun; often equal to `first_height`."""
+    """Highest height at which the divergence could have begun, which is often equal to `first_height`."""
     key: bytes
 
 
 class StateComparison(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of replaying a bundle."""
+    """The result of replaying a divergence bundle."""
 
     outcome: Outcome
     first_height: int
@@ -52,18 +52,22 @@ class StateComparison(msgspec.Struct, frozen=True, kw_only=True):
     last_height: int
     """Highest height at which the states could have diverged."""
     keys: tuple[KeyDifference, ...] = ()
-    """Differing keys, earliest first. Empty if the state machine has no `digests`, or the outcome is not
-    "certified"."""
+    """The keys whose values differ, ordered by how early they diverged.
+
+    The tuple is empty if the state machine has no `digests` method or the outcome is not "certified".
+    """
 
 
 def compare(bundle: Bundle, make_application: MakeApplication) -> StateComparison:
-    """Execute the log of a bundle with new state machines, and compare the states.
+    """Replay a divergence bundle on fresh state machines and compare the result with the recorded states.
 
-    Raises ConfigurationError if the bundle is not complete, ApplicationError if the state machine raises.
+    Raises:
+        ConfigurationError: The bundle is incomplete.
+        ApplicationError: The state machine raised an exception.
     """
     if bundle.report.left_out:
         missing = ", ".join(bundle.report.left_out)
-        raise ConfigurationError(f"the bundle cannot be executed: the disk had no room for {missing}")
+        raise ConfigurationError(f"the bundle cannot be replayed: the disk had no room for {missing}")
     report = bundle.report
     second = _SecondExecution(bundle, make_application)
     own = {roots.height: roots for roots in (*report.checkpoints, report.own)}
@@ -96,7 +100,7 @@ def compare(bundle: Bundle, make_application: MakeApplication) -> StateCompariso
 
 
 class _SecondExecution:
-    """A new instance of the state machine, which executes the log of a bundle."""
+    """Replays a divergence bundle on a fresh instance of the state machine."""
 
     def __init__(self, bundle: Bundle, make_application: MakeApplication) -> None:
         self._bundle = bundle
@@ -111,7 +115,7 @@ class _SecondExecution:
             self._executor.height = self._genesis.start.height
 
     def heights(self) -> Iterator[int]:
-        """Execute all batches; yield the initial height, then the height after each batch."""
+        """Execute all batches, yielding the initial height and then the height after each batch."""
         yield self._executor.height
         for block in self._bundle.blocks("batches"):
             batch = msgspec.msgpack.decode(block, type=LoggedBatch)
@@ -124,14 +128,17 @@ class _SecondExecution:
         return tuple(root.hex() for root in self._executor.roots()) == (roots.state_root, roots.sessions_root)
 
     def digests(self) -> Mapping[bytes, bytes]:
-        """Return the digests of the current state by key; empty if the state machine has no `digests`."""
+        """Return the digest of each key in the current state.
+
+        The result is empty if the state machine has no `digests` method.
+        """
         digests = getattr(self._application, "digests", None)
         return {} if digests is None else dict(digests())
 
     def first_other_answer(self) -> int | None:
-        """Return the lowest height at which the frozen node sent a client a different reply, or None.
+        """Return the lowest height at which the frozen node's replies differ from the replayed replies.
 
-        Only replies that clients had not acknowledged are known.
+        Only replies that clients had not acknowledged can be compared. If all of those match, the result is None.
         """
         theirs = SessionTable(self._genesis.config.limits)
         theirs.load(b"".join(self._bundle.blocks("sessions")))
@@ -146,7 +153,10 @@ class _SecondExecution:
         return min(heights, default=None)
 
     def other_keys(self) -> dict[bytes, bytes | None]:
-        """Return the differing keys with the frozen node's digests; None for a key that it did not have."""
+        """Return the frozen node's digest for each key that differs from the replayed state.
+
+        Keys that the frozen node did not have map to None.
+        """
         if not self._bundle.has("digests"):
             return {}
         right = self.digests()
@@ -158,7 +168,10 @@ class _SecondExecution:
 
 
 _History = list[tuple[int, bytes | None]]
-"""A key's digest at the first height and at each height where it changed. None means that the key is absent."""
+"""A key's digest at the first height and at each height where it changed.
+
+None means that the key is absent.
+"""
 
 
 def _histories(execution: _SecondExecution, keys: Iterable[bytes], since: int) -> dict[bytes, _History]:
@@ -174,7 +187,10 @@ def _histories(execution: _SecondExecution, keys: Iterable[bytes], since: int) -
 
 
 def _difference(key: bytes, theirs: bytes | None, history: _History, last: int) -> KeyDifference:
-    """Return the heights at which a key could have diverged: `theirs` is the frozen node's digest at height `last`."""
+    """Return the range of heights in which a key could have diverged.
+
+    `theirs` is the frozen node's digest for the key at height `last`.
+    """
     for (_, digest), (height, _) in reversed(list(pairwise(history))):
         if digest == theirs:
             # The frozen node has the value from before this height: it missed this change.
@@ -185,7 +201,7 @@ def _difference(key: bytes, theirs: bytes | None, history: _History, last: int) 
 
 
 def first_difference(bundle: Path) -> FirstDifference:
-    """Execute the log of a bundle with the state machine that it names, and return the earliest divergence."""
+    """Replay a bundle with the application named in its report and return the earliest divergence."""
     from bftkit.node.load_application import load_application
 
     try:
@@ -203,7 +219,10 @@ def first_difference(bundle: Path) -> FirstDifference:
 
 
 async def find_first_difference(bundle: str) -> FirstDifference:
-    """Run `first_difference` in another process, which ends if this call is cancelled."""
+    """Run `first_difference` in a subprocess.
+
+    Cancelling this call terminates the subprocess.
+    """
     try:
         # The output of the application goes to the standard error of this process.
         done = await anyio.run_process([sys.executable, "-m", __name__, bundle], check=False, stderr=None)

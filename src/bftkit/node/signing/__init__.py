@@ -1,4 +1,6 @@
-"""The remote signer process and the node's connection to it. Start with `channel.py`.
+"""The remote signer process and the node's connection to it.
+
+Start with `channel.py`.
 
 The rules for what may be signed are in `bftkit.replication.signer`.
 """

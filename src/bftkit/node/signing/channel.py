@@ -30,20 +30,33 @@ from bftkit.protocol.wire.sanitize import printable
 
 MESSAGE_BYTES = 4 * 1024 * 1024
 TIMEOUT_S = 10.0
-"""Timeout for a handshake or a response. The node then reconnects, because the signer's host may have restarted."""
+"""Timeout for a handshake with the signer or a response from it.
+
+After a timeout, the node reconnects, because the signer's host may have restarted.
+"""
 
 
 class SignerHello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="hello 1"):
-    """The first message that a node sends. Its tag contains the protocol version."""
+    """The first message that a node sends to its signer.
+
+    The message tag contains the protocol version.
+    """
 
     member: Name
     group: Number
     run_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    """The public key to certify; empty to learn only whether the signer serves this member."""
+    """The node's temporary public key, which the signer is asked to certify.
+
+    If the key is empty, the signer only reports whether it can serve this member.
+    """
 
 
 class SignerGreeting(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="greeting"):
-    """The reply to `SignerHello`: one run key certificate per member key, oldest first, or an error."""
+    """The signer's reply to `SignerHello`.
+
+    The reply holds either an error or certificates for the node's temporary key. There is one certificate per member
+    key, oldest first.
+    """
 
     certificates: Annotated[tuple[RunCertificate, ...], Meta(max_length=1_024)] = ()
     problem: LongText = ""
@@ -54,30 +67,33 @@ class ChannelLost(Exception):
 
 
 class SignerChannel:
-    """One end of the connection."""
+    """One end of the connection between a node and its signer."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self._reader = BufferedByteReceiveStream(stream)
 
     async def send(self, message: msgspec.Struct) -> None:
-        """Write a message."""
+        """Send a length-prefixed message."""
         await self._stream.send(with_length(message))
 
     async def receive(self, decoder: msgspec.msgpack.Decoder[Any]) -> Any:
-        """Read a message of the decoder's type."""
+        """Receive a length-prefixed message and decode it with `decoder`."""
         length = int.from_bytes(await self._reader.receive_exactly(LENGTH_BYTES))
         if length > MESSAGE_BYTES:
             raise ChannelLost(f"a message of {length} bytes exceeds the limit of {MESSAGE_BYTES}")
         try:
             return decoder.decode(await self._reader.receive_exactly(length))
         except DECODE_ERRORS as error:
-            raise ChannelLost(f"a message cannot be read: {printable(str(error)[:200])}") from error
+            raise ChannelLost(f"received a malformed message: {printable(str(error)[:200])}") from error
 
 
 @asynccontextmanager
 async def channel_on(stream: ByteStream, tls: ssl.SSLContext | None) -> AsyncIterator[SignerChannel]:
-    """Wrap a connected stream and close it on exit. Stream errors inside the block are raised as `ChannelLost`."""
+    """Wrap a connected stream and close it on exit.
+
+    Stream errors inside the block are raised as `ChannelLost`.
+    """
     try:
         if tls is not None:
             is_server = tls.protocol == ssl.PROTOCOL_TLS_SERVER

@@ -1,4 +1,6 @@
-"""The signer's durable state: a guard log for each group, and the number of the last certified run.
+"""The signer's durable state.
+
+The state consists of a double-signing guard log for each group and a counter for certified node runs.
 
 Only `create_guards` creates these files. A signer that recreated them automatically could contradict its earlier
 signatures.
@@ -35,7 +37,11 @@ def _open(storage: Storage, member: str, group: int, *, create: bool) -> Log:
 
 
 def create_guards(storage: Storage, member: str, records: Mapping[int, SignerRecord]) -> None:
-    """Create a new signer's files from each group's initial record. Raises StorageError on failure."""
+    """Create a new signer's files from each group's initial record.
+
+    Raises:
+        StorageError: The files cannot be written.
+    """
     for group, record in records.items():
         with _open(storage, member, group, create=True) as log:
             log.append(_RECORD, 0, canonical(record))
@@ -45,7 +51,10 @@ def create_guards(storage: Storage, member: str, records: Mapping[int, SignerRec
 
 
 class GuardLog:
-    """A group's `SignerMachine` and its log, which stays locked until `close`. Any method may raise StorageError."""
+    """The durable double-signing guard for one group.
+
+    The guard's log stays locked until `close` is called. Any method may raise StorageError.
+    """
 
     def __init__(self, storage: Storage, member: str, group: int, keys: Container[bytes]) -> None:
         self._log = _open(storage, member, group, create=False)
@@ -56,14 +65,14 @@ class GuardLog:
         except BaseException as error:
             self._log.close()
             if isinstance(error, DECODE_ERRORS):
-                raise CorruptLog(f"the guard of group {group} cannot be read: {error}") from error
+                raise CorruptLog(f"the double-signing guard for group {group} cannot be read: {error}") from error
             raise
 
     def handle(self, request: SignRequest) -> SignerVerdict:
         """Decide whether to sign a request, persist the decision, and return the verdict."""
         # After an error the machine is ahead of the disk, and would sign the same request again without a record.
         if not self._is_durable:
-            raise StorageError("an earlier record of the guard was not written")
+            raise StorageError("an earlier write to the double-signing guard failed: restart the signer")
         self._is_durable = False
         verdict = self.machine.handle(request)
         if verdict.record is not None:
@@ -72,7 +81,7 @@ class GuardLog:
         return verdict
 
     def persist(self, record: SignerRecord) -> None:
-        """Make a record durable, and remove those that it replaces."""
+        """Write a record durably and trim any earlier records that it supersedes."""
         index = self._log.append(_RECORD, 0, canonical(record))
         self._log.flush_and_sync()
         if record.replaces_earlier:
@@ -84,16 +93,23 @@ class GuardLog:
 
 
 class RunNumbers:
-    """A durable, thread-safe run counter. All groups share it because a run key is valid in every group."""
+    """A durable, thread-safe counter that numbers the certificates for a node's temporary keys.
+
+    All groups share the counter because a certified key is valid in every group.
+    """
 
     def __init__(self, storage: Storage, member: str) -> None:
         self._mark, self._lock = DurableMark(storage, "", _RUNS, _identity(member, None)), threading.Lock()
         if self._mark.value is None:
-            raise CorruptLog("the number of the last run is missing")
+            raise CorruptLog("the signer's certificate counter is missing from its data directory")
         self._last = int.from_bytes(self._mark.value)
 
     def next(self) -> int:
-        """Increment the counter durably and return the new run number. Raises StorageError on failure."""
+        """Increment the counter durably and return the new value.
+
+        Raises:
+            StorageError: The counter cannot be written.
+        """
         with self._lock:
             self._last += 1
             self._mark.write_both(self._last.to_bytes(8))

@@ -1,4 +1,7 @@
-"""A node's connection to its signer, and the run key that the signer certifies."""
+"""A node's connection to its remote signer.
+
+At each start, the node generates a temporary key, called the run key, which the signer certifies.
+"""
 
 import logging
 from collections.abc import Callable
@@ -32,7 +35,10 @@ _LOGGER = logging.getLogger("bftkit.node")
 
 
 class _PendingKey:
-    """A placeholder for a member key during startup. It can sign once the signer has certified the run key."""
+    """A placeholder for a member key during startup.
+
+    The placeholder can sign once the remote signer has certified the node's temporary key.
+    """
 
     def __init__(self, public_key: bytes, certified: dict[bytes, RunKey]) -> None:
         self.public_key = public_key
@@ -45,46 +51,54 @@ class _PendingKey:
 
 
 class SignerLink:
-    """Provides a member's keys through its signer, for one run in one group. Call `certify`, then `run`.
+    """Provides access to a member's keys through a remote signer.
 
-    No queue is needed: the member has at most one outstanding request and retries it.
+    An instance serves one group until the node stops. Call `certify` before `run`. Requests are not queued, because the
+    member has at most one outstanding request and handles retries itself.
     """
 
     def __init__(self, config: NodeConfig) -> None:
-        """Generate a run key without connecting. Raises ConfigurationError if the TLS files are unusable."""
+        """Generate the node's temporary key without connecting to the signer.
+
+        Raises:
+            ConfigurationError: The TLS files are unusable.
+        """
         signer_tls(config.signer)
         self.awaited: str = "it waits for its signer"
-        """Why the run key is not certified yet; empty once it is."""
+        """The reason why the node's temporary key is still uncertified, or an empty string after certification."""
         self._signer, self._run_key = config.signer, SigningKey.generate()
         self._hello = SignerHello(config.node.name, config.genesis.cluster.group, self._run_key.public_key)
         self._certified: dict[bytes, RunKey] = {}
         self.first: PrivateKey = _PendingKey(bytes.fromhex(config.signer.public_key), self._certified)
-        """The run key, signing on behalf of the member's original key."""
+        """The temporary key that signs on behalf of the member's original key."""
         self._needed = self.first.public_key
         self._request: SignRequest | None = None
         self._has_request: anyio.Event | None = None
 
     def later(self) -> list[PrivateKey]:
-        """Return the run key as certified by each rotated key, newest last."""
+        """Return a certified temporary key for each of the member's rotated keys, oldest first."""
         return [key for key in self._certified.values() if key.public_key != self.first.public_key]
 
     def find(self, public_key: bytes) -> PrivateKey | None:
-        """Return the run key acting for `public_key`, or None if the signer is known not to hold that key."""
+        """Return the temporary key that signs on behalf of `public_key`.
+
+        The result is None if the signer is known not to hold that member key.
+        """
         return self._certified.get(public_key) if self._certified else _PendingKey(public_key, self._certified)
 
     async def certify(self, public_key: bytes) -> None:
-        """Wait indefinitely until the signer certifies the run key with the given member key."""
+        """Wait indefinitely until the signer certifies the node's temporary key with the given member key."""
         self._needed = public_key
         while self.awaited:
             await self._connect(None)
 
     async def run(self, on_result: _OnResult) -> None:
-        """Pass requests to the signer and its answers back, until cancelled."""
+        """Send signing requests to the signer and pass the answers to `on_result`, until cancelled."""
         while True:
             await self._connect(on_result)
 
     def send(self, request: SignRequest) -> None:
-        """Send a request as soon as possible, replacing any unsent request."""
+        """Send a signing request as soon as possible, replacing any unsent request."""
         self._request = request
         if self._has_request is not None:
             self._has_request.set()

@@ -1,4 +1,7 @@
-"""The signer process. It responds only after its guard is durable, and exits on the first disk error."""
+"""The remote signer process.
+
+The signer responds only after its double-signing guard is durable, and exits on the first disk error.
+"""
 
 import logging
 import os
@@ -55,10 +58,16 @@ from bftkit.protocol.wire.sanitize import printable
 from bftkit.replication.signer.messages import MAX_STATEMENTS, SignAnswer, SignRequest
 
 MAX_CONNECTIONS = 4
-"""Maximum connections per group. An additional connection evicts the oldest, whose host may be down."""
+"""Maximum number of connections to the signer per group.
+
+A connection beyond the limit evicts the oldest connection, whose host may be down.
+"""
 SOCKET_MODE = 0o660
 KEY_RETRY_S = 5.0
-"""Delay before retrying an unavailable key. Each failure closes all sessions of the token's PKCS #11 module."""
+"""Delay before retrying an unavailable key.
+
+Retries are spaced out because each failure closes all sessions in the token's PKCS #11 module.
+"""
 
 _HELLOS, _REQUESTS = msgspec.msgpack.Decoder(SignerHello), msgspec.msgpack.Decoder(SignRequest)
 _LOGGER = logging.getLogger("bftkit.signer")
@@ -66,7 +75,10 @@ _LOGGER = logging.getLogger("bftkit.signer")
 
 @ignoring_sighup()
 def run_signer(directory: Path, *, forget_checkpoints: bool = False) -> None:
-    """Run the signer configured in a directory until SIGTERM or SIGINT. Startup and runtime errors propagate."""
+    """Run the signer configured in a directory until SIGTERM or SIGINT.
+
+    Startup and runtime errors propagate.
+    """
 
     async def until_signal() -> None:
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
@@ -90,10 +102,17 @@ def run_signer(directory: Path, *, forget_checkpoints: bool = False) -> None:
 
 
 class SignerService:
-    """Serves the nodes of one member. The requests of a group are handled one at a time, from any connection."""
+    """Serves signing requests from one member's nodes.
+
+    Requests for the same group are handled one at a time, even if they arrive on different connections.
+    """
 
     def __init__(self, directory: Path, *, forget_checkpoints: bool = False) -> None:
-        """Load the settings and keys. Raises ConfigurationError if they are invalid."""
+        """Load the signer's settings and keys.
+
+        Raises:
+            ConfigurationError: The settings or keys are invalid.
+        """
         self._directory, self._forgets = directory, forget_checkpoints
         own = self._own = load_signer_file(directory)
         self._tls = None if own.listen.startswith(UNIX) else server_context(read_credentials(directory / TLS_DIR))
@@ -112,11 +131,11 @@ class SignerService:
         self._known_host = ""
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled.
+        """Serve signing requests until cancelled.
 
         Raises:
-            ConfigurationError: the guard is missing or damaged, or the address is unusable.
-            StorageError: the disk failed, or another signer holds the lock.
+            ConfigurationError: The double-signing guard is missing or damaged, or the address is unusable.
+            StorageError: The disk failed, or another signer holds the lock.
         """
         check_signature_rules()
         async with AsyncExitStack() as opened:
@@ -130,7 +149,10 @@ class SignerService:
                 task_status.started()
 
     async def finish_calls(self) -> None:
-        """Wait for in-flight disk and token calls to finish. A hung call can only be ended by a restart."""
+        """Wait for in-flight calls to the disk and the hardware token to finish.
+
+        If a call hangs, only a restart can end it.
+        """
         for worker in self._workers.values():
             await worker.do_in_thread(lambda: None)
 
@@ -149,7 +171,7 @@ class SignerService:
                     guard.persist(guard.machine.forget_checkpoints())
             self._runs = RunNumbers(storage, self._own.member)
         except StorageLocked as error:
-            raise StorageLocked(f"another signer is running in {self._directory}") from error
+            raise StorageLocked(f"another signer is running in {self._directory}: stop that signer first") from error
         except StorageError as error:
             if (
                 isinstance(error, UnsupportedFormat)
@@ -161,8 +183,8 @@ class SignerService:
 
     def _without_guard(self, reason: object) -> ConfigurationError:
         return ConfigurationError(
-            f"{self._directory} has no intact guard: {reason}. Without it the signer could contradict its earlier "
-            "votes, and a backup lacks the latest votes. Replace the member: `bftkit cluster replace`"
+            f"{self._directory} has no intact guard against double signing: {reason}. The signer could contradict "
+            "its earlier votes, even if restored from a backup. Replace the member: `bftkit cluster replace`"
         )
 
     async def _listen(self, opened: AsyncExitStack) -> Sequence[SocketListener]:
@@ -245,7 +267,7 @@ class SignerService:
     # -- keys -------------------------------------------------------------------------------------
 
     def _key_files(self) -> dict[Path, int]:
-        """Return the files of rotated keys, each with the time of its last change."""
+        """Return the last change time of each rotated key file, keyed by path."""
         found = {}
         for path in rotated_key_files(self._keys_dir).values():
             with suppress(FileNotFoundError):

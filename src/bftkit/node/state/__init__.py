@@ -1,4 +1,6 @@
-"""Storage for the replicated state. Start with `keeper.py`.
+"""Storage for the replicated state.
+
+Start with `keeper.py`.
 
 Byte-level state machines use snapshot files; typed applications use a database.
 """

@@ -38,29 +38,47 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 
 STATE_DIRECTORY = "state"
 DATABASES = ("a.sqlite", "b.sqlite")
-"""The two database file names. The node alternates between them each time it installs a snapshot."""
+"""The two database file names.
+
+The node alternates between them each time it installs a snapshot.
+"""
 DAMAGED_SUFFIX = ".damaged"
 """Suffix of the marker file which records that a database was found to be damaged."""
 
 COMMIT_ROWS = 256
 COMMIT_BYTES = 2 << 20
-"""A commit is due once the changes reach `COMMIT_ROWS` rows or `COMMIT_BYTES` bytes."""
+"""Size of the uncommitted changes at which a database commit becomes due.
+
+A commit also becomes due once `COMMIT_ROWS` rows have changed.
+"""
 LARGE_BATCH_ROWS = 2 * COMMIT_ROWS
-"""Number of changed rows that forces a commit before replies are sent. This bounds the work of a checkpoint."""
+"""Number of changed rows that forces a commit before replies are sent.
+
+This threshold limits the work left for a checkpoint.
+"""
 COMMIT_AFTER_MS = 250
-"""Delay between executing a batch and committing it. A restart replays for at most this long, plus one batch."""
+"""Delay between executing a batch and committing its changes to the database.
+
+Replay after a restart therefore takes at most this long, plus the time for one batch.
+"""
 
 FIRST = 0
-"""Position of the version that a new node begins with."""
+"""The log position of a new node's initial state version."""
 VERSIONS_KEPT = 8
-"""Maximum number of checkpoint versions kept after the stable checkpoint."""
+"""Maximum number of state versions kept for checkpoints that are not yet stable."""
 
 FIRST_SCAN_BYTES = 4 << 20
-"""Bytes of rows verified at startup, so that a small database is repaired before any command reads it."""
+"""Amount of row data verified at startup, in bytes.
+
+The initial scan ensures that a small database is repaired before any command reads it.
+"""
 SCAN_BYTES = 64 << 10
 SCAN_EVERY_MS = 1_000
 SCAN_REST_MS = 600_000
-"""Pause between complete background scans. During a scan, `SCAN_BYTES` are verified every `SCAN_EVERY_MS`."""
+"""Pause between complete background scans.
+
+During a scan, `SCAN_BYTES` are verified every `SCAN_EVERY_MS`.
+"""
 
 
 class StateInDatabase:
@@ -89,19 +107,22 @@ class StateInDatabase:
         self._name = DATABASES[0]
         self._database: Database | None = None
         self._versions: StateVersions | None = None
-        """The stored state versions; None if the state is lost or has not been written yet."""
+        """The stored state versions, or None if the state is lost or has not been written yet."""
         self._base: Version | None = None
-        """The version that the replica has started from."""
+        """The state version that the replica started from."""
         self._saved: dict[int, SnapshotManifest] = {}
-        """The snapshot files, by height."""
+        """The manifest of each saved snapshot, keyed by height."""
         self._held: tuple[int, ...] = ()
         self._saving: tuple[int, ...] = ()
-        """Position of the most recently started snapshot, whose version must be kept even before its file exists."""
+        """The log position of the most recently started snapshot.
+
+        The state version at this position must be kept even before the snapshot file exists.
+        """
         self._stable = 0
         self._durable = 0
-        """Position of the newest snapshot written or installed since the start."""
+        """The log position of the newest snapshot written or installed since startup."""
         self._executed_at: int | None = None
-        """When the first batch since the last commit was executed."""
+        """The time at which the oldest uncommitted batch was executed, or None if everything is committed."""
         self._scan_at = 0
         make_durable_directory(storage, STATE_DIRECTORY)
         remove_leftovers(storage, STATE_DIRECTORY)
@@ -113,11 +134,14 @@ class StateInDatabase:
     # -- at the start -----------------------------------------------------------------------------
 
     def restore_newest(self) -> Restored | None:
-        """Open the database that the newest snapshot names, and set the executor to that version."""
+        """Open the newest snapshot's database and restore the executor to the snapshot's state."""
         self._note_snapshots()
         newest = self._saved[max(self._saved)] if self._saved else None
         if newest is not None and newest.database not in DATABASES:
-            raise ConfigurationError("this data directory was written by a byte-level state machine, not a typed class")
+            raise ConfigurationError(
+                "this data directory was written by a byte-level state machine, not a typed class: "
+                "start the node with the original application"
+            )
         self._name = DATABASES[0] if newest is None else newest.database
         self._executor.flush()
         initial = list(self._rows.stream())
@@ -141,7 +165,10 @@ class StateInDatabase:
         return self._versions is None
 
     def _open(self, checkpoint: Checkpoint | None) -> None:
-        """Open the database and verify the data needed at startup. `checkpoint` is None before the first snapshot."""
+        """Open the database and verify the data needed at startup.
+
+        `checkpoint` is None before the first snapshot.
+        """
         if self._storage.exists(self._path + DAMAGED_SUFFIX):
             raise StateDamaged(f"an earlier run found damage and left the marker file {self._path}{DAMAGED_SUFFIX}")
         self._database = self._storage.open_database(self._path)
@@ -160,7 +187,7 @@ class StateInDatabase:
     def start_from(
         self, certificate: CheckpointCertificate, last_block: LastBlock, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:
-        """Load a backup into a database, and make that the first snapshot."""
+        """Load a backup into a database and save the result as the first snapshot."""
         place = library_changes(certificate.checkpoint.height, self._executor.changes.state, {}, last_block)
         try:
             return self._replace(stream(), SnapshotManifest(certificate), place)
@@ -168,7 +195,7 @@ class StateInDatabase:
             return None
 
     def resume(self, commits: CommitLog, stable: Checkpoint, *, has_peers: bool) -> None:
-        """Continue from the last commit, or from an earlier version if the log must be executed again from there."""
+        """Resume from the last database commit, or from an earlier state version if the log must be replayed."""
         executor = self._executor
         self._stable = stable.position
         # Check this before removing or reverting anything: this database may be the only copy.
@@ -202,7 +229,7 @@ class StateInDatabase:
             self._program.record()
 
     def _execute_again(self, versions: StateVersions, start: Version) -> None:
-        """Revert to a certified version so that the changed program must reproduce the later versions."""
+        """Revert to a certified state version so that changed application code must reproduce the later versions."""
         # If expected versions remain, the current versions came from a program that was never accepted.
         later = {each.height: each for each in versions.expected or (*versions.kept, versions.head)}
         expected = tuple(later[height] for height in sorted(later) if height > start.height)
@@ -210,14 +237,14 @@ class StateInDatabase:
 
     @property
     def must_replay_first(self) -> bool:
-        """Return whether a changed program has yet to reproduce the previous program's results."""
+        """Return whether changed application code has yet to reproduce the previous code's results."""
         return self._versions is not None and bool(self._versions.expected)
 
     # -- while batches are executed ---------------------------------------------------------------
 
     @property
     def is_commit_due(self) -> bool:
-        """Return whether enough has changed since the last commit, or enough time has passed."""
+        """Return whether the uncommitted changes are large or old enough to require a database commit."""
         executed_at = self._executed_at  # read once: the event loop asks while the application's thread commits
         if executed_at is None:
             return False
@@ -226,12 +253,15 @@ class StateInDatabase:
         return is_much or self._clock.now_ms() - executed_at >= COMMIT_AFTER_MS
 
     def commit(self, position: int | None = None) -> None:
-        """Commit rows, sessions and height together; with a position, as the version of that checkpoint."""
+        """Commit the rows, sessions and height in one transaction.
+
+        If `position` is given, the state is retained as the version for the checkpoint at that position.
+        """
         if self._rows.failure is not None:
             raise self._rows.failure
         versions, executor = self._versions, self._executor
         if versions is None:
-            raise StorageError("the state is lost, so nothing can be executed")
+            raise StorageError("cannot commit: the state was lost and has not yet been fetched from other members")
         executor.flush()
         # Record the program only after replay succeeds, so that the previous program can restart if it fails.
         if all(expected.height <= executor.height for expected in versions.expected):
@@ -244,7 +274,7 @@ class StateInDatabase:
         self._hit("application.after_commit")
 
     def _needed(self, versions: StateVersions) -> tuple[int, ...]:
-        """Return the positions whose versions must be kept."""
+        """Return the log positions whose state versions must be kept."""
         unstable = [version.position for version in versions.kept if version.position > self._stable]
         snapshots = [manifest.certificate.position for manifest in self._saved.values()]
         # Without two snapshots, the first state takes the place of the older one.
@@ -252,7 +282,11 @@ class StateInDatabase:
         return (self._stable, *unstable[1 - VERSIONS_KEPT :], *self._held, *self._saving, *snapshots, *first)
 
     def after_batch(self) -> None:
-        """Check the state against the previous program's at this height. Raises ConfigurationError on a mismatch."""
+        """Verify the state after a batch and commit any large changes.
+
+        Raises:
+            ConfigurationError: The previous application code produced a different state at this height.
+        """
         executor = self._executor
         if self._executed_at is None:
             self._executed_at = self._clock.now_ms()
@@ -268,13 +302,16 @@ class StateInDatabase:
         """Do nothing, because uncommitted changes can be replayed from the log."""
 
     def checkpoint(self, job: Execute) -> Roots:
-        """Commit the state as a version, and release those below the stable checkpoint."""
+        """Commit the state as a checkpoint version and return its roots.
+
+        Versions older than the stable checkpoint are released unless a snapshot needs them.
+        """
         self._stable = job.stable
         self.commit(job.position)
         return self._rows.trees.roots
 
     def roots_at(self, position: int) -> Roots | None:
-        """Return the roots of a kept version."""
+        """Return the roots of the state version at `position`, or None if that version was not retained."""
         version = self._version_at(position)
         return None if version is None else version.trees.roots
 
@@ -282,7 +319,7 @@ class StateInDatabase:
         return None if self._versions is None else self._versions.at(position)
 
     def prove(self, checkpoint: Checkpoint, key: bytes) -> list[bytes] | None:
-        """Return the proof of a row at a checkpoint; None if that version is not kept."""
+        """Return a proof for a row at a checkpoint, or None if the checkpoint's state was not retained."""
         version = self._version_at(checkpoint.position)
         if version is None or not version.trees.are_of(checkpoint):
             return None
@@ -300,7 +337,10 @@ class StateInDatabase:
         return versions is not None and (is_due or versions.has_garbage)
 
     def upkeep(self) -> None:
-        """Commit, which also deletes some obsolete tree nodes, and continue the background scan."""
+        """Commit pending changes and continue the background integrity scan.
+
+        Each commit also deletes some obsolete tree nodes.
+        """
         versions = self._versions
         if versions is None:
             return
@@ -318,11 +358,11 @@ class StateInDatabase:
     # -- snapshots --------------------------------------------------------------------------------
 
     def hold(self, position: int) -> None:
-        """Keep a version even if a later checkpoint becomes stable."""
+        """Retain the state version at `position` even if a later checkpoint becomes stable."""
         self._held = (*self._held[-1:], position)
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
-        """Make a version durable, and write the file that names it."""
+        """Make a checkpoint's state version durable and write a snapshot file that refers to that version."""
         checkpoint = job.certificate.checkpoint
         with self.snapshots.adding(keep=SNAPSHOTS_KEPT):
             with self._rows.lock:
@@ -348,12 +388,12 @@ class StateInDatabase:
             self._saved = {each.height: manifest_of(each) for each in found if each is not None}
 
     def saved(self, position: int) -> bool:
-        """Return whether a snapshot is still the newest one."""
+        """Record that the snapshot at `position` is durable, and return whether it is the newest snapshot."""
         is_newest, self._durable = position > self._durable, max(position, self._durable)
         return is_newest
 
     def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
-        """Load a fetched snapshot, whose chunks were all verified on arrival, and continue with it."""
+        """Replace the state with a downloaded snapshot whose chunks were verified on arrival."""
         try:
             self._replace(incoming.read(), SnapshotManifest(job.certificate, job.links), {})
         except StateDamaged as error:
@@ -364,7 +404,11 @@ class StateInDatabase:
     def _replace(
         self, stream: Iterable[bytes], manifest: SnapshotManifest, library: dict[bytes, bytes | None]
     ) -> MerkleRoot:
-        """Load a state into the spare database and switch to it. Raises StateDamaged if its roots are wrong."""
+        """Load a state into the spare database and make that database current.
+
+        Raises:
+            StateDamaged: The loaded state's roots do not match the checkpoint.
+        """
         checkpoint, old = manifest.certificate.checkpoint, self._name
         name = DATABASES[1 - DATABASES.index(old)]
         trees = self._load(name, stream, checkpoint, library)
@@ -392,7 +436,7 @@ class StateInDatabase:
             elif trees.are_of(checkpoint):
                 StateVersions.create(nodes, trees, checkpoint.position, checkpoint.height)
             else:
-                raise StateDamaged("its roots differ from the certified ones")
+                raise StateDamaged(f"the state's roots differ from the certified roots at height {checkpoint.height}")
         except (StateDamaged, StorageFull):
             database.close()
             self._remove(name)  # the log may need the space
@@ -416,7 +460,7 @@ class StateInDatabase:
         return NodeStore(database), version.trees
 
     def serve(self, height: int, number: int) -> ServedChunk | None:
-        """Return a chunk of a snapshot's stream, with the nodes that prove it."""
+        """Return a snapshot chunk and its Merkle proof, or None if the chunk is unavailable."""
         found, length = self._snapshot(height), self.snapshots.chunk_bytes
         if found is None or not 0 <= number * length < found[1].size:
             return None
@@ -430,10 +474,10 @@ class StateInDatabase:
             raise
 
     def parts(self, height: int) -> Iterator[bytes]:
-        """Yield the stream of a snapshot."""
+        """Yield the serialized state of the snapshot at `height`."""
         found = self._snapshot(height)
         if found is None:
-            raise StorageError(f"there is no intact snapshot of height {height}")
+            raise StorageError(f"there is no intact snapshot at height {height}")
         return whole_stream(*found)
 
     def total_bytes(self) -> int:
@@ -442,7 +486,10 @@ class StateInDatabase:
         return self.snapshots.total_bytes() + sum(self._storage.size(join(STATE_DIRECTORY, name)) for name in names)
 
     def close(self, failure: BaseException | None = None) -> None:
-        """Commit and close the database. If it is damaged, mark it for repair at the next start instead."""
+        """Commit and close the database.
+
+        A damaged database is not committed, but is marked for repair at the next start.
+        """
         failure = failure or self._rows.failure
         try:
             if isinstance(failure, StateDamaged):

@@ -22,7 +22,7 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 
 
 class StateInFiles:
-    """A `StateKeeper` for a state that the application holds, in memory or in a database of its own."""
+    """A `StateKeeper` for applications that keep their state in memory or in their own database."""
 
     damage = ""
     must_replay_first = is_commit_due = has_upkeep = False
@@ -34,13 +34,16 @@ class StateInFiles:
         self._kept: dict[int, Iterable[bytes]] = {}
         """In-memory state copies that await certification, keyed by position."""
         self._held: int | None = None
-        """Position of a certified state that waits for `save`; newer states do not displace it."""
+        """The log position of a certified state that is waiting to be saved.
+
+        Newer states never evict this state.
+        """
         self._durable = 0
-        """Position of the newest snapshot written or installed since the start."""
+        """The log position of the newest snapshot written or installed since startup."""
         self._final: int | None = None
         """Position of the newest retained state that ends an epoch."""
         self._committed_with = 0
-        """What `_durable` was at the last commit of the application's own database."""
+        """The value of `_durable` when the application's own database was last committed."""
 
     # -- at the start -----------------------------------------------------------------------------
 
@@ -54,13 +57,17 @@ class StateInFiles:
             return None
         manifest = manifest_of(newest)
         if manifest.database:
-            raise ConfigurationError("this data directory was written by a typed class, but the application is not one")
+            raise ConfigurationError(
+                "this data directory was written by a typed class, not a byte-level state machine: "
+                "start the node with the original application"
+            )
         checkpoint = manifest.certificate.checkpoint
         if durable is None or not durable.assume_checkpoint(checkpoint):
             executor.restore(self.snapshots.parts(newest.height))
             if not self._is_at(checkpoint):
                 raise ApplicationError(
-                    f"the state restored at height {newest.height} does not match the roots in its certificate"
+                    f"the state restored at height {newest.height} does not match the roots in its certificate: "
+                    "check that `restore` rebuilds exactly the state that `snapshot` saved"
                 )
             if durable is not None:
                 durable.restored(checkpoint)
@@ -68,7 +75,7 @@ class StateInFiles:
 
     @property
     def is_empty(self) -> bool:
-        """Return whether the state machine has no commit in a database of its own."""
+        """Return whether the state machine lacks a committed state in a database of its own."""
         return self._executor.durable is None or not self._executor.durable.has_commit
 
     def _is_at(self, checkpoint: Checkpoint) -> bool:
@@ -95,7 +102,7 @@ class StateInFiles:
         return self.head(start.height)
 
     def resume(self, commits: CommitLog, stable: Checkpoint, *, has_peers: bool) -> None:
-        """Continue from the last commit of the application's own database, if it has one."""
+        """Resume from the last commit in the application's own database, if the application has a database."""
         if self._executor.durable is not None and not commits.lacks_state:
             self._executor.durable.resume(commits.height)
 
@@ -105,13 +112,13 @@ class StateInFiles:
         """Do nothing, because a restart replays the log after the snapshot."""
 
     def after_batch(self) -> None:
-        """Do nothing."""
+        """Do nothing, because a byte-level state needs no checks between batches."""
 
     def upkeep(self) -> None:
-        """Do nothing."""
+        """Do nothing, because snapshot files need no background maintenance."""
 
     def before_replies(self, sync_log: Callable[[], None]) -> None:
-        """Commit the application's own database, if it has one."""
+        """Commit the application's own database, if there are changes that can safely be committed."""
         durable = self._executor.durable
         # While a state awaits its certificate, a restart must be able to rebuild it by replay, so the database must not
         # advance past it. Under load some state is always waiting, so each new snapshot permits one commit. That commit
@@ -131,7 +138,10 @@ class StateInFiles:
         self._hit("application.after_commit")
 
     def checkpoint(self, job: Execute) -> Roots:
-        """Return the roots, and keep a copy of the state if the job asks for a snapshot."""
+        """Return the state's roots at a checkpoint.
+
+        If the job requests a snapshot, a copy of the state is kept in memory.
+        """
         executor = self._executor
         roots = executor.roots_with_snapshot(self.snapshots.chunk_bytes)
         if executor.durable is not None:
@@ -152,16 +162,19 @@ class StateInFiles:
 
     @property
     def kept(self) -> tuple[int, ...]:
-        """Return the positions whose states are in memory, ascending."""
+        """Return the log positions whose states are held in memory, in ascending order."""
         return tuple(sorted(self._kept))
 
     def hold(self, position: int) -> None:
-        """Pin a state until `save`, unless one is already pinned. Always pinning the newest could starve `save`."""
+        """Pin the state at `position` until it is saved, unless another state is already pinned.
+
+        Always pinning the newest state could prevent any snapshot from being saved.
+        """
         if self._held not in self._kept:
             self._held = position
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
-        """Write the copy of a state to its file."""
+        """Write a retained copy of the state to a snapshot file."""
         state, height = self._kept.get(job.certificate.position), job.certificate.checkpoint.height
         if self._held == job.certificate.position:
             self._held = None  # even if the disk is full: a newer state may be smaller
@@ -174,7 +187,7 @@ class StateInFiles:
         return self.head(height)
 
     def saved(self, position: int) -> bool:
-        """Discard the states in memory at or below a position."""
+        """Discard the in-memory states that the durable snapshot at `position` supersedes."""
         if position <= self._durable:
             return False
         self._forget_states(position)
@@ -187,7 +200,10 @@ class StateInFiles:
             self._executor.durable.forget(below=position)
 
     def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
-        """Restore a fetched snapshot and verify its roots. On failure, revert to the previous state."""
+        """Restore a fetched snapshot and verify its roots.
+
+        If the installation fails, the previous state is restored.
+        """
         executor, checkpoint = self._executor, job.certificate.checkpoint
         before = executor.snapshot()
         chunks = incoming.read()
@@ -215,7 +231,11 @@ class StateInFiles:
         return ""
 
     def _try(self, stream: Iterable[bytes], checkpoint: Checkpoint) -> str:
-        """Restore a state from another member; return why it does not match its checkpoint, or an empty string."""
+        """Restore a state received from another member and compare it with `checkpoint`.
+
+        Returns:
+            A description of the mismatch, or an empty string if the state matches.
+        """
         try:
             self._executor.restore(stream)
             if self._executor.height != checkpoint.height:
@@ -227,10 +247,14 @@ class StateInFiles:
         return ""
 
     def head(self, height: int) -> MerkleRoot:
-        """Return the Merkle root of a snapshot's chunks. Raises StorageError if there is no intact snapshot."""
+        """Return the Merkle root of a snapshot's chunks.
+
+        Raises:
+            StorageError: There is no intact snapshot at `height`.
+        """
         tree = self.snapshots.tree(height)
         if tree is None:
-            raise StorageError(f"there is no intact snapshot of height {height}")
+            raise StorageError(f"there is no intact snapshot at height {height}")
         return tree.head
 
     def serve(self, height: int, number: int) -> ServedChunk | None:
@@ -238,7 +262,7 @@ class StateInFiles:
         return self.snapshots.serve(height, number)
 
     def parts(self, height: int) -> Iterator[bytes]:
-        """Yield the data of a snapshot file."""
+        """Yield the serialized state from the snapshot file for `height`."""
         return self.snapshots.parts(height)
 
     def total_bytes(self) -> int:
@@ -246,4 +270,4 @@ class StateInFiles:
         return self.snapshots.total_bytes()
 
     def close(self, failure: BaseException | None = None) -> None:
-        """Do nothing: no file stays open."""
+        """Do nothing, because no files are kept open."""

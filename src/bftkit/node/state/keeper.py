@@ -21,7 +21,10 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 SNAPSHOT_DIRECTORY = "snapshots"
 
 SNAPSHOTS_KEPT = 2
-"""Snapshots that are kept: the newest, and the one before it, which a lagging replica may be downloading."""
+"""Number of snapshots to keep.
+
+The previous snapshot is kept along with the newest because a lagging replica may still be downloading it.
+"""
 
 Roots = tuple[bytes, bytes] | tuple[bytes, bytes, bytes]
 """State root, sessions root and, for a byte-level state machine, `Checkpoint.snapshot_root`."""
@@ -32,7 +35,7 @@ class Restored(NamedTuple):
 
     certificate: CheckpointCertificate
     head: MerkleRoot | None
-    """Merkle root of the snapshot; None if the state is lost and must be fetched from peers."""
+    """Merkle root of the snapshot, or None if the state is lost and must be fetched from peers."""
     links: tuple[EpochTransition, ...]
     """Epoch transitions up to the epoch that certified the snapshot."""
 
@@ -42,11 +45,15 @@ class ChunksDamaged(Exception):
 
 
 def manifest_of(snapshot: SnapshotInfo) -> SnapshotManifest:
-    """Decode a snapshot's manifest. Raises StorageError if it is malformed."""
+    """Decode a snapshot's manifest.
+
+    Raises:
+        StorageError: The manifest is malformed.
+    """
     try:
         return msgspec.msgpack.decode(snapshot.manifest, type=SnapshotManifest)
     except DECODE_ERRORS as error:
-        raise StorageError(f"the manifest of the snapshot at height {snapshot.height} cannot be read") from error
+        raise StorageError(f"the snapshot manifest at height {snapshot.height} cannot be read: {error}") from error
 
 
 class StateKeeper(Protocol):
@@ -57,26 +64,36 @@ class StateKeeper(Protocol):
     """
 
     snapshots: SnapshotStore
-    """The snapshot files, and those that are being received."""
+    """The store for complete and partly downloaded snapshot files."""
     damage: str
-    """Description of any damage found at startup and how it will be repaired; empty if there is none."""
+    """Description of any damage found at startup and how it will be repaired, or empty if there is none."""
 
     # -- at the start -----------------------------------------------------------------------------
 
     def restore_newest(self) -> Restored | None:
-        """Restore the executor from the newest intact snapshot. Return that snapshot, or None if there is none."""
+        """Restore the executor from the newest intact snapshot.
+
+        Returns:
+            The restored snapshot, or None if there is no intact snapshot.
+        """
 
     @property
     def is_empty(self) -> bool:
-        """Return whether the state must be built from the genesis; valid if `restore_newest` found no snapshot."""
+        """Return whether the state must be built from the genesis.
+
+        The result is meaningful only if `restore_newest` found no snapshot.
+        """
         ...
 
     def start_from(
         self, certificate: CheckpointCertificate, last_block: LastBlock, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:
-        """Install a backup as the first snapshot in the executor's epoch. Return None if its roots do not match.
+        """Install a backup as the first snapshot in the executor's epoch.
 
-        The state gets the height of the certificate, and `last_block` in place of its own last block.
+        The installed state takes its height from `certificate` and its last block from `last_block`.
+
+        Returns:
+            The snapshot's Merkle root, or None if the backup's roots do not match the certificate.
         """
 
     def resume(self, commits: CommitLog, stable: Checkpoint, *, has_peers: bool) -> None:
@@ -93,7 +110,7 @@ class StateKeeper(Protocol):
 
     @property
     def is_commit_due(self) -> bool:
-        """Return whether `commit` must come before the next batch."""
+        """Return whether `commit` must be called before the next batch is executed."""
 
     def commit(self) -> None:
         """Persist the executed batches' changes so that a restart need not replay them."""
@@ -105,14 +122,20 @@ class StateKeeper(Protocol):
         """Perform any writes required before replies to the executed batches are sent."""
 
     def checkpoint(self, job: Execute) -> Roots:
-        """Return the roots at a position that was just executed, and keep the state there as long as it is needed."""
+        """Return the state's roots at the checkpoint that was just executed.
+
+        The state at this checkpoint is retained for as long as it is needed.
+        """
 
     def roots_at(self, position: int) -> Roots | None:
-        """Return the roots at a checkpoint that an earlier run has executed, if they are known."""
+        """Return the roots at a checkpoint executed before the last restart, or None if they are unknown."""
 
     @property
     def has_upkeep(self) -> bool:
-        """Return whether `upkeep` has work; the event loop may call this at any time."""
+        """Return whether background maintenance is pending.
+
+        The event loop may read this property at any time.
+        """
 
     def upkeep(self) -> None:
         """Perform a bounded amount of background maintenance."""
@@ -121,22 +144,30 @@ class StateKeeper(Protocol):
 
     @property
     def kept(self) -> tuple[int, ...]:
-        """Return the positions whose states are in memory, ascending."""
+        """Return the log positions whose states are held in memory, in ascending order."""
 
     def hold(self, position: int) -> None:
-        """Keep the state at a position until `save` is called for it; the event loop may call this at any time.
+        """Retain the state at `position` until that state has been saved.
 
-        If several states are waiting to be saved, at least one is retained.
+        If several states are waiting to be saved, at least one is retained. The event loop may call this method at any
+        time.
         """
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
-        """Save a retained state as a durable snapshot. Return its Merkle root, or None if the state was discarded.
+        """Save a retained state as a durable snapshot.
 
         This method may run in another thread, concurrently with execution.
+
+        Returns:
+            The snapshot's Merkle root, or None if the state was already discarded.
         """
 
     def saved(self, position: int) -> bool:
-        """Discard what a durable snapshot makes unnecessary; return False if a newer one was installed meanwhile."""
+        """Discard the data that the durable snapshot at `position` supersedes.
+
+        Returns:
+            False if a newer snapshot was installed in the meantime, and True otherwise.
+        """
 
     def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
         """Durably replace the state with a fetched snapshot.
@@ -149,13 +180,22 @@ class StateKeeper(Protocol):
         """
 
     def serve(self, height: int, number: int) -> ServedChunk | None:
-        """Return a chunk of a snapshot; None if it is gone. Any thread may call this."""
+        """Return a snapshot chunk, or None if the chunk is no longer available.
+
+        This method is thread-safe.
+        """
 
     def parts(self, height: int) -> Iterator[bytes]:
-        """Yield a whole snapshot."""
+        """Yield the serialized state of the snapshot at `height`."""
 
     def total_bytes(self) -> int:
-        """Return the disk space used by the state and snapshots. This method is thread-safe."""
+        """Return the disk space used by the state and snapshots.
+
+        This method is thread-safe.
+        """
 
     def close(self, failure: BaseException | None = None) -> None:
-        """Release resources after the last job. `failure` is the error that stopped the node, if any."""
+        """Release resources after the last job.
+
+        `failure` is the error that stopped the node, if any.
+        """

@@ -25,11 +25,11 @@ PROGRAM_FILE = "state/program"
 
 class _Recorded(msgspec.Struct, frozen=True):
     code: bytes = b""
-    """Digest of the methods of the last program, and of the files that define it."""
+    """A digest of the application's methods and source files at the last start."""
     first_schema: bytes = b""
-    """The schema of the first state, for a newer program that has to build that state again."""
+    """The schema of the initial state, kept in case newer application code has to rebuild that state."""
     skip: tuple[tuple[int, int], ...] = ()
-    """The commands that the last run did not execute."""
+    """The `(height, index)` pairs that `node.skip` listed at the last start."""
 
 
 class ProgramCheck:
@@ -48,12 +48,15 @@ class ProgramCheck:
         machine.schema.first = self._old.first_schema or machine.schema.first
         self._skip = tuple(sorted(skip))
         self.has_run: bool = storage.exists(PROGRAM_FILE)
-        """Whether a program has started in this data directory before."""
+        """Whether an application has previously started in this data directory."""
         self.accepts_other_results: bool = accepts_other_results or self._skip != self._old.skip
         """Whether the operator has asked to replay the log and accept results that differ."""
 
     def _read(self) -> _Recorded:
-        """Read the program file. A damaged file is treated as missing, which forces a verified replay."""
+        """Read the file that records the application's code digest.
+
+        A damaged file is treated as missing, which forces a verified replay.
+        """
         if not self._storage.exists(PROGRAM_FILE):
             return _Recorded()
         data = self._storage.read(PROGRAM_FILE, 0, self._storage.size(PROGRAM_FILE))
@@ -62,7 +65,7 @@ class ProgramCheck:
         return msgspec.msgpack.decode(data[DIGEST_BYTES:], type=_Recorded)
 
     def compare(self, *, is_first_epoch: bool) -> bool:
-        """Return whether the program may produce different results from the previous program."""
+        """Return whether the application may produce different results than it did before the restart."""
         schema, code = self._machine.schema, code_digest(part.owner for part in self._machine.interface.parts)
         if is_first_epoch:  # the file may be lost, or the state may come from a backup
             schema.first = schema.encoded() or schema.first
@@ -70,14 +73,14 @@ class ProgramCheck:
         return self.accepts_other_results or code != self._old.code
 
     def record(self) -> None:
-        """Store the digest of the program, once its results are accepted."""
+        """Store the application's code digest after its replay results have been accepted."""
         if self._new != self._old:
             data = canonical(self._new)
             replace_file(self._storage, PROGRAM_FILE, (sha256(data).digest() + data,))
         self._old = self._new
 
     def other_results(self, height: int) -> ConfigurationError:
-        """Return the error for a program whose replay results differ from the previous program's."""
+        """Return the error to raise when changed application code produces different results during replay."""
         return ConfigurationError(
             f"{self._machine.interface.name} has changed, and replay up to height {height} gives different results "
             "or a different state. Restart the previous program; new behaviour belongs in a new "
@@ -87,7 +90,7 @@ class ProgramCheck:
 
 
 def code_digest(classes: Iterable[type]) -> bytes:
-    """Return a digest of the methods of classes, and of the files that define them."""
+    """Return a digest of the given classes' methods and source files."""
     digest = sha256()
     for base in (base for owner in classes for base in owner.__mro__):
         if base in (Replicated, object):
