@@ -16,13 +16,13 @@ MAX_SIMULATED_MEMBERS = 31
 """Maximum number of members in a simulated group."""
 
 SHORT_TIMEOUTS_MS = {"view_timeout_ms": 400, "election_timeout_ms": 200, "heartbeat_ms": 20}
-"""Default engine timeouts in simulations. They are short compared with the duration of injected faults."""
+"""Default engine timeouts in simulations, chosen to be short compared with the injected faults."""
 
 FindEngine = Callable[[str], EngineSpec]
 """Looks up an engine specification by name."""
 
 Settings = tuple[tuple[str, str], ...]
-"""Overrides for engine options, as pairs of strings: name and value."""
+"""Overrides for engine options, as `(name, value)` string pairs."""
 
 LIBRARY_ENGINES = frozenset({"hotstuff", "pbft", "raft", "solo"})
 """Engines that come with the library."""
@@ -32,7 +32,11 @@ _ROUND_ROBIN: Settings = (("leaders", "round_robin"),)
 
 
 def spec_of(engine: str | EngineSpec) -> EngineSpec:
-    """Return the specification of an engine. Raises EngineError if no engine of this name is installed."""
+    """Return an engine's specification.
+
+    Raises:
+        EngineError: If the named engine is not installed.
+    """
     return engine if isinstance(engine, EngineSpec) else _loaded(engine)
 
 
@@ -62,15 +66,16 @@ def _loaded(engine: str) -> EngineSpec:
 
 
 def clear_engine_cache() -> None:
-    """Load engines again on next use, after a test has replaced them."""
+    """Clear the cached engine specifications, so that a test can replace the installed engines."""
     _loaded.cache_clear()
     library_specs.cache_clear()
 
 
 def default_options(spec: EngineSpec, settings: Settings = ()) -> Any:
-    """Return a simulated engine's options: the defaults with short timeouts, overridden by `settings`.
+    """Return an engine's default options with short timeouts and `settings` applied.
 
-    Raises ConfigurationError for unknown options.
+    Raises:
+        ConfigurationError: If a setting is unknown or invalid.
     """
     return options_of(spec, (*short_timeouts(spec), *settings))
 
@@ -82,13 +87,17 @@ def short_timeouts(spec: EngineSpec) -> Settings:
 
 
 def scripted_options(spec: EngineSpec, settings: Settings = ()) -> Any:
-    """Return engine options for a test that scripts the leaders: round robin, unless `settings` overrides it."""
+    """Return engine options that default to round-robin leaders, for tests that script the leader schedule."""
     fields = spec.options_type.__struct_fields__
     return options_of(spec, (*(setting for setting in _ROUND_ROBIN if setting[0] in fields), *settings))
 
 
 def options_of(spec: EngineSpec, settings: Settings) -> Any:
-    """Return the default options with `settings` applied. Raises ConfigurationError if a setting is invalid."""
+    """Return the default options with `settings` applied.
+
+    Raises:
+        ConfigurationError: If a setting is unknown or invalid.
+    """
     try:
         return msgspec.convert(dict(settings), spec.options_type, strict=False)
     except msgspec.ValidationError as error:
@@ -104,7 +113,11 @@ def expect_possible(spec: EngineSpec, members: int, most: int = MAX_SIMULATED_ME
 
 
 def expect_accepted(settings: ReplicaSettings) -> None:
-    """Raise ConfigurationError if the engine rejects these settings. Engines reject a group by raising ValueError."""
+    """Check that the engine can be built with these settings.
+
+    Raises:
+        ConfigurationError: If the engine rejects the settings by raising ValueError.
+    """
     spec, members = settings.spec, len(settings.membership)
     try:
         spec.build(settings.context, settings.genesis, CheckpointCertificate(EMPTY_CHECKPOINT, None), ())

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 MAX_STATES = 2_000_000
-"""Maximum number of configurations to visit per key before the search gives up as inconclusive."""
+"""Maximum number of search states to visit per key before the check is declared inconclusive."""
 
 NEVER = 1 << 100
 """A timestamp that is later than every real timestamp."""
@@ -26,7 +26,10 @@ MAX_UNKNOWN_SHARE = 0.2
 
 
 class Operation(msgspec.Struct, frozen=True, gc=False):
-    """A client call and its outcome. All timestamps must come from the same clock, in any unit."""
+    """A client call and its outcome.
+
+    All timestamps must come from the same clock, in any unit.
+    """
 
     client: int
     called: int
@@ -34,7 +37,7 @@ class Operation(msgspec.Struct, frozen=True, gc=False):
     """When the call returned, or None if its outcome is unknown."""
     input: Any
     output: Any = None
-    """The reply; None if the outcome is unknown."""
+    """The reply, or None if the outcome is unknown."""
     key: Hashable = None
     """The object that the operation accesses."""
     index: tuple[int, ...] | None = None
@@ -50,9 +53,9 @@ class Model(msgspec.Struct, frozen=True):
 
     initial: Hashable
     step: Callable[[Any, Any], tuple[Any, Any]]
-    """Takes a state and an input; returns the new state and the required output."""
+    """A function that maps a state and an input to the new state and the expected output."""
     reads: Callable[[Any, Any], bool] = _no_reads
-    """Takes an input and an output (None if unknown); returns whether the operation is read-only.
+    """A predicate that tells whether an operation is read-only, given its input and its output (None if unknown).
 
     This is only an optimisation: the search orders a matching read immediately, without trying alternatives.
     """
@@ -62,14 +65,17 @@ class HistoryVerdict(msgspec.Struct, frozen=True):
     """The result of a linearizability check."""
 
     linearizable: bool | None
-    """Whether the history is linearizable. None means that the search gave up, and must not count as success."""
+    """Whether the history is linearizable, or None if the search gave up.
+
+    None must not be treated as success.
+    """
     key: Hashable = None
     """The object whose history has no valid order."""
     reason: str = ""
     prefix: tuple[Operation, ...] = ()
     """The longest valid sequence of operations that the search found for `key`."""
     stuck: tuple[Operation, ...] = ()
-    """The candidates to follow `prefix`, all of which failed."""
+    """The operations that the search tried, without success, to order after `prefix`."""
 
     @property
     def ok(self) -> bool:
@@ -127,7 +133,7 @@ class _Configuration(msgspec.Struct, gc=False):
 
 
 class _Seen:
-    """The configurations visited so far."""
+    """The search states visited so far."""
 
     def __init__(self, needed: int) -> None:
         self._needed = needed
@@ -208,7 +214,7 @@ class _Search:
         return HistoryVerdict(False, self._key, "no order of the operations is possible", order, stuck)
 
     def _after(self, place: _Configuration) -> Iterator[_Configuration]:
-        """Yield the successors of a configuration, the most promising last."""
+        """Yield the successors of a search state, ending with the most promising successor."""
         for index in self._candidates(place.done, place.state):
             operation = self._operations[index]
             state, output = self._model.step(place.state, operation.input)
@@ -229,7 +235,7 @@ class _Search:
         return twins
 
     def _candidates(self, done: int, state: Any) -> list[int]:
-        """Return the operations that may come next, the most promising last."""
+        """Return the operations that may be ordered next, from least to most promising."""
         writes, reads = self._next(done)
         for index in reads:
             one = self._operations[index]
@@ -272,7 +278,9 @@ class _Search:
 
 
 def check_by_index(operations: Iterable[Operation], model: Model) -> HistoryVerdict:
-    """Replay each object's operations in log order. Exact, and linear except for operations of the same batch.
+    """Check linearizability by replaying each object's operations in log order.
+
+    The check is exact, and only needs to search among operations whose order the log does not determine.
 
     Operations with equal indices were executed together, in an unknown order. An operation without an index, usually
     one of unknown outcome, may take any position among the others that real time allows.
@@ -324,7 +332,7 @@ def _index_of(operation: Operation) -> tuple[int, ...]:
 
 
 def _order_problem(operations: Sequence[Operation]) -> HistoryVerdict | None:
-    """Compare the order of the log with real time, over all objects.
+    """Check that the log order is consistent with real time across all objects.
 
     An operation that returned before another was called must come before it in the log, and not in the same batch.
     """
@@ -391,4 +399,7 @@ def _counter(state: Any, command: tuple[Any, ...]) -> tuple[Any, Any]:
 
 
 COUNTER = Model(0, _counter, _reads)
-"""A counter that starts at 0. `("get",)` returns the value, and `("add", number)` returns the new value."""
+"""A counter that starts at 0.
+
+`("get",)` returns the value, and `("add", number)` returns the new value.
+"""

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from bftkit.core.engine import EngineSpec
 
 REWRITE = "--rewrite-scenarios"
-"""The flag that rewrites golden files, for review as a diff."""
+"""The command-line flag that updates golden files instead of comparing against them."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -42,7 +42,7 @@ def golden(pytestconfig: pytest.Config) -> Callable[[Path, str], None]:
 
 @pytest.fixture
 def check_scenario(golden: Callable[[Path, str], None]) -> Callable[..., None]:
-    """Run a scenario file on an engine, given by name or specification, and compare the traces with the file."""
+    """Return a function that runs a scenario file on an engine and checks the traces recorded in the file."""
 
     def check(path: Path, engine: str | EngineSpec, lies: Mapping[str, Any] | None = None) -> None:
         from bftkit.plugins import load_engine

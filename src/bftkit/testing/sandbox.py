@@ -76,7 +76,10 @@ class Sandbox:
         if not 0 <= generation <= LAST_GENERATION:
             raise ValueError(f"generation must be between 0 and {LAST_GENERATION}, not {generation}")
         self.caller: bytes = caller
-        """What `caller()` returns in the next commands. Assign to it to act as another client."""
+        """The public key that `caller()` returns in subsequent commands.
+
+        Set this attribute to act as another client.
+        """
         self._machine = TypedMachine(application)
         self._version, self._limits = version or self._machine.application_version, Limits()
         self._header, self._hash = BlockHeader(generation * GENERATION_SPAN, milliseconds_of(time)), ZERO_DIGEST
@@ -91,7 +94,9 @@ class Sandbox:
         return self._header.time
 
     def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call a command or a query. After a command, any timers that are due run as well.
+        """Call a command or a query.
+
+        After a command, any timers that are due run as well.
 
         Args:
             method: The unbound method, such as `Shop.order`.

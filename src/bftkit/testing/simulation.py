@@ -28,7 +28,7 @@ from bftkit.testing.sim.workload import Commands, Queries, Workload, small_numbe
 from bftkit.testing.sim.world import World
 
 WIDE_LIMITS = Limits(max_command_bytes=4_096, max_batch_bytes=32_768, max_sessions=64)
-"""Limits for state machines whose commands are longer than a counter's."""
+"""Default limits for `simulate`, which allow larger commands than the built-in workload needs."""
 
 RUN_STACK_DEPTH = 32
 """Upper bound on the stack frames between the start of a run and the execution of a command."""
@@ -58,7 +58,7 @@ SYNC_MS = 20_000
 """Time limit for all members to converge on the same log once the group makes progress again."""
 
 VIEW_CAP_MS = 8_000
-"""Longest view timeout, for an engine whose options do not define one."""
+"""Maximum view timeout to assume if the engine has no `view_timeout_ms` option."""
 
 ELECTIONS_TO_HEAL = 10
 """Time limit for an election-based engine to recover, as a multiple of its maximum election timeout."""
@@ -67,10 +67,10 @@ QUIET_MS = 60_000
 """How long a group may keep sending messages after its work is done."""
 
 IDLE_MS = 4_000
-"""How long a crash-tolerant group may send more than heartbeats after its work is done."""
+"""How long a crash-tolerant group may keep sending messages other than heartbeats after its work is done."""
 
 TIMERS_MS = 1_500
-"""After recovery, application timers that are due within this period must run."""
+"""Length of the period after recovery for which the simulator checks that due application timers run."""
 
 HEARTBEATS_PER_S = 50
 """Maximum number of messages per second between two idle members, for protocols with heartbeats."""
@@ -86,14 +86,14 @@ UNKNOWN_COMMANDS = (
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """The result of one run."""
+    """The result of one simulated run."""
 
     seed: int
     engine: str
     replicas: int
     profile: Profile
     violations: tuple[str, ...]
-    """Descriptions of the violated guarantees; empty if the run passed."""
+    """Descriptions of the violated guarantees, or an empty tuple if the run passed."""
     events: int
     steps: int
     """Total number of inputs that replicas handled."""
@@ -124,7 +124,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
     @property
     def ok(self) -> bool:
-        """Return whether no guarantee was broken."""
+        """Return whether the run finished without violations."""
         return not self.violations
 
 
@@ -271,7 +271,11 @@ def size_problem(engine: str | EngineSpec, size: int, settings: Settings = ()) -
 
 
 def run(world: World) -> int:
-    """Run the three phases, and return how long healing took, in milliseconds. Raises Violation."""
+    """Run the fault, recovery and comparison phases, and return the recovery time in milliseconds.
+
+    Raises:
+        Violation: If the cluster violates a safety or liveness guarantee.
+    """
     world.start()
     _advance(world, world.context.drawn.duration_ms)
     heal_ms = settle(world)
@@ -289,9 +293,13 @@ def _check_reference_model(world: World) -> None:
 
 
 def settle(world: World) -> int:
-    """Stop injecting faults into a running world, check that it recovers, and compare its members.
+    """Stop injecting faults into a running world, check that the cluster recovers, and compare its members.
 
-    Returns how long healing took, in milliseconds. Raises Violation.
+    Returns:
+        The recovery time in milliseconds.
+
+    Raises:
+        Violation: If the cluster does not recover, or its members disagree.
     """
     world.heal()
     healed_us, steps, commits = world.events.now_us, world.steps, world.checkers.commits
@@ -322,14 +330,19 @@ def settle(world: World) -> int:
     took = HEALING_COMMITS + world.checkers.commits - commits
     # A group may answer in time and still send far too many messages, for example in a storm of retries.
     if world.steps - steps > HEALING_STEPS * took * len(world.nodes) ** 2:
-        raise Violation(f"{world.steps - steps} steps after everything healed, before anything new was executed")
+        raise Violation(
+            f"recovery was too slow: executing a new request took {world.steps - steps} steps after everything healed"
+        )
     if _views(world) - views > max_views(world, _position(world) - position):
-        raise Violation(f"{_views(world) - views} views after everything healed, before anything new was executed")
+        raise Violation(
+            f"recovery was too slow: executing a new request took {_views(world) - views} views after everything healed"
+        )
     views, commits = _views(world), world.checkers.commits
     if not _advance(world, SYNC_MS, lambda: _have_converged(world)):
         raise Violation("members do not converge after everything healed: " + _describe(world))
     if _views(world) - views > VIEWS_PER_COMMIT * (1 + world.checkers.commits - commits):
         raise Violation(
+            "too many view changes: "
             f"{_views(world) - views} views for {world.checkers.commits - commits} commits in a healed group"
         )
     _read_back(world)
@@ -344,7 +357,7 @@ def _expect_survivors(world: World) -> None:
 
 
 def _correct_members(world: World) -> list[SimulatedNode]:
-    """Return the members that must recover: honest, in the current group, and not halted by a disk failure."""
+    """Return the honest members of the current group that have not stopped permanently."""
     return [
         node
         for node in world.nodes
@@ -353,7 +366,10 @@ def _correct_members(world: World) -> list[SimulatedNode]:
 
 
 def _views(world: World) -> int:
-    """Return the highest view. If the engine uses one view per position, subtract the views that committed."""
+    """Return the highest view that a correct member has reached.
+
+    If the engine uses one view per position, views that committed a position are not counted.
+    """
     replicas = [node.replica for node in _correct_members(world)]
     newest = max((replica.settings.epoch for replica in replicas), default=0)
     replicas = [replica for replica in replicas if replica.settings.epoch == newest]
@@ -387,7 +403,10 @@ def _newest_settings(world: World) -> ReplicaSettings:
 
 
 def liveness_bound_ms(world: World) -> int:
-    """Return how long a healed group may take to answer: a number of views or elections at the longest timeout."""
+    """Return the time limit for a healed group to answer a request, in milliseconds.
+
+    The limit allows for several views or elections at the maximum timeout.
+    """
     options = _newest_settings(world).context.options
     if hasattr(options, "election_timeout_ms"):
         return int(ELECTIONS_TO_HEAL * 2 * options.election_timeout_ms)
@@ -396,7 +415,11 @@ def liveness_bound_ms(world: World) -> int:
 
 
 def _advance(world: World, duration_ms: int, stop: Any = None) -> bool:
-    """Process events for `duration_ms`, or until `stop` returns True. Raises Violation at the event limit."""
+    """Process events for `duration_ms`, or until `stop` returns True.
+
+    Raises:
+        Violation: If the simulation exceeds `MAX_EVENTS`.
+    """
     end = world.events.now_us + duration_ms * 1_000
 
     def enough() -> bool:
@@ -419,7 +442,7 @@ def _is_quiescent(world: World) -> bool:
 
 
 def _read_back(world: World) -> None:
-    """Compare the logs and states of all members, and the heights that clients have seen."""
+    """Check that the correct members have consistent logs and states that include every acknowledged height."""
     checkers = world.checkers
     for node in _correct_members(world):
         height = node.executor.height
@@ -427,7 +450,7 @@ def _read_back(world: World) -> None:
             checkers.log_root(node.index, height, node.replica.commits.log_root)
         checkers.roots(node.index, height, node.executor.roots())
         if not world.may_halt and height < max(client.height for client in world.clients):
-            raise Violation(f"n{node.index} ends below a height that a client has seen in a reply")
+            raise Violation(f"n{node.index} ends at height {height}, below a height that a client has seen in a reply")
 
 
 def _expect_requests_to_end(world: World) -> None:
@@ -471,7 +494,7 @@ def _expect_timers_to_run(world: World) -> None:
     bound_ms = TIMERS_MS + SKEW_MS + STEP_MS + liveness_bound_ms(world)
     # A reconfiguration that was in progress may have removed a good clock.
     if not _advance(world, bound_ms, have_run) and has_good_clocks():
-        raise Violation(f"a timer for {min(_timers(world))} has not run in a healed group: " + _describe(world))
+        raise Violation(f"a timer due at {min(_timers(world))} ms has not run in a healed group: " + _describe(world))
 
 
 def _timers(world: World) -> list[int]:
@@ -498,7 +521,9 @@ def _expect_silence(world: World) -> None:
     messages = world.network.sent - sent
     waiting = any(node.replica.status().waiting_for for node in world.nodes)
     if messages > (HEARTBEATS_PER_S * len(world.nodes) ** 2 if beats else 0) and not waiting:
-        raise Violation(f"{messages} messages in {observed_ms // 1_000} s with nothing to do: " + _describe(world))
+        raise Violation(
+            f"the group sent {messages} messages in {observed_ms // 1_000} s with nothing to do: " + _describe(world)
+        )
 
 
 def _has_heartbeats(world: World) -> bool:

@@ -49,7 +49,11 @@ WINDOW_CHECKPOINTS = 2
 
 
 class SoloOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Options for the solo engine. Raises ValueError if a value is out of range."""
+    """Options for the solo engine.
+
+    Raises:
+        ValueError: If `batches_per_position` is out of range.
+    """
 
     batches_per_position: int = 16
     """Maximum number of batches per position."""
@@ -63,7 +67,10 @@ class SoloOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Durable(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="durable"):
-    """Confirms that the record for a position is durable. Solo sends it to itself after a `Persist` barrier."""
+    """A self-addressed message that confirms that a position's record is durable.
+
+    The engine sends this message after a `Persist` barrier.
+    """
 
     position: Positive
 
@@ -78,7 +85,7 @@ class OrderedPosition(
 
 
 class Retained(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="retained"):
-    """Replaces all earlier records at a stable checkpoint."""
+    """A record that replaces all earlier records when a checkpoint becomes stable."""
 
     entries: tuple[OrderedPosition, ...]
 
@@ -87,7 +94,7 @@ SoloRecord = OrderedPosition | Retained
 
 
 class SoloEngine:
-    """A consensus engine for a single replica; see `ConsensusEngine` for the contract.
+    """A `ConsensusEngine` for a group with a single replica.
 
     Invariants: `_ordered` holds the positions above `_low` without a gap, up to `_top`. Those up to `_committed` have
     been output. Each undecided batch is in `_pending` or in one entry of `_ordered`.
@@ -122,7 +129,10 @@ class SoloEngine:
         }
 
     def start(self, now: int) -> list[EngineOutput]:
-        """Return the first outputs; called once, before any step."""
+        """Return the engine's initial outputs.
+
+        The replica calls this method once, before the first step.
+        """
         # Positions from before a restart are durable already, so solo only has to commit them.
         return [Send(self._own, Durable(position)) for position in range(self._committed + 1, self._top + 1)]
 
@@ -132,11 +142,11 @@ class SoloEngine:
 
     @property
     def view(self) -> int:
-        """Return 0: the leader never changes."""
+        """Return 0, because the leader never changes."""
         return 0
 
     def status(self) -> EngineStatus:
-        """Return the view, the leader, and what solo waits for."""
+        """Return the view, the leader, and what the engine is waiting for."""
         waiting = ""
         if self._top > self._committed:
             waiting = f"its own disk to persist position {self._committed + 1}"
@@ -147,7 +157,7 @@ class SoloEngine:
     # -- handlers ---------------------------------------------------------------------------------
 
     def _on_available(self, event: BatchesAvailable) -> list[EngineOutput]:
-        """Queue batches whose bodies are durable now. The replica may announce a decided batch again."""
+        """Queue batches whose bodies have become durable, skipping batches that are already ordered."""
         for ref in event.refs:
             if ref.digest not in self._taken:
                 self._pending.add(ref)
@@ -172,12 +182,15 @@ class SoloEngine:
         return out
 
     def _on_stable(self, event: CheckpointStable) -> list[EngineOutput]:
-        """Discard what a stable checkpoint covers. One record replaces all earlier ones, so the log can be trimmed."""
+        """Discard the positions that a stable checkpoint covers.
+
+        A single record replaces all earlier records, so that the log can be trimmed.
+        """
         self._discard_through(event.checkpoint.position)
         return [Persist(Retained(tuple(self._ordered.values())), replaces_earlier=True), *self._order()]
 
     def _on_synced(self, event: CaughtUp) -> list[EngineOutput]:
-        """Skip positions that the replica has in its log already, as after a restart."""
+        """Skip positions that are already in the replica's log, for example after a restart."""
         for ref in event.refs:
             self._pending.discard(ref.digest)
         self._committed = max(self._committed, event.position)
@@ -190,7 +203,7 @@ class SoloEngine:
         return []
 
     def _on_read(self, event: ReadIndexRequest) -> list[EngineOutput]:
-        """Serve a read at the newest committed position: no other replica can have committed more."""
+        """Serve a read at the newest committed position, which is safe because there are no other replicas."""
         return [ReadIndexReady(event.token, self._committed)]
 
     def _on_nothing(self, event: TimerFired | TransferLeadership) -> list[EngineOutput]:
@@ -219,29 +232,35 @@ class SoloEngine:
 def build(
     context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Sequence[SoloRecord]
 ) -> SoloEngine:
-    """Restore an engine from a checkpoint and later records. Raises ValueError if the group has several members."""
+    """Restore an engine from a checkpoint and the records that follow it.
+
+    Raises:
+        ValueError: If the group has more than one member.
+    """
     if len(context.membership) != 1:
-        raise ValueError("the solo engine decides alone: a group of several members needs another engine")
+        raise ValueError(
+            f"the solo engine decides alone: a group of {len(context.membership)} members needs another engine"
+        )
     return SoloEngine(context, checkpoint, records)
 
 
 def check(context: EngineContext, sender: ReplicaIndex, message: Durable) -> str | None:
-    """Return why a message is invalid, or None. Solo accepts only messages from itself."""
+    """Return a rejection reason if the message comes from another member, or None otherwise."""
     return None if sender == context.own else "solo accepts no message from other members"
 
 
 def claims(sender: ReplicaIndex, message: Durable) -> Iterable[MemberSignature]:
-    """Return the signatures in a message: none."""
+    """Return no signatures, because solo messages are unsigned."""
     return ()
 
 
 def references(message: Durable) -> Iterable[BatchRef]:
-    """Return the batches that a message refers to: none."""
+    """Return no batches, because solo messages do not refer to any."""
     return ()
 
 
 def routing_key(message: Durable) -> bytes:
-    """Return the key that assigns a message to a shard. Each shard is verified by one worker."""
+    """Return the key that assigns a message to a verification worker."""
     return message.position.to_bytes(8, "big", signed=True)
 
 
@@ -251,7 +270,10 @@ def window(context: EngineContext) -> int:
 
 
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
-    """Return why a commit proof is malformed, or None. Under the crash fault model, a proof needs no votes."""
+    """Return why a commit proof is malformed, or None.
+
+    A valid proof is empty, because the crash fault model does not require votes.
+    """
     return None if entry.proof == CommitProof() else "a solo commit proof must be empty"
 
 
@@ -281,5 +303,5 @@ def solo_spec() -> EngineSpec:
 
 @hookimpl
 def bftkit_engine() -> EngineSpec:
-    """Return the specification of this engine; bftkit finds it through this hook."""
+    """Provide this engine's specification to bftkit's plugin loader."""
     return _SPEC

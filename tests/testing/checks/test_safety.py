@@ -117,7 +117,7 @@ def test_commands_are_executed_once_alike_and_only_if_submitted():
         apply(checkers, 0, 3, [b"1"], [b"2"])
     with pytest.raises(Violation, match="twice at height 4"):
         apply(checkers, 0, 4, [b"2", b"2"], [b"3", b"5"])
-    with pytest.raises(Violation, match="another member had"):
+    with pytest.raises(Violation, match="another member executed"):
         apply(checkers, 1, 1, [b"2"], [b"2"])
     with pytest.raises(Violation, match="different results"):
         apply(checkers, 1, 1, [b"1"], [b"7"])
@@ -142,7 +142,7 @@ def test_an_acknowledged_command_must_be_where_the_reply_says():
     with pytest.raises(Violation, match="was not executed there"):
         checkers.acknowledged(Reply(SESSION, 2, 1, 1, (b"2",)), ((b"2",),))
     checkers.acknowledged(Refusal(SESSION, 1, 1, Reason(RefusalCode.EXECUTED, "gone")), ((b"1",),))
-    with pytest.raises(Violation, match="its sequence number was not"):
+    with pytest.raises(Violation, match="no command was executed under its sequence number"):
         checkers.acknowledged(Refusal(SESSION, 2, 1, Reason(RefusalCode.EXECUTED, "gone")), ((b"2",),))
 
 
@@ -277,7 +277,7 @@ def test_roots_are_compared_and_the_log_root_is_recomputed():
     checkers.log_root(0, 0, bytes(32))
     with pytest.raises(Violation, match="incorrect log root"):
         checkers.log_root(1, 2, bytes(32))
-    with pytest.raises(Violation, match="no member has executed 3"):
+    with pytest.raises(Violation, match="no member has executed height 3"):
         checkers.log_root(1, 3, root)
 
 

@@ -265,7 +265,7 @@ def test_damage_beyond_the_atlas_is_rejected():
     world.start()
     world.events.run(2_000_000)
     for member in others:
-        with pytest.raises(ConfigurationError, match=f"of n{member} may not be damaged"):
+        with pytest.raises(ConfigurationError, match=f"on n{member} may not be damaged"):
             world.damage(member, next(iter(world.nodes[member].disk.contents())))
     assert not any(node.disk_damaged for node in world.nodes)
     alone = World(1, KEPT, engine=PBFT, byzantine={0: "silent"})

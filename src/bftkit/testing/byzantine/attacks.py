@@ -1,4 +1,4 @@
-"""Attacks on throughput: a Byzantine member floods the others, keeps its track full, or misbehaves as leader.
+"""Throughput attacks, in which a Byzantine member floods its peers, sends useless batches, or misbehaves as leader.
 
 A behaviour only changes the messages that the member sends anyway. An attack also generates its own traffic, in virtual
 time, until the faults end. The attacker's own work takes no time. Any number of attacks can be combined.
@@ -24,14 +24,14 @@ from bftkit.testing.byzantine.tampering import ByzantineMember, Outgoing, kind_o
 from bftkit.testing.sim.node import SimulatedNode
 
 TICK_US = 10_000
-"""Pause between two rounds of a flood."""
+"""Interval between two bursts of a flooding attack."""
 
 _NO_SESSION = (0, 0)
 _CHUNK = messages.SnapshotChunk(1, MerkleRoot(1, 1, bytes(DIGEST_BYTES)), 0, bytes(262_144), ())
 
 
 def idle_commands(number: int, count: int) -> bytes:
-    """Return an envelope for a nonexistent session, which costs CPU time but has no effect."""
+    """Return a request that costs CPU time but has no effect, because its session does not exist."""
     commands = msgspec.Raw(canonical([b""] * count))
     return canonical(SignedCommands(_NO_SESSION, number, count, 0, commands, bytes(SIGNATURE_BYTES)))
 
@@ -45,10 +45,10 @@ def keep_backlog(node: SimulatedNode, data: bytes, count: int, requests: int) ->
 
 
 class Attacker:
-    """One Byzantine member that runs some of `ATTACKS`."""
+    """A Byzantine member that carries out a combination of the attacks in `ATTACKS`."""
 
     def __init__(self, node: SimulatedNode, names: Iterable[str], random: Random, flood: int) -> None:
-        """Create an attacker. `flood` is the number of messages per tick for each peer that is still reading."""
+        """Create an attacker that sends `flood` messages per tick to each peer during a flooding attack."""
         self.node = node
         self.random = random
         self.names: tuple[str, ...] = tuple(names)
@@ -62,7 +62,10 @@ class Attacker:
         self.timeout_us: int = 1_000 * getattr(settings.context.options, "view_timeout_ms", 1_000)
 
     def start(self) -> None:
-        """Start the attacks. The member must already be marked faulty, with `behave` as its behaviour."""
+        """Start the attacks.
+
+        The member must already be marked faulty, with `behave` as its behaviour.
+        """
         self.node.has_unlimited_cpu = True
         self.node.delay_of = self._delay_of
         self.node.context.events.after(TICK_US, self._tick)
@@ -105,7 +108,7 @@ class Attacker:
         return make_batch(replica.settings.epoch, origin, requests, count, number=number, signer=signer)
 
     def decided(self) -> tuple[BatchRef, ...]:
-        """Return the batches of the newest decision."""
+        """Return the batches in the most recently decided position."""
         newest = self.node.replica.commits.newest
         return () if newest is None else newest.refs
 
@@ -188,7 +191,10 @@ BACKLOGS: dict[str, tuple[bytes, int, int]] = {
     "batches of one command": (idle_commands(1, 1), 1, 1),
     "batches with wrong signatures": (canonical(OpenSession(bytes(32), bytes(NONCE_BYTES), bytes(64))), 40, 256),
 }
-"""Attacks that keep the attacker's track full: a request, its claimed command count, and the queue depth."""
+"""Attacks that keep the attacker's mempool full.
+
+Each value holds a request, the command count that it claims, and the number of copies to keep queued.
+"""
 
 FLOODS: dict[str, Callable[[Attacker], list[Any]]] = {
     "votes far ahead": _votes_ahead,
@@ -214,7 +220,10 @@ FLOODS: dict[str, Callable[[Attacker], list[Any]]] = {
     "malformed messages": lambda one: [messages.FetchBodies(())],
     "probes": lambda one: [messages.Probe(0), messages.Ping(asks=True), messages.FetchVotedPosition(0)],
 }
-"""Flooding attacks. Each function returns the messages to send; falsy entries are skipped."""
+"""Maps the name of each flooding attack to a function that returns the messages to send.
+
+Falsy entries in the returned list are skipped.
+"""
 
 TACTICS: dict[str, tuple[str, Callable[[Attacker, ReplicaIndex, Any], Outgoing] | None]] = {
     "batches to all but one": ("body", lambda one, to, body: [] if to == one.member.one else [(to, body)]),
@@ -232,14 +241,20 @@ TACTICS: dict[str, tuple[str, Callable[[Attacker, ReplicaIndex, Any], Outgoing] 
     "withholding votes": ("vote", lambda one, to, vote: []),
     "favouring itself": ("", None),
 }
-"""Attacks that alter one kind of outgoing message. "favouring itself" delays incoming batches instead."""
+"""Attacks that alter one kind of outgoing message.
+
+The exception is "favouring itself", which delays incoming batches.
+"""
 
 ATTACKS = (*BACKLOGS, *FLOODS, *TACTICS)
 """The names of all attacks."""
 
 
 def draw_attacks(random: Random) -> tuple[str, ...]:
-    """Return a random combination of attacks. It always includes a backlog, because some tactics need batches."""
+    """Return a random combination of attacks.
+
+    The combination always includes an attack from `BACKLOGS`, because some tactics need batches to work on.
+    """
     backlog = random.choice(("full batches", *BACKLOGS))
     return (
         backlog,

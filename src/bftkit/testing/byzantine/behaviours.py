@@ -17,7 +17,7 @@ from bftkit.testing.byzantine.sync_replies import cut_answers, drip_states, feed
 from bftkit.testing.byzantine.tampering import BatchSigner, Behaviour, ByzantineMember, Outgoing, kind_of
 
 MESSAGES_PER_BEHAVIOUR = 20
-"""Number of messages after which a wavering member switches to another behaviour."""
+"""Number of messages after which the "wavering" behaviour switches to another random behaviour."""
 
 
 def _waver(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:

@@ -1,4 +1,4 @@
-"""False replies of Byzantine members to clients: invented results, sessions that do not exist, false refusals.
+"""False replies that Byzantine members send to clients, such as invented results, sessions and refusals.
 
 All Byzantine members of a group send identical false replies, which exposes a client that requires too few matching
 replies.
@@ -30,10 +30,13 @@ FALSE_RESULT = b"invented"
 """A result that no state machine returned."""
 
 FALSE_REASON = Reason.invalid("this was invented")
-"""The reason in a false refusal."""
+"""The reason that a Byzantine member gives when it falsely refuses a request."""
 
 FALSE_HEIGHT = 1
-"""A height at which no command can have executed, because it opens the first session."""
+"""The height that false replies claim.
+
+No command can execute at height 1, because the first block only opens sessions.
+"""
 
 
 MISSING_SESSION = 10_000

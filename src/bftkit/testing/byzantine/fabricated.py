@@ -1,4 +1,4 @@
-"""Fabricate well-formed messages that no correct member would send: suspicions, needless requests, invented batches."""
+"""Fabricate well-formed messages that no correct member would send."""
 
 from collections.abc import Iterator
 from functools import lru_cache
@@ -38,9 +38,9 @@ def _plain_types(messages: Any) -> tuple[tuple[type, tuple[tuple[str, type], ...
 
 
 def fabricated_messages(spec: EngineSpec, about: Statement, to: ReplicaIndex) -> Iterator[Any]:
-    """Yield one message of each short, unsigned type of an engine, with field values taken from `about`.
+    """Yield one message for each of an engine's simple unsigned message types.
 
-    For every engine, these include a suspicion of its leader, and the requests that its members send to each other.
+    Field values are taken from `about`. These types typically include leader suspicions and requests to peers.
     """
     known = {"view": about.view, "term": about.view, "round": about.view, "position": max(1, about.position)}
     for kind, fields in _plain_types(spec.messages):
@@ -48,7 +48,7 @@ def fabricated_messages(spec: EngineSpec, about: Statement, to: ReplicaIndex) ->
 
 
 def fabricated_requests(position: int, digests: tuple[bytes, ...]) -> Iterator[Any]:
-    """Yield requests foreverything that replicas serve: all commits, a snapshot, batch bodies, and their status."""
+    """Yield a request for everything that replicas serve: commits, a snapshot, batch bodies, and their status."""
     yield FetchCommits(0)
     yield FetchSnapshot(max(1, position), MerkleRoot(1, 1, bytes(DIGEST_BYTES)), 0)
     yield FetchBodies((*digests, bytes(DIGEST_BYTES)))
@@ -64,7 +64,7 @@ def duplicate_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
 
 
 def wrongly_signed_batch(body: BatchBody, random: Random) -> tuple[list[bytes], int]:
-    """Return a full batch of requests with invalid signatures, each of which costs its receivers a verification."""
+    """Return the requests and command count for a full batch with invalid client signatures."""
     if not (originals := decode_batch(body.blob)):
         return [], 0  # a batch for a timer has no request to imitate
     request = originals[0]
@@ -110,12 +110,18 @@ def _fabricated_request(request: AnyRequest, random: Random) -> AnyRequest:
 
 
 def _another(command: bytes) -> bytes:
-    """Return the command with its first bit flipped. That bit is in the tag, so the command remains valid."""
+    """Return the command with its first bit flipped.
+
+    The command remains valid because the first bit belongs to the simulator's tag.
+    """
     return bytes([command[0] ^ 0x80]) + command[1:] if command else b"\0"
 
 
 class UniformState:
-    """A snapshot whose chunks are all equal, so that each has a valid Merkle proof and none needs to be stored."""
+    """A fake snapshot that consists of identical chunks.
+
+    Because the chunks are identical, they can be served with valid Merkle proofs without storing the snapshot.
+    """
 
     def __init__(self, position: int, chunk_bytes: int) -> None:
         self.position = position

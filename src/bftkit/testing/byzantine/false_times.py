@@ -1,4 +1,4 @@
-"""A Byzantine member that cheats with time: it lies about its clock, and omits, replays or forges readings."""
+"""A Byzantine behaviour that reports false times and omits, replays or forges clock readings."""
 
 from collections.abc import Callable
 from random import Random
@@ -16,18 +16,21 @@ FALSE_TIMES = "false times"
 """Name of the `FalseTimes` behaviour."""
 
 LIE_MS = 86_400_000
-"""How far a false reading is from the member's clock."""
+"""Offset between a false clock reading and the member's actual clock."""
 
 _requests = msgspec.msgpack.Decoder(list[msgspec.Raw])
 
 
 class FalseTimes:
-    """Changes the clock readings that a member sends, and those in its own batches."""
+    """Falsifies the clock readings in a Byzantine member's messages and batches."""
 
     def __init__(
         self, own: ReplicaIndex, random: Random, signer: Callable[[], tuple[bytes, Callable[[bytes], bytes]]]
     ) -> None:
-        """Create the behaviour. `signer` returns the domain and the signing function of the current epoch."""
+        """Create the behaviour.
+
+        `signer` returns the domain and the signing function of the current epoch.
+        """
         self._own = own
         self._random = random
         self._signer = signer

@@ -52,7 +52,7 @@ def flood_certificates(member: ByzantineMember, to: ReplicaIndex, message: Any) 
 
 
 def _labels(spec: EngineSpec, certificate: QuorumCertificate) -> Iterator[QuorumCertificate]:
-    """Yield the certificate with each statement that differs from the signed one in a single field."""
+    """Yield copies of a certificate, each with one field of the signed statement changed."""
     signed = certificate.statement
     changes: list[dict[str, Any]] = [{"kind": kind} for kind in spec.signing if kind != signed.kind]
     changes += [{"view": signed.view + 1}, {"view": max(0, signed.view - 1)}, {"position": signed.position + 1}]
@@ -73,7 +73,7 @@ def _decisions(spec: EngineSpec, message: Any) -> Iterator[Commits]:
 
 
 def _proof_in(part: Any) -> tuple[tuple[BatchRef, ...] | None, QuorumCertificate | None, bytes]:
-    """Return the batches, the certificate and the links in one part of a message."""
+    """Extract the batch references, quorum certificate and commit proof links from part of a message."""
     if isinstance(part, CommitEntry):
         return part.refs, part.proof.certificate, part.proof.links
     refs = certificate = None

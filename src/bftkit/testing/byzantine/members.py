@@ -21,10 +21,13 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
 ByzantineMembers = Mapping[ReplicaIndex, str | tuple[str, ...] | Behaviour]
-"""For each Byzantine member, a name from `BEHAVIOURS`, a tuple from `ATTACKS`, a function of your own, or `TWINS`."""
+"""Maps each Byzantine member to its behaviour.
+
+A behaviour is a name from `BEHAVIOURS`, a tuple of names from `ATTACKS`, a custom function, or `TWINS`.
+"""
 
 BYZANTINE_HIT = "byzantine: "
-"""Prefix under which the first use of a behaviour is counted."""
+"""Prefix for the counters that record which Byzantine behaviours were used."""
 
 TWINS = "twins"
 """Name of the behaviour in which a member is two correct instances with one key (Twins, Bano et al., OPODIS 2021)."""
@@ -34,7 +37,7 @@ CUSTOM = "a behaviour of its own"
 
 
 def tolerated_byzantine(settings: ReplicaSettings) -> int:
-    """Return how many Byzantine members a group tolerates: 0 if its engine tolerates crashes only."""
+    """Return how many Byzantine members a group tolerates, which is 0 for a crash-tolerant engine."""
     return settings.membership.quorum.faults if settings.spec.fault_model is FaultModel.BYZANTINE else 0
 
 
@@ -69,7 +72,10 @@ def choose_byzantine_members(
 
 def _expect_possible(given: ByzantineMembers, spec: EngineSpec, members: int, tolerated: int) -> None:
     if len(given) > tolerated:
-        raise ConfigurationError(f"{spec.name} tolerates {tolerated} Byzantine of {members} members, not {len(given)}")
+        raise ConfigurationError(
+            f"{spec.name} tolerates {tolerated} Byzantine of {members} members, not {len(given)}: "
+            "use fewer Byzantine members or a larger group"
+        )
     for index, how in given.items():
         if not 0 <= index < members:
             raise ConfigurationError(f"member {index} cannot be Byzantine: the group has members 0 to {members - 1}")
@@ -87,7 +93,10 @@ def make_byzantine(
     index: ReplicaIndex,
     how: str | tuple[str, ...] | Behaviour,
 ) -> None:
-    """Give a member a behaviour. Twins have none: each instance follows the protocol."""
+    """Mark a member as Byzantine and install its behaviour.
+
+    Twins need no behaviour function, because each instance follows the protocol.
+    """
     name = how if isinstance(how, str) else CUSTOM
     if how == TWINS:
         members.distrust(index, TWINS)
@@ -111,7 +120,7 @@ def make_byzantine(
 
 
 def _counting_first_message(hits: Counter[str]) -> Callable[[list[Any]], list[Any]]:
-    """Count the twin behaviour when the second instance first sends a message."""
+    """Return an output hook that records the twins behaviour in `hits` when the first message is sent."""
     is_counted = False
 
     def count(outputs: list[Any]) -> list[Any]:
@@ -125,7 +134,7 @@ def _counting_first_message(hits: Counter[str]) -> Callable[[list[Any]], list[An
 
 
 def _counting_first_change(behave: Behaviour, name: str, hits: Counter[str]) -> Behaviour:
-    """Count a behaviour when it first changes a message."""
+    """Wrap a behaviour so that it is recorded in `hits` the first time it changes a message."""
     is_counted = False
 
     def behave_and_count(to: ReplicaIndex, message: Any) -> Outgoing:

@@ -15,11 +15,14 @@ from bftkit.testing.engines.twins_scenarios import PROPOSALS, VIEW_CHANGES, VOTE
 
 NAMES_OF_VIEW_CHANGES = ("ViewChange", "NewView", "Suspect", "Timeout", "RequestVote", "PreVote", "Election")
 NAMES_OF_PROPOSALS = ("PrePrepare", "Propos", "Append", "Block")
-"""Substrings of type names that identify proposals. Messages that match neither list are votes."""
+"""Substrings that identify a message type as a proposal.
+
+A type that is neither a proposal nor a view change counts as a vote.
+"""
 
 
 def sort_of(message_type: type) -> str:
-    """Return whether a type of message is a proposal, a vote or a view change."""
+    """Classify a message type as a proposal, a vote or a view change."""
     return _sort_by_name(message_type.__name__)
 
 
@@ -33,7 +36,11 @@ def _sort_by_name(name: str) -> str:
 
 
 def proposed_batches(message: Any) -> tuple[Path, tuple[BatchRef, ...]]:
-    """Return the path to the batches that a message proposes, and the batches; two empty tuples if it proposes none."""
+    """Find the batches that a message proposes.
+
+    Returns:
+        The field path and the batch references, or two empty tuples if the message proposes nothing.
+    """
     parts: list[Path] = []
     for name in message.__struct_fields__:
         value = getattr(message, name)
@@ -49,7 +56,7 @@ def proposed_batches(message: Any) -> tuple[Path, tuple[BatchRef, ...]]:
 
 
 _SHORT = {"view": "v", "term": "t", "round": "r", "position": "p", "index": "i", "signer": "n"}
-"""Numeric fields that are shown by a single letter."""
+"""One-letter abbreviations for numeric message fields."""
 
 
 def describe_batches(refs: Sequence[BatchRef], names: Mapping[bytes, str]) -> str:
@@ -58,7 +65,7 @@ def describe_batches(refs: Sequence[BatchRef], names: Mapping[bytes, str]) -> st
 
 
 def describe_message(value: Any, names: Mapping[bytes, str]) -> str:
-    """Return a readable form of a message or a part of one.
+    """Format a message or a nested value for display.
 
     Views and positions become `v1` and `p7`, batches `[a b]`, certificates `prepare v0 p1 by n0 n1 n2`. Other numbers
     follow the name of their field. Digests and signatures are omitted.
@@ -80,7 +87,7 @@ def describe_message(value: Any, names: Mapping[bytes, str]) -> str:
 
 
 def _name(value: msgspec.Struct) -> list[str]:
-    """Return the type name of a message. Parts of messages have no tag, and are recognised by their fields."""
+    """Return a list with the message's type name, or an empty list for an untagged nested struct."""
     return [type(value).__name__] if value.__struct_config__.tag is not None else []
 
 

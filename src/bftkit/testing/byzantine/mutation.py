@@ -1,4 +1,4 @@
-"""Single-field mutations of messages: a value slightly off, stale, swapped with another, or missing.
+"""Generate mutations that change a single field of a message.
 
 Many attacks on a protocol are one field away from a correct message (small-scope mutation; Winter et al., "Randomized
 Testing of Byzantine Fault Tolerant Algorithms", OOPSLA 2023). A test can draw mutations, or count them and try each
@@ -16,20 +16,23 @@ import msgspec
 from bftkit.core.certificate import QuorumCertificate
 
 LARGE = 1 << 40
-"""A number far beyond every window."""
+"""An offset large enough to move a view or position outside any protocol window."""
 
 Path = tuple[str | int, ...]
 """Field names and tuple indices that lead to a value inside a message."""
 
 _SIGNATURES = ("signature", "signatures")
 _EXTREMES: dict[type, tuple[Any, ...]] = {int: (-1, 2**31, 2**53 - 1, 2**63 - 1), bytes: (b"",), str: ("",)}
-"""Extreme values that a field's type may reject. Only tests that encode their messages can use them."""
+"""Extreme values to try for each field type.
+
+Only tests that encode their messages can use these values, because the decoder may have to reject them.
+"""
 _SWAPS = 3
 """Maximum number of values from other fields that are substituted for each field."""
 
 
 def leaves(message: Any, path: Path = (), *, every: bool = False) -> Iterator[tuple[Path, Any]]:
-    """Yield the path and value of each field in a message, and of its nested parts and tuples as a whole.
+    """Yield the path and value of every field in a message, including nested structs and tuples.
 
     Only the first, second and last elements of a tuple are visited, unless `every` is set.
     """
@@ -152,12 +155,12 @@ def exchanges(value: msgspec.Struct, donor: msgspec.Struct) -> Iterator[Any]:
 
 
 def _others(value: Any, values: list[Any]) -> list[Any]:
-    """Return a few other values of the same type."""
+    """Return up to `_SWAPS` entries of `values` that differ from `value` but have the same type."""
     return _different(value, [other for other in values if type(other) is type(value)])[:_SWAPS]
 
 
 def _different(value: Any, candidates: list[Any]) -> list[Any]:
-    """Remove duplicates, and candidates equal to the value itself."""
+    """Return the distinct candidates that differ from `value`."""
     kept: list[Any] = []
     for candidate in candidates:
         if candidate != value and candidate not in kept:

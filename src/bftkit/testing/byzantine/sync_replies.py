@@ -48,7 +48,7 @@ def drip_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outg
 
 
 def withhold_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
-    """Offer snapshots, and send none of their chunks."""
+    """Offer snapshots but never send their chunks."""
     return [] if isinstance(message, SnapshotChunk) else [(to, message)]
 
 

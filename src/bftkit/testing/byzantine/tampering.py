@@ -32,13 +32,16 @@ Behaviour = Callable[[ReplicaIndex, Any], Outgoing]
 """A function that takes a receiver and an unsigned message, and returns the messages to send instead."""
 
 BatchSigner = Callable[[], tuple[bytes, Callable[[bytes], bytes]] | None]
-"""Returns the `signer` argument of `make_batch` for the member's current epoch."""
+"""A function that returns the signature domain and signing function for the member's current epoch."""
 
 HELD = 24
 """Number of messages that a delaying member holds back before it sends the oldest."""
 
 DEEPEST_NUMBER = 2
-"""Maximum nesting depth of the integers to shift. Deeper integers belong to batches and certificates."""
+"""Maximum nesting depth of the integer fields that `ByzantineMember.shifted` changes.
+
+Deeper integers are left alone because they belong to batch references and certificates.
+"""
 
 FLOOD = 6
 """Number of messages that a flooding member sends per original message."""
@@ -113,12 +116,12 @@ class ByzantineMember:
         self.flooded: set[bytes] = set()
         """Digests of batches that were fabricated from others."""
         self.endless_snapshots: dict[ReplicaIndex, UniformState] = {}
-        """For each lagging member, the endless snapshot that it is sent."""
+        """The oversized fake snapshot that is being sent to each lagging member."""
         self.current_behaviour: str = ""
         self.messages: int = 0
 
     def note(self, message: Any) -> None:
-        """Store a message before it is changed."""
+        """Remember an original outgoing message, so that behaviours can reuse it later."""
         kind = type(message)
         self.old.setdefault(kind, message)
         if kind is BatchBody and message.ref.origin == self.own:
@@ -152,7 +155,7 @@ class ByzantineMember:
         return [self.held.pop(0)] if len(self.held) > HELD else []
 
     def drip(self, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Hold the message back, and sometimes send the oldest one held."""
+        """Queue the message, and occasionally send the oldest queued message."""
         self.held.append((to, message))
         return [self.held.pop(0)] if len(self.held) > HELD or self.random.random() < 0.2 else []
 
@@ -165,7 +168,10 @@ class ByzantineMember:
         return outgoing
 
     def send_late(self, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Send a message only after several attempts, about as late as a leader can without being replaced."""
+        """Drop a message until it has been retransmitted several times.
+
+        This delays a proposal about as long as a leader can without being replaced.
+        """
         return [(to, message)] if self.count(to, message) >= REPETITIONS_UNTIL_SENT else []
 
     def batch_like(self, model: BatchBody, requests: list[bytes], count: int, reach: int) -> BatchBody:
@@ -183,7 +189,10 @@ class ByzantineMember:
     # -- altering messages -------------------------------------------------------------------------
 
     def variant(self, message: Any) -> Any:
-        """Return a conflicting message for the same slot. The result is cached, except for batch bodies."""
+        """Return a conflicting message for the same slot.
+
+        The result is cached, except for batch bodies.
+        """
         known = self.variants.get(message) if not isinstance(message, BatchBody) else None
         if known is None:
             known = self._make_variant(message)
@@ -215,7 +224,7 @@ class ByzantineMember:
         return [(to, self.variant(message) if to == self.one else message)]
 
     def fork(self, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Send conflicting proposals to the two halves, and later votes that are consistent with each."""
+        """Send conflicting proposals, and matching votes, to the two halves of the group."""
         return [(to, self._replace_consistently(message) if to in self.half else message)]
 
     def _replace_consistently(self, message: Any) -> Any:
@@ -231,15 +240,15 @@ class ByzantineMember:
         return message
 
     def fork_and_withhold(self, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Fork, and send no batch bodies to the half with the conflicting proposals."""
+        """Equivocate like `fork`, and withhold batch bodies from the members that receive the conflicting proposals."""
         return self.drop_for_half(to, message) if isinstance(message, BatchBody) else self.fork(to, message)
 
     def repeat_old(self, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Send the first message of this type instead."""
+        """Replace the message with the oldest recorded message of the same type."""
         return [(to, self.old[type(message)])]
 
     def add_old(self, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Send older messages of this type as well."""
+        """Send the message together with two older messages of the same type."""
         return [(to, message), (to, self.before.get(type(message), message)), (to, self.old[type(message)])]
 
     def corrupt(self, to: ReplicaIndex, message: Any) -> Outgoing:
@@ -252,7 +261,7 @@ class ByzantineMember:
         return self.corrupt(to, message) if self.random.random() < 0.15 else [(to, message)]
 
     def sign_wrongly(self, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Replace the signature by random bytes."""
+        """Replace the message's signature with random bytes."""
         return [(to, msgspec.structs.replace(message, signature=self.random.randbytes(64)))]
 
     def shifted(self, message: Any, change: Callable[[int], int]) -> Any:

@@ -30,14 +30,17 @@ FLOOD_OF_BODIES = 12
 """Number of batches that a flooding member derives from each of its own batches."""
 
 FLOOD_OF_CHECKPOINTS = 24
-"""Number of checkpoints that a flooding member votes for: three times as many as a replica tracks."""
+"""Number of checkpoints that a flooding member votes for, which is three times the number that a replica tracks."""
 
 
 # --- Bodies ---------------------------------------------------------------------------------------------------------
 
 
 def _extra_bodies(member: ByzantineMember, body: BatchBody, make: MakeBody, count: int) -> list[BatchBody]:
-    """Return `count` batches derived from `body`, identical for all receivers. A control batch yields none."""
+    """Return `count` fabricated batches derived from `body`, or an empty list if `body` is a control batch.
+
+    The result is cached, so that all receivers get the same batches.
+    """
     if body.ref.control:
         return []
     if body.ref.digest not in member.extra_bodies:
@@ -107,7 +110,10 @@ def flood_checkpoints(member: ByzantineMember, to: ReplicaIndex, message: Any) -
 
 
 def nag(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
-    """Send the message and, on the first attempt, a leader suspicion and every request that the engine serves."""
+    """Send the message along with needless leader suspicions and engine requests.
+
+    Retransmissions do not trigger the extra messages.
+    """
     if member.count(to, message) > 1:
         return [(to, message)]  # repeated messages must not trigger more of them
     return [(to, message), *((to, talk) for talk in fabricated_messages(member.spec, message.statement(), to))]
@@ -122,7 +128,10 @@ def feign_stops(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outg
 
 
 def ask_for_all(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
-    """Send the message and, on the first attempt, requests for commits, a snapshot, bodies and the peer's status."""
+    """Send the message along with needless requests for commits, a snapshot, batch bodies and the peer's status.
+
+    Retransmissions do not trigger the extra requests.
+    """
     if member.count(to, message) > 1:
         return [(to, message)]
     for ref in proposed_batches(message)[1]:

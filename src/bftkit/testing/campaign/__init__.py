@@ -1,1 +1,4 @@
-"""Run campaigns of many simulations, and replay, shrink and chart failures. Start with `campaign.py`."""
+"""Run campaigns of many simulations, and replay, shrink and chart failures.
+
+Start with `campaign.py`.
+"""

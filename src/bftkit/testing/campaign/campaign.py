@@ -35,23 +35,29 @@ from bftkit.testing.sim.workload import Workload
 from bftkit.testing.simulation import run_schedule, size_problem
 
 DEFAULT_REPLICAS = 4
-"""Default group size: the smallest that tolerates one Byzantine member."""
+"""Default group size, which is the minimum for tolerating one Byzantine member."""
 
 TASK_CPU_S = 0.5
-"""Target CPU time of a task: long compared with its overhead, but short enough for regular progress."""
+"""Target CPU time per task.
+
+The value is long enough to amortise the task overhead, but short enough for regular progress reports.
+"""
 
 MAX_TASK_SEEDS = 256
 """Maximum number of seeds per task."""
 
 TASKS_PER_WORKER = 2
-"""Number of tasks in flight per worker: one running and one queued, so that workers are never idle."""
+"""Number of tasks in flight per worker.
+
+One task is queued while another runs, so that workers are never idle.
+"""
 
 WRITE_EVERY_S = 1.0
 """Interval between writes of the resume file."""
 
 
 class CampaignError(BftkitError):
-    """A worker died. The message names the seeds that it may have been running."""
+    """Raised when a worker dies during a campaign."""
 
 
 class CampaignProgress(msgspec.Struct, frozen=True):
@@ -77,7 +83,7 @@ class CampaignResult(msgspec.Struct, frozen=True):
 
     @property
     def ok(self) -> bool:
-        """Return whether no schedule had a violation."""
+        """Return whether all schedules passed."""
         return not self.figures.violated
 
     @property
@@ -97,7 +103,10 @@ class CampaignResult(msgspec.Struct, frozen=True):
 
     @property
     def behaviours_not_hit(self) -> tuple[str, ...]:
-        """Return the Byzantine behaviours that no member used; empty if the engine tolerates only crashes."""
+        """Return the Byzantine behaviours that no member used.
+
+        The result is empty if the engine tolerates only crashes.
+        """
         return tuple(name for name in self._behaviours if BYZANTINE_HIT + name not in self.figures.faults_hit)
 
     @property
@@ -184,7 +193,12 @@ def make_plan(
     settings: Settings = (),
     workload: Workload | None = None,
 ) -> Plan:
-    """Return the common settings of all schedules. Raises ConfigurationError or EngineError if they are invalid."""
+    """Validate a campaign's arguments and combine them into a plan.
+
+    Raises:
+        ConfigurationError: If the profile, a group size or an engine option is invalid.
+        EngineError: If the engine is not installed.
+    """
     spec_of(engine)
     if isinstance(profile, str) and profile not in PROFILES:
         raise ConfigurationError(f"there is no profile {profile!r}: choose one of {', '.join(PROFILES)}")
@@ -202,13 +216,20 @@ def make_plan(
 
 
 def default_size(engine: str | EngineSpec, settings: Settings = ()) -> int:
-    """Return the default number of members: four, or the engine's minimum if it does not support four."""
+    """Return the default group size for an engine.
+
+    The size is four if the engine supports four members, and the engine's minimum otherwise.
+    """
     usual = size_problem(engine, DEFAULT_REPLICAS, settings) is None
     return DEFAULT_REPLICAS if usual else spec_of(engine).min_members
 
 
 def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:
-    """Load or create the campaign state. Raises ConfigurationError if the file belongs to another campaign."""
+    """Load or create the campaign state.
+
+    Raises:
+        ConfigurationError: If the file cannot be used to resume this campaign.
+    """
     if file is None:
         return CampaignState(plan)
     if plan.is_custom:
@@ -220,7 +241,7 @@ def _expect_portable(plan: Plan) -> None:
     """Raise ConfigurationError if worker processes cannot import a custom engine or workload."""
     if not plan.is_custom:
         return
-    advice = "move it to a module, or use an executor with threads"
+    advice = "define the engine and workload in an importable module, or use an executor with threads"
     try:
         data = pickle.dumps(plan)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
@@ -235,7 +256,11 @@ def _expect_portable(plan: Plan) -> None:
 
 
 def shard_of(seeds: range, part: int, parts: int) -> range:
-    """Return one part of a range of seeds, counted from 1. Raises ConfigurationError if the part is empty."""
+    """Split the seeds into `parts` shards, and return shard number `part`, counting from 1.
+
+    Raises:
+        ConfigurationError: If the seeds or the shard number are invalid, or the shard is empty.
+    """
     if seeds.step != 1 or seeds.start < 0:
         raise ConfigurationError(f"seeds must be a range of consecutive, non-negative integers, not {seeds}")
     if not 1 <= part <= parts:
@@ -243,7 +268,9 @@ def shard_of(seeds: range, part: int, parts: int) -> range:
     first = seeds.start + len(seeds) * (part - 1) // parts
     beyond = seeds.start + len(seeds) * part // parts
     if first == beyond:
-        raise ConfigurationError(f"part {part} of {parts} of the seeds {seeds.start}:{seeds.stop} is empty")
+        raise ConfigurationError(
+            f"part {part} of {parts} of the seeds {seeds.start}:{seeds.stop} is empty: use more seeds or fewer shards"
+        )
     return range(first, beyond)
 
 
@@ -305,7 +332,10 @@ class _Dispatcher(msgspec.Struct):
     _pending: dict[Future[Figures], range] = msgspec.field(default_factory=dict)
 
     def run(self, todo: Sequence[range]) -> None:
-        """Run all remaining seeds. Progress is saved to the resume file even if this method raises."""
+        """Run all remaining seeds.
+
+        Progress is saved to the resume file even if this method raises.
+        """
         chunks = self._chunks(todo)
         self._write()
         try:
@@ -317,7 +347,7 @@ class _Dispatcher(msgspec.Struct):
         except BrokenExecutor as error:
             running = sorted(self._pending.values(), key=lambda each: each.start)
             seeds = ", ".join(f"{each.start}:{each.stop}" for each in running)
-            raise CampaignError(f"a worker died; it was running one of the seeds {seeds}") from error
+            raise CampaignError(f"a worker died while running one of the seeds {seeds}") from error
         finally:
             for future in self._pending:
                 future.cancel()

@@ -27,7 +27,10 @@ _IN_SCRIPTS = (("&", "\\u0026"), ("<", "\\u003c"), (">", "\\u003e"), ("\u2028", 
 def chart_page(
     journal: Journal, *, title: str, violation: str | None = None, names: Sequence[str] | None = None
 ) -> str:
-    """Render the chart of a run as HTML. See `write_chart` for the arguments."""
+    """Render the chart of a run as HTML.
+
+    See `write_chart` for the arguments.
+    """
     data: dict[str, Any] = {
         "title": title,
         "violation": violation or "",

@@ -1,4 +1,4 @@
-"""An executor for the workers of a Dask cluster, to run campaigns on many machines."""
+"""An executor that distributes campaigns across a Dask cluster."""
 
 import pickle
 import platform
@@ -23,7 +23,7 @@ SHOWN_WORKERS = 3
 
 
 class DaskExecutor(Executor):
-    """Runs calls on a Dask cluster. If a worker dies, its calls are retried on another worker.
+    """An executor that runs calls on a Dask cluster and retries them if a worker dies.
 
     A call fails with ConfigurationError if the worker runs different source code, with BrokenExecutor if the call kills
     several workers, and with CampaignError if the connection to the scheduler is lost.
@@ -35,7 +35,10 @@ class DaskExecutor(Executor):
         self._client = client
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Submit a call. A function that workers cannot import is sent along with it."""
+        """Submit a call to the Dask cluster.
+
+        If workers cannot import the function, its code is sent with the call.
+        """
         from distributed.protocol.pickle import dumps
 
         # The scheduler, or a worker without bftkit, must be able to load this with the standard library alone: Dask
@@ -56,11 +59,14 @@ class DaskExecutor(Executor):
 
 @contextmanager
 def dask_executor(address: str) -> Iterator[DaskExecutor]:
-    """Connect to a Dask scheduler. Leaving the context cancels pending calls.
+    """Connect to the Dask scheduler at an address such as `tcp://10.0.0.1:8786`.
 
-    The address is like `tcp://10.0.0.1:8786`. Raises ConfigurationError if Dask is not installed, if no scheduler
-    answers, or if there are no workers. All workers must have the same sources as this process, so that a seed gives
-    the same schedule everywhere.
+    Leaving the context cancels pending calls. All workers must have the same source code as this process, so that a
+    seed produces the same schedule everywhere.
+
+    Raises:
+        ConfigurationError: If Dask is not installed, the scheduler is unreachable, there are no workers, or a worker
+            runs different code.
     """
     try:
         import distributed
@@ -77,7 +83,7 @@ def dask_executor(address: str) -> Iterator[DaskExecutor]:
 
 
 class _Call:
-    """Calls a function when it is unpickled, and is replaced by the result."""
+    """An object that unpickles to the result of a function call."""
 
     def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
         self._call = function, arguments
@@ -87,19 +93,29 @@ class _Call:
 
 
 def _run(expected: str, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
-    """Run a call on a worker. Check its version first, since it may have joined after the initial check."""
+    """Run a call on a worker after checking that the worker has the expected code version.
+
+    The check is repeated for each call because workers may join the cluster at any time.
+    """
     if installation() != expected:
         raise ConfigurationError(
-            f"a worker on {platform.node()} runs {installation()}, but this process runs {expected}"
+            f"a worker on {platform.node()} runs {installation()}, but this process runs {expected}: "
+            "install the same code on every worker"
         )
     return function(*args, **kwargs)
 
 
 def _expect_same_program(client: Any) -> None:
-    """Raise ConfigurationError unless there are workers, and all have the same sources as this process."""
+    """Check that the cluster's workers run the same source code as this process.
+
+    Raises:
+        ConfigurationError: If the cluster has no workers, or a worker runs different code.
+    """
     answers: dict[str, Any] = client.run(pickle.loads, pickle.dumps(_Call(installation)), on_error="return")
     if not answers:
-        raise ConfigurationError(f"the Dask cluster at {client.scheduler.address} has no workers")
+        raise ConfigurationError(
+            f"the Dask cluster at {client.scheduler.address} has no workers: start some with `dask worker`"
+        )
     here = installation()
     different = [f"{worker} {_difference(answer)}" for worker, answer in sorted(answers.items()) if answer != here]
     if different:

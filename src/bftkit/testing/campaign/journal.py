@@ -19,7 +19,7 @@ _KINDS = {
     "q": "read",
     "f": "fault",
 }
-"""Names of the event kinds in a trace; messages are recorded separately."""
+"""Maps one-letter trace codes to the event names shown in the journal."""
 
 CLIENTS_EVENTS = frozenset({"answered", "read"})
 """Event kinds whose subject is a client rather than an instance."""
@@ -29,14 +29,17 @@ LONGEST_TEXT = 400
 
 
 class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One event of a run."""
+    """A single event in a simulated run."""
 
     at_us: int
     """Virtual time in microseconds."""
     kind: str
     """The event kind: "message" for a delivery, "lost" for a dropped message, "starts", "crashes", "timer", etc."""
     who: int
-    """The instance concerned; the sender of a message; the client for "answered" and "read"."""
+    """Index of the instance that the event concerns.
+
+    For a message, this is the sender. For "answered" and "read" events, it is the client's index.
+    """
     to: int | None = None
     """The receiver of a message."""
     sent_us: int | None = None

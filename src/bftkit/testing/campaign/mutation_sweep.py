@@ -36,14 +36,14 @@ SWEPT = Profile(
 """A mild fault profile that still triggers view changes, batch fetches and state transfer."""
 
 DROP_MESSAGE = -1
-"""Number of the mutation that drops the message."""
+"""Special mutation index that drops the message instead of changing it."""
 
 _RAISED = " raised "
 """Substring that identifies a violation caused by an exception in a member."""
 
 
 class MutationCase(msgspec.Struct, frozen=True):
-    """One mutation of one message type, applied to each such message that the Byzantine member sends."""
+    """A test case in which a Byzantine member applies the same mutation to every message of one type."""
 
     engine: str
     replicas: int
@@ -52,10 +52,10 @@ class MutationCase(msgspec.Struct, frozen=True):
     message: str
     """Name of the message type."""
     number: int
-    """Index of the mutation in the list of `bftkit.testing.byzantine.mutation`, or `DROP_MESSAGE`."""
+    """Index into the list that `mutations` returns, or `DROP_MESSAGE`."""
 
     def world(self) -> World:
-        """Create the simulated cluster of this case, to run it with `finish`."""
+        """Create the simulated cluster for this case, ready to be passed to `finish`."""
         return _world(self.engine, self.replicas, self.byzantine, self.seed, self._changed)
 
     def _changed(self, message: Any, earlier: Any) -> list[Any]:
@@ -68,7 +68,7 @@ class MutationCase(msgspec.Struct, frozen=True):
 
 
 class SweepResult(msgspec.Struct, frozen=True):
-    """The result of a sweep."""
+    """The result of a mutation sweep."""
 
     cases: int
     messages: tuple[str, ...]
@@ -78,12 +78,12 @@ class SweepResult(msgspec.Struct, frozen=True):
 
     @property
     def ok(self) -> bool:
-        """Return whether no case had a violation."""
+        """Return whether all cases passed."""
         return not self.findings
 
 
 Change = Callable[[Any, Any], list[Any]]
-"""Called with a message and the previous one of its type; returns the messages to send instead."""
+"""A function that maps a message and the previous message of the same type to the messages to send instead."""
 
 
 def _world(engine: str, replicas: int, byzantine: ReplicaIndex, seed: int, change: Change) -> World:

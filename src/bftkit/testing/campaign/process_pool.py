@@ -20,7 +20,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 ALLOCATIONS = 50_000
-"""Garbage collection threshold. It is high because a simulation's reference cycles stay alive until it ends."""
+"""Garbage collection threshold for worker processes.
+
+The threshold is high because a simulation's reference cycles stay alive until the simulation ends.
+"""
 
 ENDED = 1
 """Exit code of a worker whose parent has closed the pool or died."""
@@ -49,10 +52,10 @@ def worker_pool(jobs: int, prepare: Callable[[], object] = tuple) -> Iterator[Pr
 
 
 class _Pool(ProcessPoolExecutor):
-    """Starts workers with SIGINT blocked, so that Ctrl-C does not reach them even while they import."""
+    """A process pool that starts workers with SIGINT blocked, so that Ctrl-C cannot interrupt their startup."""
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Submit a call. A worker that is started for it inherits the blocked signal."""
+        """Submit a call with SIGINT blocked, so that any newly started worker inherits the signal mask."""
         before = block_sigint(True)
         try:
             return super().submit(function, *args, **kwargs)

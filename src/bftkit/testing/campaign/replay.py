@@ -21,7 +21,7 @@ def replay_line(
     workload: Workload | None = None,
     options: Any = None,
 ) -> str:
-    """Return a line that reproduces a schedule. See `World` for the arguments.
+    """Return a line that reproduces the schedule with the given `World` arguments.
 
     The line is a shell command if the CLI can express all arguments. Otherwise it is a Python call that refers to
     custom functions, classes and engines by name.

@@ -1,4 +1,4 @@
-"""Shrink a failing schedule: fewer members, clients, faults, and random decisions.
+"""Shrink a failing schedule by removing members, clients, faults and random decisions.
 
 Delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", TSE 2002) removes recorded
 random decisions as long as the same rule is broken. The result is a `RecordedCase`, which can be stored in a file and
@@ -47,15 +47,15 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
     settings: Settings = ()
     """Overrides for engine options."""
     spec: EngineSpec | None = None
-    """The engine, if it is not installed; it is not stored in files."""
+    """The custom engine, if any, which is omitted when the case is saved."""
     workload: Workload | None = None
-    """The custom workload, if any. It is not stored in files."""
+    """The custom workload, if any, which is omitted when the case is saved."""
     needs: tuple[str, ...] = ()
-    """In a saved case, the arguments that `read` requires: "engine", "workload", both or neither."""
+    """Names of the arguments ("engine", "workload") that `read` needs to load this case."""
 
     @property
     def spec_or_name(self) -> str | EngineSpec:
-        """Return the engine's specification if it is not installed, and otherwise its name."""
+        """Return the custom engine's specification, or the name of the installed engine."""
         return self.spec or self.engine
 
     def data(self) -> "RecordedCase":
@@ -72,9 +72,12 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
     def read(
         cls, path: str | Path, *, engine: EngineSpec | None = None, workload: Workload | None = None
     ) -> "RecordedCase":
-        """Read a case from a file. Pass `engine` and `workload` if the case was recorded with custom ones.
+        """Read a recorded case from a file.
 
-        Raises ConfigurationError if the file is invalid, or if a required engine or workload is missing.
+        If the case was recorded with a custom engine or workload, pass the same `engine` or `workload` again.
+
+        Raises:
+            ConfigurationError: If the file is invalid, or a required engine or workload is missing.
         """
         try:
             case = msgspec.json.decode(Path(path).read_bytes(), type=cls)
@@ -90,7 +93,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         return whole
 
     def world(self, journal: Journal | None = None) -> World:
-        """Create the simulated cluster of this case."""
+        """Create the simulated cluster for this case."""
         return World(
             self.seed,
             self.profile,
@@ -103,12 +106,12 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
     def run(self, journal: Journal | None = None) -> Outcome:
-        """Run the case again. The journal receives all events."""
+        """Replay the case, recording its events in `journal` if given."""
         return finish(self.world(journal))
 
 
 class Shrunk(msgspec.Struct, frozen=True):
-    """The result of shrinking."""
+    """The result of shrinking a failing case."""
 
     case: RecordedCase
     runs: int
@@ -172,7 +175,9 @@ def shrink_case(
     """
     attempt = _Attempts(case, max_runs, progress)
     if not attempt.fails(case):
-        raise ConfigurationError(f"seed {case.seed} does not reproduce the recorded violation")
+        raise ConfigurationError(
+            f"seed {case.seed} does not reproduce the recorded violation: record the case again with the current code"
+        )
     attempt.have_fewer_members()
     attempt.simplify_profile()
     attempt.leave_out_groups()
@@ -192,7 +197,7 @@ class _Attempts:
         self._progress = progress
 
     def fails(self, case: RecordedCase) -> bool:
-        """Run a case, and keep it if it breaks the same rule."""
+        """Return whether a case violates the original rule, and if so, keep it as the best case."""
         if self.runs >= self._max_runs:
             return False
         self.runs += 1
@@ -224,7 +229,7 @@ class _Attempts:
                 return
 
     def simplify_profile(self) -> None:
-        """Try a simpler profile: fewer clients and requests, less time, and no faults that are not needed."""
+        """Try to reduce the profile's clients, requests, duration and faults."""
         for field, smaller in (("clients", 1), ("envelopes", 1), ("envelopes", 4), ("duration_ms", 500)):
             if getattr(self.best.profile, field) > smaller:
                 self._try_profile(**{field: smaller})
@@ -241,7 +246,7 @@ class _Attempts:
         self.fails(msgspec.structs.replace(self.best, profile=profile))
 
     def leave_out_groups(self) -> None:
-        """Remove all decisions about one subject at a time, the largest groups first."""
+        """Try to remove whole groups of related random decisions, starting with the largest group."""
         groups: dict[tuple[str, str], int] = {}
         for name, _ in self.best.decisions:
             groups[name[:2]] = groups.get(name[:2], 0) + 1

@@ -14,30 +14,39 @@ from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 
 MAX_FINDINGS = 1_000
-"""Maximum number of findings to store. Findings with the lowest seeds are kept."""
+"""Maximum number of findings to store.
+
+Findings with the lowest seeds are kept.
+"""
 
 FORMAT = 2
 """Version of the file format."""
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The settings that all schedules in a campaign share. A plan and a seed determine a schedule."""
+    """The settings that all schedules in a campaign share.
+
+    A plan and a seed determine a schedule.
+    """
 
     engine: str
     replicas: tuple[int, ...]
-    """Group sizes. Each seed uses `replicas[seed % len(replicas)]`."""
+    """Group sizes.
+
+    Each seed uses `replicas[seed % len(replicas)]`.
+    """
     profile: str | Profile
     """The name of a profile, from which each seed draws its faults, or one profile for all seeds."""
     settings: Settings = ()
     """Overrides for engine options."""
     spec: EngineSpec | None = None
-    """The engine, if it is not installed; it cannot be stored in a file."""
+    """The custom engine's specification, or None for an installed engine."""
     workload: Workload | None = None
-    """The custom workload, if any. It cannot be stored in a file."""
+    """The custom workload, or None for the default workload."""
 
     @property
     def spec_or_name(self) -> str | EngineSpec:
-        """Return the engine's specification if it is not installed, and otherwise its name."""
+        """Return the custom engine's specification, or the name of the installed engine."""
         return self.spec or self.engine
 
     @property
@@ -67,7 +76,10 @@ class Finding(msgspec.Struct, frozen=True, order=True):
 
 
 class Figures(msgspec.Struct):
-    """Totals over a set of schedules. Except for `cpu_s`, they do not depend on the order of merging."""
+    """Statistics summed over a set of schedules.
+
+    Except for `cpu_s`, the totals do not depend on the order in which results are merged.
+    """
 
     schedules: int = 0
     violated: int = 0
@@ -82,9 +94,9 @@ class Figures(msgspec.Struct):
     acknowledged: int = 0
     virtual_ms: int = 0
     cpu_s: float = 0.0
-    """CPU seconds of the threads that ran the schedules."""
+    """CPU time spent running the schedules, in seconds."""
     trace_hash: str = "0" * 32
-    """The combined trace hashes: equal only if every schedule had the same events."""
+    """XOR of all trace hashes, used to check that two campaigns produced the same events."""
     counters: dict[str, int] = {}
     faults_hit: dict[str, int] = {}
     """How often each class of fault was injected."""
@@ -138,14 +150,19 @@ class CampaignState(msgspec.Struct):
         return parts
 
     def write(self, path: Path) -> None:
-        """Replace the file with this state. Raises ConfigurationError if that fails."""
+        """Save this state to `path`, replacing any existing file.
+
+        Raises:
+            ConfigurationError: If the file cannot be written.
+        """
         replace_file(path, msgspec.json.format(msgspec.json.encode(self)) + b"\n")
 
 
 def read_state(path: Path, plan: Plan, program: str, seeds: range) -> CampaignState:
-    """Return the state in a file, or a new one if the file does not exist.
+    """Load the campaign state from a file, or return an empty state if the file does not exist.
 
-    Raises ConfigurationError if the file belongs to another campaign.
+    Raises:
+        ConfigurationError: If the file is unreadable or belongs to another campaign.
     """
     try:
         state = msgspec.json.decode(path.read_bytes(), type=CampaignState)
@@ -157,7 +174,7 @@ def read_state(path: Path, plan: Plan, program: str, seeds: range) -> CampaignSt
         raise ConfigurationError(f"{path} is not a campaign state file: {error}") from error
     problem = _difference(state, plan, program, seeds)
     if problem is not None:
-        raise ConfigurationError(f"{path} belongs to another campaign: {problem}")
+        raise ConfigurationError(f"{path} belongs to another campaign: {problem}; use a different resume file")
     return state
 
 

@@ -17,9 +17,12 @@ MAX_IN_FLIGHT = 32
 
 
 def map_ordered(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executor: Executor | None) -> Iterator[R]:
-    """Yield the result of each task in order. Without an executor, tasks run in this process.
+    """Yield the result of each task in order.
 
-    Raises CampaignError if a worker dies, with the first task whose result is missing.
+    If `executor` is None, the tasks run in this process.
+
+    Raises:
+        CampaignError: If a worker dies.
     """
     if executor is None:
         yield from (work(plan, piece) for piece in pieces)

@@ -11,7 +11,7 @@ from bftkit.errors import EngineError
 from bftkit.plugins import ENTRY_POINT_GROUP, installed_engines, load_engine
 
 DIGEST_BYTES = 8
-"""Size of the source digest; enough to distinguish versions of one source tree."""
+"""Size of the source code digest in bytes."""
 
 
 @lru_cache
@@ -51,5 +51,5 @@ def _roots(package: str) -> list[str]:
     """Return a package's directories, or its file if it is a single module."""
     spec = find_spec(package)
     if spec is None or (spec.origin is None and not spec.submodule_search_locations):
-        raise EngineError(f"the sources of {package} cannot be found")
+        raise EngineError(f"the sources of {package} cannot be found: reinstall the package")
     return list(spec.submodule_search_locations or [spec.origin or ""])

@@ -10,7 +10,9 @@ from bftkit.replication.replica.settings import ReplicaSettings
 def early_batch(
     settings: ReplicaSettings, refs: Sequence[BatchRef], shown_ms: Mapping[ReplicaIndex, int]
 ) -> str | None:
-    """Describe the first decided batch whose time fewer than f + 1 clocks have reached, or return None.
+    """Describe the first decided batch whose timestamp is too far in the future, or return None.
+
+    A timestamp is valid once at least f + 1 clocks have reached it.
 
     `shown_ms` maps each correct member to the latest time that its clock has shown; Byzantine members may claim any
     time. With at most f faulty clocks or Byzantine members, the rule implies that a good clock has reached the time of

@@ -16,7 +16,7 @@ _HARMLESS = frozenset((SetTimer, CancelTimer, DeleteBodies, SendBody))
 
 
 class DurabilityAudit:
-    """Records which log index must be durable before each output, and checks it when the output is performed."""
+    """Checks that each output is performed only after the log records that it depends on are durable."""
 
     __slots__ = ("_appended", "_barrier", "_member", "owed")
 
@@ -24,10 +24,10 @@ class DurabilityAudit:
         self._member = member
         self._appended = self._barrier = durable_index
         self.owed: dict[int, int] = {}
-        """For each output that must wait, by `id`, the log index that must be durable first."""
+        """Maps the `id` of each waiting output to the log index that must become durable first."""
 
     def offered(self, outputs: list[Any], durable_index: int) -> None:
-        """Record the outputs of one step of the replica, in order, before the gate receives them."""
+        """Record the outputs of a replica step before the durability gate receives them."""
         for output in outputs:
             kind = type(output)
             if kind is Append:

@@ -10,10 +10,10 @@ from bftkit.testing.checks.engine_invariants import EngineInvariants, JudgesProo
 from bftkit.testing.checks.watched_member import WatchedMember
 
 ENGINE_CHECK_STEPS = 16
-"""Maximum number of steps between two checks of an engine whose landmarks have not changed."""
+"""Maximum number of steps between two full checks of an engine's invariants."""
 
 MAX_PROOFS = 64
-"""Maximum number of commit proofs checked after one step. No step decides more positions."""
+"""Maximum number of commit proofs to check after a single step."""
 
 
 class _LastCheck:
@@ -25,7 +25,7 @@ class _LastCheck:
         self.judged = 0
         """The last position whose proof was checked."""
         self.landmarks: Any = None
-        """The landmarks at the last check; None forces a check after the next step."""
+        """Summary of the engine's state at the last check, or None to force a check after the next step."""
         self.steps = 0
         """Number of steps since the last check."""
 
@@ -37,7 +37,7 @@ class EngineWatch:
     """
 
     def __init__(self, invariants: EngineInvariants, start: int = 0) -> None:
-        """Check the engines of one epoch, whose first position is `start + 1`."""
+        """Create the checker for an epoch whose first position is `start + 1`."""
         self._invariants = invariants
         self._start = start
         self._remembering = invariants if isinstance(invariants, RemembersRecords) else None
@@ -54,13 +54,17 @@ class EngineWatch:
         return self._invariants.decided(position, certificate)
 
     def begins(self, node: WatchedMember) -> str | None:
-        """Check the engine of a member that starts, or that has installed a snapshot."""
+        """Check a member's engine after startup or snapshot installation."""
         # The positions found on the disk were checked when the earlier incarnation decided them.
         self._last_checks[node.index].judged = max(node.replica.commits.position, self._start)
         return self._look(node)
 
     def stepped(self, node: WatchedMember) -> str | None:
-        """Check the proofs of newly decided positions, and the engine if its landmarks have changed."""
+        """Check the proofs of newly decided positions after a step.
+
+        The engine's invariants are also checked if its state summary has changed or `ENGINE_CHECK_STEPS` steps have
+        passed.
+        """
         replica, look = node.replica, self._last_checks[node.index]
         engine, position = replica.engine, replica.commits.position
         if position > look.judged:
@@ -94,7 +98,7 @@ class EngineWatch:
         return None
 
     def recorded(self, node: WatchedMember) -> None:
-        """Record that all records of a member's engine are durable."""
+        """Notify the invariants that everything the member's engine has persisted is now durable."""
         if self._remembering is not None:
             self._remembering.recorded(node.index, node.replica.engine)
 

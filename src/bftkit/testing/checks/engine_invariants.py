@@ -1,4 +1,4 @@
-"""Interface of the invariants that an engine's package supplies for simulations.
+"""The interface through which an engine package supplies invariants to the simulator.
 
 A package registers a class under its engine's name in the entry-point group `bftkit.invariants`. A run creates one
 instance from the number of members, and calls its methods for honest members. Only tests import it.
@@ -20,7 +20,10 @@ ENTRY_POINT_GROUP = "bftkit.invariants"
 
 
 class EngineInvariants(Protocol):
-    """Invariants of one engine. Each method returns a description of the violation, or None."""
+    """Invariants of one engine.
+
+    Each method returns a description of the violation, or None.
+    """
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
         """Check a statement that an honest member is about to sign.
@@ -47,7 +50,9 @@ class EngineInvariants(Protocol):
         ...
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
-        """Check the state of an honest member's engine. The simulator calls this after some steps, not all.
+        """Check the state of an honest member's engine.
+
+        The simulator calls this after some steps, not all.
 
         Args:
             member: Index of the member.
@@ -72,7 +77,7 @@ class RemembersRecords(EngineInvariants, Protocol):
     """Optional extension that observes an engine's durable state, to check that a restart does not lose it."""
 
     def recorded(self, member: ReplicaIndex, engine: Any) -> None:
-        """Record that all records of an honest member's engine are durable."""
+        """Observe an honest member's engine at a point when all its records are durable."""
         ...
 
 
@@ -106,7 +111,7 @@ class JudgesProofs(EngineInvariants, Protocol):
     """Optional extension that verifies commit proofs independently of the engine's code."""
 
     def proved(self, member: ReplicaIndex, engine: Any, entry: CommitEntry) -> str | None:
-        """Check a decided position and its proof when an honest member accepts it, from its engine or from a peer."""
+        """Check a commit proof that an honest member has accepted from its engine or from a peer."""
         ...
 
 
@@ -122,7 +127,7 @@ def _classes() -> dict[str, Any]:
 
 
 def load_invariants(engine: str, members: int) -> EngineInvariants | None:
-    """Return new invariants for an engine, or None if its package supplies none."""
+    """Create an engine's invariant checker, or return None if the engine's package does not supply a checker."""
     made = _classes().get(engine)
     watch: EngineInvariants | None = made(members) if made is not None else None
     return watch

@@ -16,7 +16,7 @@ from bftkit.testing.checks.watched_member import WatchedMember
 
 
 class _Epoch:
-    """One epoch, with the settings of the first member that entered it."""
+    """The settings and checkers for one epoch."""
 
     def __init__(self, settings: ReplicaSettings | None, invariants: EngineInvariants | None) -> None:
         self.settings = settings
@@ -25,7 +25,7 @@ class _Epoch:
         self.pending_work = PendingWorkCheck(invariants)
 
     def has(self, member: ReplicaIndex) -> bool:
-        """Return whether this index is a member or a learner in this epoch."""
+        """Return whether `member` is a voter or a learner in this epoch."""
         return self.settings is None or member < len(self.settings.membership.replicas)
 
     def watch_of(self, member: ReplicaIndex) -> EngineWatch | None:
@@ -34,14 +34,17 @@ class _Epoch:
 
 
 class EpochWatch:
-    """Checks each member with the rules of its own epoch. Methods return a description of the violation, or None."""
+    """Checks each member against the rules of the epoch that the member is in.
+
+    The check methods return a description of the violation, or None.
+    """
 
     def __init__(
         self, settings: ReplicaSettings | None, invariants: EngineInvariants | None, changes: ChangeWatch | None = None
     ) -> None:
         self._epochs = [_Epoch(settings, invariants)]
         self._ended_by: set[tuple[ReplicaIndex, int]] = set()
-        """Members that have signed the end of an epoch, with that epoch."""
+        """The `(member, epoch)` pairs for which the member has signed the epoch's handoff."""
         self._changes = changes or ChangeWatch()
         self._alive: set[int] = set()
         """Epochs in which at least one batch was executed."""
@@ -52,16 +55,16 @@ class EpochWatch:
         return len(self._epochs) - 1
 
     def is_member(self, member: ReplicaIndex) -> bool:
-        """Return whether this index is a member or a learner of the newest epoch."""
+        """Return whether `member` is a voter or a learner in the newest epoch."""
         return self._epochs[-1].has(member)
 
     @property
     def least_quorum(self) -> int:
-        """Return the smallest quorum of all epochs."""
+        """Return the smallest quorum size across all epochs."""
         return min(epoch.settings.membership.quorum.quorum for epoch in self._epochs if epoch.settings is not None)
 
     def entered(self, settings: ReplicaSettings) -> str | None:
-        """Check that a member enters an epoch with the same genesis as the others, and skips none."""
+        """Check that members agree on a new epoch's genesis and that no epoch is skipped."""
         epoch = settings.epoch
         if epoch == len(self._epochs):
             invariants = load_invariants(settings.spec.name, len(settings.membership))
@@ -111,7 +114,10 @@ class EpochWatch:
         return settings is None or settings.spec.proof_claims is certificate_claims
 
     def starts_from(self, checkpoint: Checkpoint) -> bool:
-        """Return whether an epoch starts from this checkpoint, which then needs no certificate of its own."""
+        """Return whether any epoch starts from this checkpoint.
+
+        Such a checkpoint needs no certificate of its own.
+        """
         return any(epoch.settings.genesis.start == checkpoint for epoch in self._epochs if epoch.settings is not None)
 
     def signs(self, member: ReplicaIndex, statement: Statement, epoch: int) -> str | None:
@@ -134,12 +140,12 @@ class EpochWatch:
         return None if watch is None else watch.decided(position, certificate)
 
     def begins(self, node: WatchedMember) -> str | None:
-        """Check the engine of a member that starts, or that has installed a snapshot."""
+        """Check a member's engine after startup or snapshot installation."""
         watch = self._of(node).watch_of(node.index)
         return None if watch is None else watch.begins(node)
 
     def stepped(self, node: WatchedMember) -> str | None:
-        """Check the engine of a member after a step, and the reconfiguration in progress."""
+        """Check a member's engine and reconfiguration state after a step."""
         watch = self._of(node).watch_of(node.index)
         problem = self._changes.stepped(node)
         return problem if problem is not None or watch is None else watch.stepped(node)
@@ -149,7 +155,7 @@ class EpochWatch:
         return self._of(node).pending_work.problem(node)
 
     def recorded(self, node: WatchedMember) -> None:
-        """Record that all records of a member's engine are durable."""
+        """Notify the invariants that everything the member's engine has persisted is now durable."""
         watch = self._of(node).watch_of(node.index)
         if watch is not None:
             watch.recorded(node)

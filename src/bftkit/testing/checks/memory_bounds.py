@@ -45,11 +45,18 @@ CHUNKS_IN_MEMORY = 16
 RESULT_OVERHEAD = 8
 PORTION = 256
 UNEXECUTED = 256
-"""Production limits, duplicated on purpose: an imported limit would change along with the code under test."""
+"""Limit on decided positions that are waiting for execution.
+
+This limit and those above duplicate production values on purpose, because an imported limit would change along with the
+code under test.
+"""
 
 
 class Bounds:
-    """The resource bounds of one group. Data that a member recovers at startup is added to that member's bounds."""
+    """Checks each member's memory and disk usage against the bounds for its group.
+
+    Data that a member recovers at startup is added to that member's bounds.
+    """
 
     def __init__(self, settings: ReplicaSettings) -> None:
         self._tuning = settings.tuning

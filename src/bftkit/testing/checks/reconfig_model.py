@@ -15,7 +15,10 @@ from typing import NamedTuple
 
 
 class Group(NamedTuple):
-    """The members of an epoch, numbered from 0. Thresholds are found by search, from their definition."""
+    """The size and fault model of an epoch's membership.
+
+    Quorum thresholds are derived from their definition by search, so that they are independent of the code under test.
+    """
 
     members: int
     is_byzantine: bool
@@ -49,11 +52,11 @@ class Command(NamedTuple):
     change: str
     """Abbreviated digest of the reconfiguration."""
     expires: int = 0
-    """PREPARE only: the height at which it expires."""
+    """The height at which a PREPARE command expires."""
     at: int = 0
-    """SEAL only: the height at which the epoch is to end, if that is still ahead."""
+    """The height at which a SEAL command schedules the epoch to end."""
     prepared_at: int = 0
-    """SEAL only: the height of the PREPARE that members were ready for."""
+    """The height of the PREPARE command that a SEAL command refers to."""
 
 
 class EpochInLog(NamedTuple):
@@ -62,7 +65,7 @@ class EpochInLog(NamedTuple):
     prepared: set[tuple[str, int]]
     """Each change that was in progress, with the height of its PREPARE."""
     end: tuple[int, str] | None
-    """The last height, and the change that ended the epoch there."""
+    """The epoch's last height and the reconfiguration that ended the epoch, or None if it has not ended."""
 
 
 def read_log(log: Iterable[Command]) -> list[EpochInLog]:
@@ -107,7 +110,7 @@ def read_log(log: Iterable[Command]) -> list[EpochInLog]:
 
 
 class ModelStep(NamedTuple):
-    """One step of one member."""
+    """A single action by a member, as seen by the reference model."""
 
     member: int
     what: str
@@ -117,19 +120,22 @@ class ModelStep(NamedTuple):
     "restarts".
     """
     epoch: int
-    """The epoch that the step is about; for "enters", the new one."""
+    """The epoch in which the step occurs, or the new epoch for an "enters" step."""
     height: int = 0
-    """For "prepares" and "is ready", the height of the PREPARE; otherwise the last height that the step covers."""
+    """The last height that the step covers.
+
+    For "prepares" and "is ready" steps, this is the height of the PREPARE command instead.
+    """
     change: str = ""
-    """Digest of the change, shortened; empty for "executes", "votes" and "restarts"."""
+    """Abbreviated digest of the reconfiguration, or an empty string if the step does not refer to a reconfiguration."""
     genesis: str = ""
-    """Digest of the next epoch's genesis, shortened, for "hands over", "gives up" and "enters"."""
+    """Abbreviated digest of the next epoch's genesis, set in "hands over", "gives up" and "enters" steps."""
     signers: tuple[int, ...] = ()
-    """For "enters", the members that signed the new genesis."""
+    """The members that signed the new genesis, set only in "enters" steps."""
     group: Group | None = None
-    """The members of the new epoch, for "enters"."""
+    """The new epoch's membership, set only in "enters" steps."""
     given_up: bool = False
-    """For "enters", whether the previous epoch was abandoned without a decision."""
+    """Whether the previous epoch was abandoned without a decision, set only in "enters" steps."""
 
 
 class _Epoch:
@@ -144,9 +150,12 @@ class _Epoch:
         self.group = group
         self.genesis = genesis
         self.ready: dict[str, set[int]] = {}
-        """For each change, the members that were ready for it."""
+        """The members that declared themselves ready for each reconfiguration."""
         self.handed_over: dict[int, str] = {}
-        """The next genesis that each member signed in its handoff. Entries survive restarts."""
+        """The next genesis that each member signed in its handoff.
+
+        Entries survive restarts.
+        """
 
 
 class _Member:
@@ -155,7 +164,7 @@ class _Member:
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
         self.open = ""
-        """The change that the member knows to be in progress."""
+        """The reconfiguration that the member knows to be in progress."""
         self.ended = False
         self.executed = 0
 
@@ -165,7 +174,10 @@ class StepRefused(ValueError):
 
 
 class ChangeModel:
-    """Validates steps along a chain of epochs. Members in `doubtful` may sign anything and are not traced."""
+    """Validates members' reconfiguration steps across a sequence of epochs.
+
+    Members in `doubtful` are not traced, because they may sign anything.
+    """
 
     def __init__(self, log: Sequence[Command], group: Group, doubtful: Iterable[int] = ()) -> None:
         self.log: list[EpochInLog] = read_log(log)
@@ -186,7 +198,11 @@ class ChangeModel:
         }
 
     def take(self, step: ModelStep) -> None:
-        """Apply a step, or raise StepRefused with the rule that it violates."""
+        """Apply a step to the model.
+
+        Raises:
+            StepRefused: If the step violates a rule.
+        """
         member = self.members.setdefault(step.member, _Member(0))
         if step.what not in ("enters", "restarts"):
             _expect(step.epoch == member.epoch, f"it is in epoch {member.epoch}")
@@ -298,7 +314,7 @@ def _expect(holds: bool, otherwise: str) -> None:
 def refusal(
     trace: Iterable[ModelStep], log: Sequence[Command], group: Group, doubtful: Iterable[int] = ()
 ) -> str | None:
-    """Return the first step of a trace that breaks a rule, and the rule; None if the model accepts the trace."""
+    """Describe the first step that violates a rule, or return None if the model accepts the trace."""
     model = ChangeModel(log, group, doubtful)
     for number, step in enumerate(trace):
         try:

@@ -19,7 +19,10 @@ MODEL_CHECK_INTERVAL = 100
 
 
 class ChangeTrace:
-    """The steps of all members. A step is recorded once the member cannot lose it in a crash."""
+    """A trace of all members' reconfiguration steps.
+
+    A step is recorded only when the member can no longer lose it in a crash.
+    """
 
     def __init__(self) -> None:
         self.steps: list[ModelStep] = []
@@ -29,7 +32,7 @@ class ChangeTrace:
         self._epochs: dict[ReplicaIndex, int] = {}
         """For each member, the epoch that it entered last."""
         self._open: dict[ReplicaIndex, str] = {}
-        """For each member, the change that it knows to be in progress."""
+        """The reconfiguration that each member knows to be in progress."""
         self._ended: set[ReplicaIndex] = set()
         """Members for which the current epoch has ended."""
         self._executed: dict[ReplicaIndex, int] = {}
@@ -52,7 +55,7 @@ class ChangeTrace:
                     self.log[height] = _command(height, command)
 
     def signs(self, member: ReplicaIndex, statement: Statement, epoch: int) -> None:
-        """Record that a member is ready, signs the end of an epoch, or votes."""
+        """Record a signed statement as a readiness, handoff or voting step."""
         if member in self._nodes:
             self._look(self._nodes[member])
         if statement.kind == READY_KIND:
@@ -82,7 +85,7 @@ class ChangeTrace:
         self._voted.discard((step.member, step.epoch))
 
     def _enter(self, replica: Replica, member: ReplicaIndex, epoch: int) -> None:
-        """Record each epoch transition that a member has verified; it may have skipped epochs."""
+        """Record every epoch transition between the member's last recorded epoch and `epoch`."""
         for link in replica.transitions[self._epochs.get(member, 0) : epoch]:
             self._write(_entry(member, link))
         self._epochs[member] = epoch
@@ -177,7 +180,7 @@ class TracingCheckers(Checkers):
 
 
 def _is_dead(replica: Replica, epoch: int) -> bool:
-    """Return whether a member abandons the epoch whose end it signs.
+    """Return whether the replica's handoff signature abandons `epoch` instead of ending it normally.
 
     If the member entered the next epoch in the same step, `replica.transitions` holds the answer.
     """
@@ -205,7 +208,10 @@ def _group(config: Any) -> Group:
 
 
 def _entry(member: ReplicaIndex, link: EpochTransition) -> ModelStep:
-    """Return the step for an epoch transition. Members of simulated groups keep their index in all epochs."""
+    """Convert an epoch transition to an "enters" step.
+
+    Signers from both epochs can be merged because simulated members keep their index across epochs.
+    """
     signers = {*link.certificate.signers, *(link.successors.signers if link.successors is not None else ())}
     return ModelStep(
         member,

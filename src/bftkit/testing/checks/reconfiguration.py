@@ -1,4 +1,4 @@
-"""Rules of every epoch transition: who requested it, who signed it, and when the old epoch ends.
+"""Check that every epoch transition is authorised, properly signed and correctly timed.
 
 The checks count and verify signatures themselves instead of calling the code under test.
 """
@@ -17,7 +17,7 @@ from bftkit.testing.checks.watched_member import WatchedMember
 
 
 def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify: VerifySignature) -> str | None:
-    """Return why `link` does not prove the transition from the epoch with these settings, or None."""
+    """Return why a transition out of the given epoch is invalid, or None if it is valid."""
     if link.fell_back:
         return _fallback_problem(settings, link, verify)
     old, new, epoch = settings.genesis.config, link.config, link.config.epoch
@@ -53,7 +53,7 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
 
 
 def _fallback_problem(settings: ReplicaSettings, link: EpochTransition, verify: VerifySignature) -> str | None:
-    """Return why `link` does not prove that the epoch with these settings was abandoned, or None."""
+    """Return why a fallback transition out of the given epoch is invalid, or None if it is valid."""
     agreed, new = settings.genesis.config.fallback, link.config
     if agreed is None or (agreed.engine, agreed.options) != (new.engine, new.options):
         return f"epoch {settings.epoch} is abandoned for {new.engine}, which is not its agreed fallback"
@@ -92,7 +92,7 @@ def stray_batch(replica: Replica) -> str | None:
 
 
 class ChangeWatch:
-    """Checks each member's current reconfiguration, and that all members end an epoch at the same position."""
+    """Checks that members agree on the reconfiguration in progress and on where each epoch ends."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class ChangeWatch:
         self._epochs: dict[ReplicaIndex, int] = {}
         """For each member, the epoch of its last step."""
         self._ends: dict[int, tuple[int, int]] = {}
-        """For each epoch that has ended at a member, its last position and height."""
+        """The last position and height of each epoch that has ended on any member."""
 
     def stepped(self, node: WatchedMember) -> str | None:
         """Check a member after a step."""

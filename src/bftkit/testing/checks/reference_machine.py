@@ -1,4 +1,4 @@
-"""A reference state machine that executes the log without faults. Members must match its results and states."""
+"""A fault-free reference state machine whose results and states every member must match."""
 
 from bisect import bisect_right
 from collections import Counter
@@ -19,7 +19,7 @@ from bftkit.testing.checks.tagged_machine import TAG_BYTES, TaggedMachine, answe
 
 
 class ReferenceMachine:
-    """Returns the results, state roots and answers that members must have, at any height executed so far."""
+    """Computes the expected results, state roots and query answers for every executed height."""
 
     def __init__(
         self,
@@ -70,7 +70,7 @@ class ReferenceMachine:
         return len(set(self._roots)) > 1
 
     def execute(self, batch: CommittedBatch) -> list[Result]:
-        """Execute the next batch, whose commands have tags; return its results."""
+        """Execute the next batch of tagged commands and return the results."""
         self._note_root()
         results = self._runner.run(batch)
         self.raised.update(result.exception for result in results if isinstance(result, CommandFailure))
@@ -100,7 +100,7 @@ class ReferenceMachine:
             )
 
     def root_at(self, height: int) -> bytes:
-        """Return the state root after a height that a member has reached."""
+        """Return the expected state root after executing `height`."""
         self._note_root()
         # Heights without commands and hooks do not change the state, so the nearest earlier one has the same root.
         return self._roots[bisect_right(self._heights, height) - 1]

@@ -50,10 +50,16 @@ from bftkit.testing.checks.reference_machine import ReferenceMachine
 from bftkit.testing.checks.watched_member import WatchedMember
 
 LIVENESS_CHECK_STEPS = 7
-"""Number of steps between checks for stalled work. An idle member is always checked."""
+"""Number of steps between checks for stalled work.
+
+An idle member is always checked.
+"""
 
 MEMORY_CHECK_STEPS = 61
-"""Number of steps between memory checks. It is prime, so that the checks rotate through all members."""
+"""Number of steps between memory checks.
+
+The value is prime so that the checks rotate through all members.
+"""
 
 
 class Violation(BftkitError):
@@ -68,7 +74,10 @@ class Checkers:
     """
 
     hostile_clients: frozenset[bytes] = frozenset()
-    """Keys of clients that may sign anything. Members must agree on their commands, which need not be unique."""
+    """Public keys of clients that may sign arbitrary requests.
+
+    Members must still agree on these clients' commands, but the commands need not be unique.
+    """
 
     def __init__(
         self,
@@ -93,14 +102,14 @@ class Checkers:
         self._submitted: dict[bytes, tuple[SessionId, int] | None] = {}
         """Session and sequence number of each submitted command."""
         self._executed: dict[tuple[SessionId, int], bytes] = {}
-        """For each session and sequence number, the command that was executed under it."""
+        """The command that was executed for each session and sequence number."""
         self._verdicts: dict[tuple[bytes, ...], Reason | None] = {}
-        """The result of `check` for the commands of each request; None if they were accepted."""
+        """The reason that `check` gave for rejecting each request's commands, or None if it accepted them."""
         self._refused: set[bytes] = set()
         """Commands whose client received a final refusal."""
         self._requested_nonces: dict[bytes, bool] = {}  # whether the client has closed its session
         self._sessions: dict[SessionId, bytes] = {}
-        """For each opened session, its nonce."""
+        """The nonce of each opened session."""
         self._positions: dict[int, tuple[int, tuple[BatchRef, ...]]] = {}
         self._numbered: dict[tuple[int, int, int], int] = {}  # the height of each epoch, origin and number
         self._heights: dict[int, bytes] = {}
@@ -116,7 +125,7 @@ class Checkers:
         """For each batch, a bit mask of the members that have had it on disk."""
         self._appended: dict[ReplicaIndex, list[tuple[int, bytes]]] = {}
         self._reached: dict[ReplicaIndex, tuple[int, int]] = {}
-        """For each member since its last start, the last decided position and the height of its state."""
+        """Each member's last decided position and executed height since its latest start."""
         self._recorded: dict[ReplicaIndex, tuple[int, int, int]] = {}
         """The durable epoch, last decided position and last stable checkpoint of each member."""
         self._taken_over: dict[ReplicaIndex, int] = {}
@@ -139,7 +148,7 @@ class Checkers:
         self._submitted[command] = None if session is None else (session, sequence)
 
     def checked(self, member: ReplicaIndex, commands: tuple[bytes, ...], problem: Reason | None) -> None:
-        """Check that all members validate the same commands with the same result."""
+        """Check that `check` gives the same result for the same commands on all members."""
         if problem is not None and problem.code is RefusalCode.UNCHECKABLE:
             raise Violation(f"n{member} cannot check {commands!r}: {problem.text}")
         first = self._verdicts.setdefault(commands, problem)
@@ -153,7 +162,10 @@ class Checkers:
         self._requested_nonces[nonce] = False
 
     def closes_session(self, nonce: bytes) -> None:
-        """Record that a client closes its session. A late copy of its first request may open another one."""
+        """Record that a client is closing its session.
+
+        From then on, a delayed copy of the client's open request may legitimately open a second session.
+        """
         self._requested_nonces[nonce] = True
 
     def answered(self, member: ReplicaIndex, reply: AnyReply) -> None:
@@ -173,7 +185,10 @@ class Checkers:
             raise Violation(f"n{member} answers {reply}, but another member answered {first}")
 
     def _compare_session(self, member: ReplicaIndex, reply: SessionOpened) -> None:
-        """Check that the session was requested, and opened only once. Members may disagree after it was evicted."""
+        """Check that a session was requested by a client and opened only once.
+
+        Members may reply differently if the session could have been evicted or closed.
+        """
         if reply.nonce not in self._requested_nonces:
             raise Violation(f"n{member} opens session {reply.session}, which no client has requested")
         nonce = self._sessions.setdefault(reply.session, reply.nonce)
@@ -206,7 +221,10 @@ class Checkers:
             for commands in versions:
                 for command, place in ((command, self._submitted.get(command)) for command in commands):
                     if place is not None and place not in self._executed:
-                        raise Violation(f"{command!r} is reported as executed, but its sequence number was not")
+                        raise Violation(
+                            f"{command!r} is reported as executed, "
+                            f"but no command was executed under its sequence number {place[1]}"
+                        )
         elif isinstance(reply, SessionOpened):
             if self._sessions.get(reply.session) != reply.nonce:
                 raise Violation(f"a client accepts {reply}, but no honest member has opened that session")
@@ -218,14 +236,19 @@ class Checkers:
         if any(
             place not in (None, (reply.session, reply.first + offset)) for offset, place in enumerate(places)
         ) or reply.count != len(commands):
-            raise Violation(f"{commands!r} were sent as {places}, but the reply is {reply}")
+            raise Violation(
+                f"{commands!r} were sent with sessions and sequence numbers {places}, but the reply is {reply}"
+            )
 
     def note_known_height(self, height: int) -> None:
-        """Record that a client knows this height to be committed: later reads must include it."""
+        """Record that a client has seen `height` committed, so later reads must not return an older state."""
         self.known_height = max(self.known_height, height)
 
     def read(self, request: bytes, answer: bytes, height: int, floor: int) -> None:
-        """Check the answer to a read. `floor` is the highest height that clients knew when it was requested."""
+        """Check that the answer to a read is correct and not stale.
+
+        `floor` is the greatest height known to any client when the read began.
+        """
         if height < floor:
             raise Violation(f"a read sees height {height}, but a client already knew height {floor}")
         if self.reference is not None and not self.reference.accepts(request, answer, height):
@@ -235,7 +258,10 @@ class Checkers:
         self.note_known_height(height)
 
     def voted_positions(self, nodes: Iterable[WatchedMember]) -> None:
-        """Check that every quorum includes a member that knows of the latest decision. Quorum reads rely on this."""
+        """Check that every quorum includes a member that knows of the latest decision.
+
+        Quorum reads rely on this.
+        """
         position = next((position for position, (_, refs) in reversed(self._positions.items()) if refs), 0)
         settings = self._watch.settings_at(position)
         unaware = {
@@ -248,7 +274,9 @@ class Checkers:
             and voted < position
         }
         if settings is not None and len(unaware) > len(settings.membership) - settings.membership.quorum.quorum:
-            raise Violation(f"position {position} is decided, but members {sorted(unaware)} would read without it")
+            raise Violation(
+                f"position {position} is decided, but members {sorted(unaware)} would serve a quorum read without it"
+            )
 
     def _compare_results(self, reply: Reply, commands: tuple[bytes, ...]) -> None:
         """Check that the acknowledged commands of a request executed consecutively, with the results in the reply."""
@@ -260,7 +288,7 @@ class Checkers:
             raise Violation(f"the client received incorrect results for {commands!r} at height {reply.height}")
 
     def _expect_durable(self, height: int) -> None:
-        """Check that a quorum holds an acknowledged height on disk, except for members that may be faulty."""
+        """Check that an acknowledged batch is durable on a quorum, counting possibly faulty members as holders."""
         if self._settings is None:
             return
         if height not in self._heights:
@@ -295,11 +323,14 @@ class Checkers:
             return  # the member has installed a snapshot that includes it
         last = self._executing.get(member)
         if last is not None and (position != last[0] + 1 or execute.first_height != last[1]):
-            raise Violation(f"n{member} executes position {position} at height {execute.first_height} after {last}")
+            raise Violation(
+                f"n{member} executes position {position} at height {execute.first_height} after position {last[0]}, "
+                f"but position {last[0] + 1} at height {last[1]} was expected"
+            )
         self._executing[member] = (position, execute.first_height + len(execute.refs))
 
     def _prove(self, member: ReplicaIndex, certificate: QuorumCertificate, what: str, position: int) -> None:
-        """Check a certificate that a member relies on: a quorum of distinct members with valid signatures."""
+        """Check that a certificate holds valid signatures from a quorum of distinct members."""
         settings, verify = self._watch.settings_at(position), self._verify
         if settings is None or verify is None:
             return
@@ -349,7 +380,7 @@ class Checkers:
         self._raise_if(member, self._watch.entered(settings))
 
     def is_member(self, member: ReplicaIndex) -> bool:
-        """Return whether this index is a member of the newest epoch."""
+        """Return whether `member` is a voter or a learner in the newest epoch."""
         return self._watch.is_member(member)
 
     @property
@@ -358,7 +389,7 @@ class Checkers:
         return self._watch.changes
 
     def restarted(self, member: ReplicaIndex, taken_over: int = 0) -> None:
-        """Record that a member executes again from its durable state, or from a snapshot that it has installed."""
+        """Record that a member resumes execution from its durable state or from an installed snapshot."""
         self._executing.pop(member, None)
         self._reached.pop(member, None)
         self._taken_over[member] = taken_over
@@ -387,12 +418,14 @@ class Checkers:
                 raise Violation(f"a command was executed twice at height {batch.height}")
             self._execute_on_reference(member, batch, results)
         elif known != commands:
-            raise Violation(f"n{member} executes {commands} at height {batch.height}, but another member had {known}")
+            raise Violation(
+                f"n{member} executes {commands} at height {batch.height}, but another member executed {known}"
+            )
         elif self._results[batch.height] != outcome:
             raise Violation(f"n{member} and another member have different results at height {batch.height}")
 
     def _execute_once(self, command: bytes, height: int) -> None:
-        """Check that a command was submitted, executes only once, and shares its sequence number with no other."""
+        """Check that a command was submitted by a client and is executed only once, under a unique sequence number."""
         if command not in self._submitted:
             raise Violation(f"{command!r} was executed, but never submitted")
         earlier = self._height_of.setdefault(command, height)
@@ -411,12 +444,16 @@ class Checkers:
         if self.reference is None:
             return
         if batch.height <= self.reference.height:
-            raise Violation(f"n{member} executes height {batch.height} after {self.reference.height}")
+            raise Violation(
+                f"n{member} executes height {batch.height} after {self.reference.height}, which is out of order"
+            )
         if self.reference.execute(batch) != results:
             raise Violation(f"n{member} and the reference machine have different results at height {batch.height}")
         if batch.group is not None and (evidence := batch.group.evidence) is not None and self._settings is not None:
             if self._settings.membership.index(evidence.member) not in {*self.suspects, *self.rolled_back}:
-                raise Violation(f"the application receives evidence against {evidence.member}, which is correct")
+                raise Violation(
+                    f"the application receives evidence against {evidence.member}, which is a correct member"
+                )
             if (
                 sum((each.member, each.epoch) == (evidence.member, evidence.epoch) for each in self.reference.evidence)
                 > 1
@@ -424,7 +461,7 @@ class Checkers:
                 raise Violation(f"the application receives evidence against {evidence.member} twice in one epoch")
 
     def roots(self, member: ReplicaIndex, height: int, roots: tuple[bytes, bytes]) -> None:
-        """Compare the roots after a height with those of other members and of the reference machine."""
+        """Check that a member's state and session roots at `height` match the expected roots."""
         first = self._roots.setdefault(height, roots)
         if first != roots:
             raise Violation(f"n{member} and another member have different roots at height {height}")
@@ -437,13 +474,13 @@ class Checkers:
         self.roots(member, first_height + len(refs) - 1, roots)
 
     def log_root(self, member: ReplicaIndex, height: int, root: bytes) -> None:
-        """Recompute the hash chain over all batches up to a height, and compare it with a member's."""
+        """Check a member's log root by recomputing the hash chain up to `height`."""
         top = len(self._log_roots)
         chain = self._log_roots.get(top, bytes(32))
         while top < height:
             top += 1
             if top not in self._heights:
-                raise Violation(f"n{member} is at height {height}, but no member has executed {top}")
+                raise Violation(f"n{member} is at height {height}, but no member has executed height {top}")
             chain = self._log_roots[top] = extend_log_root(chain, top, self._heights[top])
         if height and self._log_roots[height] != root:
             raise Violation(f"n{member} has an incorrect log root at height {height}")
@@ -459,7 +496,7 @@ class Checkers:
         self._raise_if(member, self._watch.signs(member, statement, epoch))
 
     def reported(self, member: ReplicaIndex, report: Report) -> None:
-        """Check a report of an honest member, and the certificates in it."""
+        """Check an honest member's report, including any certificates that it contains."""
         if isinstance(report, StableReport | CaughtUpReport) and report.certificate is not None:
             self._prove_checkpoint(member, report.certificate)
         if isinstance(report, EpochReport) and self._verify is not None:
@@ -473,7 +510,7 @@ class Checkers:
         self._appended.setdefault(member, []).append((index, digest))
 
     def durable(self, member: ReplicaIndex, index: int) -> None:
-        """Record up to which index a member's log is durable."""
+        """Record that a member's log is durable up to `index`."""
         appended = self._appended.get(member)
         if appended:
             for at, digest in appended:
@@ -482,7 +519,7 @@ class Checkers:
             self._appended[member] = [(at, digest) for at, digest in appended if at > index]
 
     def recorded(self, node: WatchedMember) -> None:
-        """Record that all decisions and records of a member are durable."""
+        """Note that everything a member has decided and logged so far is durable."""
         replica = node.replica
         stable = replica.checkpoints.stable.position
         self._recorded[node.index] = (replica.settings.epoch, replica.commits.position, stable)
@@ -499,7 +536,10 @@ class Checkers:
         # Positions decided after the end of the epoch are discarded.
         position = min(position, now[1]) if replica.epoch_end.position is not None else position
         if not unreliable and (now[0] < epoch or (now[0] == epoch and (now[1] < position or now[2] < stable))):
-            raise Violation(f"n{node.index} begins at {now}, but {epoch, position, stable} was durable")
+            raise Violation(
+                f"n{node.index} begins at {now}, but {epoch, position, stable} was durable "
+                "(epoch, decided position, stable checkpoint)"
+            )
         if not node.disk_damaged:
             self._raise_if(node.index, self._watch.begins(node))
 
@@ -515,10 +555,12 @@ class Checkers:
         self._saved[member] = max(height, self._saved.get(member, 0))
 
     def state_found(self, member: ReplicaIndex, height: int) -> None:
-        """Check that a member starts from a snapshot no older than the last one that it saved."""
+        """Check that a member does not restart from a snapshot older than its last saved snapshot."""
         unreliable = member in self.suspects or member in self.rolled_back
         if not unreliable and height < self._saved.get(member, 0):
-            raise Violation(f"n{member} starts at height {height}, but had saved {self._saved[member]}")
+            raise Violation(
+                f"n{member} starts at height {height}, but had saved a snapshot at height {self._saved[member]}"
+            )
         self._saved[member] = height
 
     def body_held(self, member: ReplicaIndex, digest: bytes) -> None:
@@ -528,7 +570,7 @@ class Checkers:
     # -- after each step --------------------------------------------------------------------------
 
     def stepped(self, node: WatchedMember) -> None:
-        """Check a member after a step: pending work continues, positions never decrease, and memory stays bounded."""
+        """Check a member for stalled work, lost progress and excessive memory use after a step."""
         member, commits, height = node.index, node.replica.commits, node.executor.height
         position, before = commits.position, self._reached.get(member)
         if before is None:
@@ -543,7 +585,7 @@ class Checkers:
         if before is None or position != before[0] or height != before[1]:
             now = self._reached[member] = (position, height)
             if before is not None and (height < before[1] or (position < before[0] and not _has_cut(node.replica))):
-                raise Violation(f"n{member} goes back from {before} to {now}")
+                raise Violation(f"n{member} goes back from {before} to {now} (decided position, executed height)")
         is_ahead = height > commits.height and height != node.application.unreported_snapshot
         if is_ahead or not commits.executed <= commits.executing <= position:
             raise Violation(
@@ -575,5 +617,5 @@ def _bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | N
 
 
 def _has_cut(replica: Replica) -> bool:
-    """Return whether an epoch has just ended or begun at a replica, which discards later positions."""
+    """Return whether a replica is at an epoch boundary, where it may discard positions beyond the epoch's end."""
     return replica.epoch_end.position is not None or replica.commits.position == replica.settings.start

@@ -77,10 +77,10 @@ def own_answer(machine: StateMachine, question: bytes, *, must_answer: bool) -> 
     if not isinstance(answer, CommandFailure):
         return answer
     if must_answer:
-        raise ApplicationError(f"the query {question!r} has failed: {answer}")
+        raise ApplicationError(f"the query {question!r} failed: {answer}")
     return b"it raised " + answer.exception.encode()
 
 
 def answer_to(request: bytes, root: bytes) -> bytes:
-    """Return the digest with which the answer to a read must start, for a state with this root."""
+    """Return the digest that must prefix the answer to `request` when the state root is `root`."""
     return sha256(root + request).digest()

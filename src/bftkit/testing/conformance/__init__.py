@@ -1,4 +1,6 @@
-"""Conformance tests that check any engine against the engine contract. Start with `report.py`.
+"""Conformance tests that check any engine against the engine contract.
+
+Start with `report.py`.
 
 In the tests of an engine::
 

@@ -82,7 +82,7 @@ def proofs(trial: Trial) -> None:
         for entry in log[:: max(1, len(log) // 6)]:
             for other in _forgeries(entry, log):
                 if _is_proved(trial, group, other):
-                    raise Violation(f"the proof of {entry} is accepted for {other}")
+                    raise Violation(f"the proof of {entry} is accepted for the forged entry {other}")
 
 
 def _is_proved(trial: Trial, group: EngineGroup, entry: CommitEntry) -> bool:

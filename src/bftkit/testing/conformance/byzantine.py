@@ -10,11 +10,11 @@ from bftkit.testing.engines.group import EngineGroup, Rewrite
 from bftkit.testing.engines.scenario import Lie
 
 _REMEMBERED = 64
-"""Number of its own recent messages that a Byzantine member keeps for replay."""
+"""Number of recently sent messages that a Byzantine member keeps for replay."""
 
 
 def altered(group: EngineGroup, member: int, message: Any, random: Random) -> Any:
-    """Return a message with one change that passes the receiver's `check`, or the message itself if none is found."""
+    """Return a mutated copy of a message that still passes `check`, or the original if no such copy is found."""
     variants = list(alterations(message))
     context = group.instances[member].context
     for _ in range(8):
@@ -25,19 +25,19 @@ def altered(group: EngineGroup, member: int, message: Any, random: Random) -> An
 
 
 def silent(member: int, group: EngineGroup) -> Rewrite:
-    """Send nothing."""
+    """Return a behaviour that drops every message."""
     return lambda receiver, message: None
 
 
 def partial(member: int, group: EngineGroup) -> Rewrite:
-    """Send only to a subset of members that, including the sender, is one short of a quorum."""
+    """Return a behaviour that sends to too few members to form a quorum."""
     members = group.members
     receivers = [(member + step) % members for step in range(1, max(2, group.quorum.quorum - 1))]
     return lambda receiver, message: message if group.instances[receiver].identity in receivers else None
 
 
 def two_faced(member: int, group: EngineGroup) -> Rewrite:
-    """Send altered messages to odd-numbered members, and the originals to the rest."""
+    """Return a behaviour that sends altered messages to odd-numbered members and the originals to the rest."""
     random = Random(f"two-faced/{member}")
 
     def rewrite(receiver: int, message: Any) -> Any:
@@ -47,7 +47,7 @@ def two_faced(member: int, group: EngineGroup) -> Rewrite:
 
 
 def altering(member: int, group: EngineGroup) -> Rewrite:
-    """Change one value in every third message, differently for each receiver."""
+    """Return a behaviour that mutates about a third of the messages, independently for each receiver."""
     random = Random(f"altering/{member}")
 
     def rewrite(receiver: int, message: Any) -> Any:
@@ -57,7 +57,7 @@ def altering(member: int, group: EngineGroup) -> Rewrite:
 
 
 def stale(member: int, group: EngineGroup) -> Rewrite:
-    """Replace half of the messages with earlier ones."""
+    """Return a behaviour that replaces about half of the messages with earlier messages."""
     random = Random(f"stale/{member}")
     earlier: list[Any] = []
 

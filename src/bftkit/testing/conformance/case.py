@@ -33,17 +33,23 @@ BOTH = (FaultModel.CRASH, FaultModel.BYZANTINE)
 
 
 class Property(msgspec.Struct, frozen=True):
-    """One promise of the engine contract, and its test."""
+    """A guarantee in the engine contract, together with the test that checks it."""
 
     name: str
     group: str
-    """The topic under which the promise is listed."""
+    """The heading under which reports list this property."""
     promise: str
-    """The promise in one sentence."""
+    """A one-sentence description of the guarantee."""
     check: Callable[[Trial], None]
-    """Raises `Violation` if the promise is broken. Any other exception also counts as a failure of the engine."""
+    """The test function, which raises `Violation` if the property does not hold.
+
+    Any other exception also counts as an engine failure.
+    """
     plan: Callable[[Trial], list[str]] = lambda trial: []
-    """Generates the scenario lines for `check`. Shrinking may remove any line except the first."""
+    """Generates the scenario lines for `check`.
+
+    Shrinking may remove any line except the first.
+    """
     models: tuple[FaultModel, ...] = BOTH
     """The fault models to which this property applies."""
     needs_faults: bool = False
@@ -51,7 +57,7 @@ class Property(msgspec.Struct, frozen=True):
     needs_new_leader: bool = False
     """Whether the engine must replace a leader that fails."""
     once: bool = False
-    """Whether one case is enough, with the smallest group and one seed."""
+    """Whether to test the property only once, with the smallest group and a single seed."""
     seeds: int = 3
     """Default number of seeds per group size."""
     max_runs: int = 200
@@ -71,7 +77,10 @@ class Property(msgspec.Struct, frozen=True):
 def promise(
     name: str, group: str, plan: Callable[[Trial], list[str]] = lambda trial: [], **conditions: Any
 ) -> Callable[[Callable[[Trial], None]], Property]:
-    """Return a decorator that turns a test into a `Property`. Reports show the first line of the test's docstring."""
+    """Return a decorator that turns a test into a `Property`.
+
+    Reports show the first line of the test's docstring.
+    """
     return lambda test: Property(name, group, (test.__doc__ or name).partition("\n")[0], test, plan, **conditions)
 
 
@@ -114,7 +123,7 @@ class Trial:
         return trial
 
     def play(self, on_step: OnStep | None = None, *, begin_ms: int = 0) -> EngineGroup:
-        """Run the scenario, and return its group. The group checks decisions, signatures and progress as it runs.
+        """Run the scenario with safety and progress checks, and return the engine group.
 
         `on_step` is called after each engine step, and may use `self.group`.
         """
@@ -129,7 +138,7 @@ class Trial:
         return scenario.group
 
     def problem(self) -> str | None:
-        """Run the test. Return how the promise was broken, or None."""
+        """Run the test and return a description of the failure, or None if the test passes."""
         try:
             self.property.check(self)
         except Violation as violation:
@@ -152,7 +161,10 @@ class Failure(msgspec.Struct, frozen=True):
     seed: int
     problem: str
     scenario: str
-    """The smallest failing scenario that was found, with the end of its trace; empty if the test uses no scenario."""
+    """The smallest failing scenario found, followed by the end of its trace.
+
+    The string is empty if the test does not use a scenario.
+    """
     again: tuple[str, ...]
     """Ways to reproduce the failure: a Python call, preceded by a shell command if the engine is installed."""
 
@@ -168,16 +180,16 @@ class Failure(msgspec.Struct, frozen=True):
 
 
 class NotConforming(Violation):
-    """An engine breaks at least one promise of the contract."""
+    """Raised when an engine violates at least one property of the engine contract."""
 
     def __init__(self, failures: Sequence[Failure]) -> None:
         super().__init__("\n\n".join(map(str, failures)))
         self.failures: tuple[Failure, ...] = tuple(failures)
-        """The failures, one for each broken promise."""
+        """One failure for each violated property."""
 
 
 class Case(msgspec.Struct, frozen=True):
-    """A runnable conformance test. Its string form contains the property name, group size and seed."""
+    """A runnable conformance test for one property, group size and seed."""
 
     spec: EngineSpec
     property: Property
@@ -189,13 +201,17 @@ class Case(msgspec.Struct, frozen=True):
         return f"{self.property.name}-{self.members}-{self.seed}"
 
     def run(self) -> None:
-        """Run the test. Raises `NotConforming`, with the smallest scenario found, if the promise is broken."""
+        """Run the test.
+
+        Raises:
+            NotConforming: If the engine violates the property. The message shows the smallest failing scenario found.
+        """
         failure = self.failure()
         if failure is not None:
             raise NotConforming([failure])
 
     def failure(self) -> Failure | None:
-        """Run the test. Return the failure, or None if the promise holds."""
+        """Run the test and return the failure, or None if the property holds."""
         trial = Trial(self.property, self.spec, self.members, self.seed, self.settings)
         problem = trial.problem()
         return None if problem is None else self._explain(trial, problem)
@@ -231,7 +247,7 @@ def _shortened(problem: str) -> str:
 
 
 class _Shrinking:
-    """Shrinks the scenario of a failure: first fewer lines, then smaller numbers in them."""
+    """Shrinks a failing scenario by removing lines and then reducing the numbers in the remaining lines."""
 
     def __init__(self, trial: Trial, problem: str, max_runs: int) -> None:
         self._trial = trial

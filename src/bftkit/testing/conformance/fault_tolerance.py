@@ -64,7 +64,7 @@ def accused(trial: Trial) -> None:
 
 
 def _signed_messages(trial: Trial, recording: Recording) -> Iterator[tuple[int, int, SentMessage]]:
-    """Sample signed messages received from peers. Yield the receiver, the input index and the message."""
+    """Yield the receiver, input index and message for a random sample of the signed messages from peers."""
     all_of_them = [
         (number, place, SentMessage(event.sender, event.message))
         for number, inputs in recording.inputs.items()

@@ -26,7 +26,7 @@ _AFTER_THE_END_MS = 20_000
 
 
 class _Replica:
-    """Gives an engine inputs that a replica may produce, and checks its outputs."""
+    """A fake replica that feeds an engine random valid inputs and checks the engine's outputs."""
 
     def __init__(self, trial: Trial, recording: Recording, box: EngineSandbox) -> None:
         self._trial = trial
@@ -36,7 +36,7 @@ class _Replica:
         self._reads: list[int] = []
 
     def next_input(self) -> None:
-        """Give the engine one random input, then the messages that it sends to itself, and check all outputs."""
+        """Deliver one random input and any resulting self-addressed messages, and check all outputs."""
         random, box = self._trial.random, self._box
         box.now += random.choice([0, 1, 50, 2_000])
         event = random.choice([self._synced, self._stable_at, self._available, self._read, self._other])()

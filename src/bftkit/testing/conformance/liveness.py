@@ -52,7 +52,7 @@ class _KnownBatches:
             known.update((ref.digest, None) for ref in event.refs)
 
     def is_pending(self, instance: Instance) -> bool:
-        """Return whether an engine knows an undecided batch, and may order it now."""
+        """Return whether an engine has an undecided batch that it is currently allowed to order."""
         life, known = self._known.get(instance.number, (-1, {}))
         # At the end of a checkpoint interval, an engine may have to wait for a stable checkpoint first.
         full = instance.position >= instance.stable.position + instance.context.limits.checkpoint_interval

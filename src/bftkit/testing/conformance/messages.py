@@ -20,7 +20,7 @@ from bftkit.testing.conformance.recordings import Recording, SentMessage
 from bftkit.testing.engines.group import EngineGroup, Instance
 
 _MOMENTS = 4
-"""Number of random states in which each engine is given messages that it reports as redundant."""
+"""Number of random states per engine in which redundant messages are tested."""
 
 
 @promise("codec", "messages", eventful, once=True)
@@ -82,7 +82,7 @@ def sealed_fields(trial: Trial) -> None:
 
 
 def _one_of_each_shape(recording: Recording) -> list[SentMessage]:
-    """Return the first message of each type and size; the others have the same fields."""
+    """Return one representative message for each combination of type and field count."""
     chosen: dict[tuple[type, int], SentMessage] = {}
     for sent in recording.messages:
         shape = (type(sent.message), len(_values(sent.message)))

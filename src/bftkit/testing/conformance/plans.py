@@ -27,7 +27,7 @@ def names() -> Iterator[str]:
 
 
 def calm(trial: Trial, batches: int = 12, interval: int = 3) -> list[str]:
-    """Submit batches one after the other, without any fault."""
+    """Generate a scenario that submits batches sequentially without any faults."""
     lines = [_cluster(trial, interval)]
     for number in range(batches):
         lines += [f"submit b{number} of {number % trial.members}", "run 10"]
@@ -35,7 +35,7 @@ def calm(trial: Trial, batches: int = 12, interval: int = 3) -> list[str]:
 
 
 def eventful(trial: Trial) -> list[str]:
-    """Submit batches under loss, a leader crash, and a partition, so that most types of messages occur."""
+    """Generate a scenario with message loss, a leader crash and a partition, so that most message types occur."""
     random, name, members = _random(trial), names(), trial.members
     lines = [_cluster(trial), "delay 1 20", "loss 10"]
     lines += [*_submits(random, members, name, 4), "run 400", "crash leader", *_submits(random, members, name, 3)]
@@ -74,7 +74,7 @@ def _troubles(random: Random, members: int, *, crashes: bool) -> list[str]:
 
 
 def crashes_at_outputs(trial: Trial) -> list[str]:
-    """One member crashes repeatedly, each time after a random number of outputs."""
+    """Generate a scenario in which one member crashes repeatedly, each time after a random number of outputs."""
     random, name, members = _random(trial), names(), trial.members
     victim = random.choice(["leader", str(random.randrange(members))])
     lines = [_cluster(trial, interval=2)]
@@ -85,7 +85,7 @@ def crashes_at_outputs(trial: Trial) -> list[str]:
 
 
 def all_crash(trial: Trial) -> list[str]:
-    """All members crash at about the same time, and restart together."""
+    """Generate a scenario in which all members crash at about the same time and restart together."""
     random, name, members = _random(trial), names(), trial.members
     lines = [_cluster(trial, interval=2)]
     for _ in range(4):

@@ -21,7 +21,7 @@ from bftkit.testing.conformance.case import Trial
 from bftkit.testing.engines.group import START, EngineGroup, Instance
 
 MAX_OWN_MESSAGES = 200
-"""Maximum number of self-addressed messages to deliver after one input. It guards against infinite loops."""
+"""Maximum number of self-addressed messages to deliver after one input, to prevent infinite loops."""
 
 
 class SentMessage(NamedTuple):
@@ -66,7 +66,7 @@ class Recording:
 
     @property
     def entries(self) -> list[CommitEntry]:
-        """Return the longest log of an honest member."""
+        """Return the longest log among the honest members."""
         return max((one.log for one in self.group.instances if one.honest), key=len)
 
     def sandbox(self, number: int, inputs: int) -> EngineSandbox:
@@ -80,7 +80,7 @@ class Recording:
 
 
 class EngineSandbox:
-    """An isolated engine. Messages to itself are signed and delivered; messages to peers are dropped."""
+    """An isolated engine that receives its self-addressed messages but cannot reach its peers."""
 
     def __init__(self, group: EngineGroup, number: int) -> None:
         instance = group.instances[number]

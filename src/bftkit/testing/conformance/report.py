@@ -50,12 +50,12 @@ class PropertyResult(msgspec.Struct, frozen=True):
     group: str
     promise: str
     cases: int
-    """Number of cases run. Testing stops at the property's first failure."""
+    """Number of cases that ran, up to and including the first failure."""
     failure: Failure | None = None
 
 
 class ConformanceReport(msgspec.Struct, frozen=True):
-    """The results for one engine."""
+    """The conformance test results for one engine."""
 
     engine: str
     fault_model: str
@@ -65,14 +65,15 @@ class ConformanceReport(msgspec.Struct, frozen=True):
 
     @property
     def failures(self) -> tuple[Failure, ...]:
-        """Return the failures, at most one for each promise."""
+        """Return the first failure of each violated property."""
         return tuple(result.failure for result in self.results if result.failure is not None)
 
 
 def sizes_of(spec: EngineSpec) -> tuple[int, ...]:
     """Return the group sizes that the engine supports, up to `LARGEST_GROUP`.
 
-    Raises ConfigurationError if it cannot be built for its own `min_members`.
+    Raises:
+        ConfigurationError: If the engine cannot be built with its declared `min_members`.
     """
     refusal = _refusal(spec, spec.min_members)
     if refusal is not None:
@@ -120,7 +121,9 @@ def conformance_cases(
     settings = Settings(bound_ms, tuple(interpreters))
     for interpreter in settings.interpreters:
         if shutil.which(interpreter) is None:
-            raise ConfigurationError(f"the interpreter {interpreter} does not exist")
+            raise ConfigurationError(
+                f"the interpreter {interpreter} does not exist: pass the path to a Python executable"
+            )
     chosen = _chosen(properties)
     possible = sizes_of(spec)
     given = None if seeds is None else tuple(seeds)
@@ -151,7 +154,10 @@ def _chosen(names: Iterable[str] | None) -> Sequence[Property]:
 def run_cases(
     cases: Iterable[Case], progress: Callable[[Case], None] = lambda case: None
 ) -> tuple[PropertyResult, ...]:
-    """Run cases up to the first failure of each promise. `progress` is called before each case."""
+    """Run test cases, skipping a property's remaining cases after its first failure.
+
+    `progress` is called before each case.
+    """
     results: dict[str, PropertyResult] = {}
     for case in cases:
         what = case.property

@@ -1,1 +1,4 @@
-"""Check that a state machine is deterministic. Start with `check.py`."""
+"""Check that a state machine is deterministic.
+
+Start with `check.py`.
+"""

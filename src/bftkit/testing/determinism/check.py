@@ -28,9 +28,12 @@ from bftkit.testing.determinism.runs import Trace
 COMMANDS = 300
 """Default number of commands."""
 VARIANTS = (1, 2)
-"""Variants of the changed conditions. One is too few: a two-element set keeps its order under half the hash seeds."""
+"""Seeds for the executions under changed conditions.
+
+A single seed would not be enough, because a two-element set keeps its order under half of all hash seeds.
+"""
 LARGEST_BATCH = 12
-"""Maximum batch size in the second half of a check. In the first half, each command has its own batch."""
+"""Maximum number of commands per batch in a determinism check."""
 WHOLE = 10
 """Number of initial commands that are left intact before corrupted commands are mixed in."""
 DAMAGED = 0.2
@@ -44,16 +47,22 @@ class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
     """The first command that behaves differently in two executions, or that always halts the node."""
 
     effect: str
-    """What differs: "result", "event", "state" or "exception". "raises" means that the command halts every node."""
+    """The kind of difference: "result", "event", "state" or "exception".
+
+    The value is "raises" if the command halts every node instead.
+    """
     number: int
     """The command's position in the sequence, counting from 1."""
     command: bytes
     batch: int
-    """Number of commands, starting with this one, that may have caused the difference."""
+    """Number of consecutive commands, starting with `command`, that may have caused the difference."""
     detail: str
-    """The two different outcomes."""
+    """A description of the outcomes that differ."""
     cause: str = ""
-    """The key in `CAUSES` that explains the difference. Empty if no single condition does, or if every run raises."""
+    """The key in `CAUSES` that explains the difference.
+
+    The string is empty if no single condition explains the difference, or if every execution raises an exception.
+    """
     keys: tuple[bytes, ...] = ()
     """The parts of the state that differ, if the state machine has `digests`."""
 
@@ -67,7 +76,10 @@ class ApplicationVerdict(msgspec.Struct, frozen=True, kw_only=True):
     raised: dict[str, int]
     """Number of commands that raised an exception, by exception type name."""
     changed_state: bool
-    """Whether any command has changed the state. If not, the check proves nothing."""
+    """Whether any command changed the state.
+
+    If the state never changed, the check is inconclusive.
+    """
     finding: ApplicationFinding | None = None
     warnings: tuple[str, ...] = ()
     """Performance warnings about plain fields of a typed class that have grown large."""
@@ -143,7 +155,7 @@ def _keys_in(value: Any) -> Iterator[bytes]:
 
 
 def _enough(commands: list[bytes], make: Callable[[Random], bytes] | None, count: int, random: Random) -> list[bytes]:
-    """Add commands until there are `count`."""
+    """Pad `commands` to length `count` with generated and corrupted commands."""
     while len(commands) < count:
         whole = make is not None and (len(commands) < WHOLE or random.random() >= DAMAGED)
         commands.append(make(random) if make is not None and whole else _damaged(commands, random))
@@ -161,7 +173,11 @@ def _damaged(commands: Sequence[bytes], random: Random) -> bytes:
 
 
 def _in_batches(commands: Sequence[bytes], random: Random) -> list[list[bytes]]:
-    """Split commands into batches: one command each in the first half, to pinpoint failures, then random sizes."""
+    """Split commands into batches.
+
+    In the first half, each command gets its own batch so that failures are easy to locate. The remaining batches have
+    random sizes.
+    """
     place = len(commands) // 2
     batches = [[command] for command in commands[:place]]
     while place < len(commands):
@@ -196,7 +212,7 @@ def _last_apart(batches: Sequence[list[bytes]]) -> list[list[bytes]]:
 
 
 def _cause(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace) -> str:
-    """Change one condition at a time, and return the first one that makes a difference alone, or ""."""
+    """Return the first condition that causes a difference on its own, or an empty string if there is none."""
     for cause in CAUSES:
         for variant in VARIANTS:
             if _first_divergence(usual, laboratory.execute(batches, (cause,), variant)) is not None:
@@ -207,7 +223,11 @@ def _cause(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace)
 def _show(
     laboratory: Laboratory, batches: Sequence[list[bytes]], variant: int, cause: str
 ) -> ApplicationFinding | None:
-    """Reproduce a difference, narrowing it to one command if possible. Return None if it does not recur."""
+    """Reproduce a difference, narrowing it down to one command if possible.
+
+    Returns:
+        The finding, or None if the difference does not recur.
+    """
     for tried in (_last_apart(batches), batches):
         usual, other = laboratory.execute(tried), laboratory.execute(tried, CAUSES, variant)
         place = _first_divergence(usual, other)

@@ -44,10 +44,10 @@ INTERRUPTED, RESTARTED = 0.3, 0.02
 
 
 class Laboratory:
-    """Processes that run a state machine, one for each hash seed and locale."""
+    """Runs a state machine in subprocesses, with one process for each combination of hash seed and locale."""
 
     def __init__(self, application: str, arguments: EncodedArguments, callers: list[bytes]) -> None:
-        """`callers` holds the client key for each command, independently of batch boundaries."""
+        """Prepare to run an application, where `callers` holds the client's public key for each command."""
         require_posix("the determinism check")
         self._callers = callers
         self._arguments = arguments
@@ -64,9 +64,10 @@ class Laboratory:
                 os.killpg(process.pid, signal.SIGKILL)
 
     def execute(self, batches: Sequence[list[bytes]], changed: Collection[str] = (), variant: int = 1) -> Trace:
-        """Execute batches with the named conditions changed; each variant changes them in its own way.
+        """Execute batches with the conditions in `changed` altered.
 
-        With restarts, the trace combines several runs.
+        `variant` selects the altered values. If restarts are enabled, the trace combines the results from several
+        processes.
         """
         whole, state, config = Trace(), None, first_config()
         for begin, end in pairwise((0, *_restarts(len(batches), variant, changed), len(batches))):
@@ -102,11 +103,14 @@ class Laboratory:
         if process is None:
             process = self._processes[hash_seed, in_utf8] = _start(hash_seed, in_utf8=in_utf8)
         if process.stdin is None or process.stdout is None:
-            raise ValueError("the process has no pipes")
+            raise ValueError(f"subprocess {process.pid} was started without stdin and stdout pipes")
         write_message(process.stdin, msgspec.msgpack.encode(run))
         answer = read_message(process.stdout)
         if not answer:
-            raise ApplicationError(f"{self._application} terminated its process while executing commands")
+            raise ApplicationError(
+                f"{self._application} terminated its process while executing commands: "
+                "check for calls to exit and for crashes in native code"
+            )
         return msgspec.msgpack.decode(answer, type=Trace)
 
 
@@ -123,7 +127,7 @@ def _start(hash_seed: int, *, in_utf8: bool) -> subprocess.Popen[bytes]:
 
 
 def _restarts(batches: int, variant: int, changed: Collection[str]) -> list[int]:
-    """Choose the batch counts after which to restart. The first restart always follows the first batch."""
+    """Choose the batches after which to restart, always including the first batch if restarts are enabled."""
     random = Random(variant)
     drawn = [random.random() for _ in range(batches)]
     places = [place for place, share in enumerate(drawn, 1) if share < RESTARTED or place == 1]
@@ -131,7 +135,7 @@ def _restarts(batches: int, variant: int, changed: Collection[str]) -> list[int]
 
 
 def _interruptions(begin: int, end: int, variant: int, changed: Collection[str]) -> dict[int, Interruption]:
-    """Choose the interruptions, keyed by batch index within the run. The choice is independent of restarts."""
+    """Choose the batches after which to take or restore a snapshot, keyed by their offset from `begin`."""
     kinds: dict[int, Interruption] = {}
     for place in range(begin, end) if "snapshot" in changed else ():
         drawn = Random(f"{variant} {place}").random()

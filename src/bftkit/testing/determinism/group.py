@@ -1,4 +1,7 @@
-"""A synthetic group for the application to govern: requests complete immediately, and members equivocate in turn."""
+"""A synthetic group for the application to govern during a determinism check.
+
+Reconfiguration requests complete immediately, and the members are reported for equivocation in rotation.
+"""
 
 from collections.abc import Sequence
 
@@ -15,11 +18,11 @@ EVIDENCE_EVERY = 16
 """Number of blocks between two reports of equivocation."""
 
 EXPIRY_INTERVAL = 3
-"""Requests expire at heights that are multiples of this number."""
+"""Interval between the heights at which reconfiguration requests expire instead of succeeding."""
 
 
 def first_config() -> EpochConfig:
-    """Return the initial configuration. It has seven members, so that three can be removed."""
+    """Return an initial configuration with seven members, so that the application can remove up to three."""
     keys = (SigningKey(bytes([index + 1]) * 32).public_key for index in range(7))
     members = tuple(Member(f"n{index}", key) for index, key in enumerate(keys))
     return EpochConfig("check", 0, 0, "pbft", "", FaultModel.BYZANTINE, b"", members, Limits(), governed=Governed())

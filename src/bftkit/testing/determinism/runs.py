@@ -37,11 +37,11 @@ _LENGTH_BYTES = 4
 _FIRST_BLOCK_MS = 1_700_000_000_000
 
 Interruption = Literal["snapshot", "restore"]
-"""Take a snapshot without using it, or restore it into a new object of the same class."""
+"""An action between two batches, which either takes a snapshot or also restores it into a new instance."""
 
 
 class ApplicationRun(msgspec.Struct, kw_only=True):
-    """The batches and conditions of one run."""
+    """The batches and conditions for one execution of the application."""
 
     application: str
     """The class of the state machine, as "package.module:Class"."""
@@ -59,7 +59,7 @@ class ApplicationRun(msgspec.Struct, kw_only=True):
     callers: list[bytes]
     """The client's public key for each command, across all batches."""
     interruptions: dict[int, Interruption] = {}
-    """Interruptions after some batches, by the index of the batch."""
+    """The snapshot or restore to perform after a batch, keyed by batch index."""
     now: float
     """The Unix timestamp at which the wall clock is frozen during the run."""
     time_zone: str = "UTC"
@@ -83,13 +83,13 @@ class BatchResult(msgspec.Struct, frozen=True):
 
 
 class Trace(msgspec.Struct):
-    """The results of one run."""
+    """The results of executing an `ApplicationRun`."""
 
     start: BatchResult | None = None
     """The state before the first batch, or None if the genesis raised an exception."""
     steps: list[BatchResult] = []
     state: bytes = b""
-    """The snapshot at the end; empty after an exception."""
+    """The final snapshot, or empty bytes if an exception ended the execution."""
     config: EpochConfig | None = None
     """The group's configuration at the end of the run."""
     digests: dict[bytes, bytes] | None = None
@@ -99,7 +99,7 @@ class Trace(msgspec.Struct):
 
 
 def execute_run(run: ApplicationRun) -> Trace:
-    """Execute a run in this process."""
+    """Execute the batches of an `ApplicationRun` in this process and return the trace."""
     trace = Trace()
     machine, config, requests = _make(run.application, trace), run.config, run.requests
     try:
@@ -146,7 +146,10 @@ def _digest(machine: StateMachine, height: int) -> bytes:
 def _block(
     height: int, commands: list[bytes], callers: Iterator[bytes], version: int, group: GroupView
 ) -> CommittedBatch:
-    """Build the block for a height, identically in every run. Block time accelerates so that distant timers fire."""
+    """Build a deterministic block for `height`.
+
+    Block time accelerates with the height, so that timers in the distant future also fire.
+    """
     time_ms, parent = _FIRST_BLOCK_MS + 100 * height**3, sha256(b"%d" % height).digest()
     names = group.config.names() if group.config is not None else ("",)
     origin = names[height % len(names)]
@@ -172,7 +175,7 @@ def _make(application: str, trace: Trace) -> StateMachine:
 
 
 def _query(machine: Any, source: random.Random) -> None:
-    """Execute a random query, if the state machine can make one."""
+    """Execute a random query if the state machine defines `make_query`."""
     if hasattr(machine, "make_query"):
         with suppress(Exception):  # a query may legitimately raise
             machine.query(machine.make_query(source))
@@ -181,7 +184,7 @@ def _query(machine: Any, source: random.Random) -> None:
 def _interrupted(
     machine: StateMachine, run: ApplicationRun, interruption: Interruption | None, trace: Trace
 ) -> StateMachine:
-    """Apply an interruption, and return the state machine to continue with: the original or a restored copy."""
+    """Take a snapshot if requested, and return either the original state machine or a restored copy."""
     if interruption is None:
         return machine
     state = machine.snapshot()
@@ -193,7 +196,7 @@ def _interrupted(
 
 
 def read_message(stream: IO[bytes]) -> bytes:
-    """Read a message with a four-byte length prefix. Return empty bytes at the end of the stream."""
+    """Read a message with a four-byte length prefix, or return empty bytes at the end of the stream."""
     return stream.read(int.from_bytes(stream.read(_LENGTH_BYTES), "big"))
 
 
@@ -214,7 +217,7 @@ def _time_machine() -> ModuleType:
 
 
 def _execute_in_child(run: ApplicationRun, clocks: ModuleType, answers: IO[bytes]) -> None:
-    """Execute a run in a forked process, and write its trace."""
+    """Execute an `ApplicationRun` in the forked child and write the trace to `answers`."""
     os.environ["TZ"] = run.time_zone
     time.tzset()
     random.seed(run.random_seed)
@@ -224,7 +227,7 @@ def _execute_in_child(run: ApplicationRun, clocks: ModuleType, answers: IO[bytes
 
 
 def main() -> int:
-    """Execute the runs from standard input one after the other, and return an exit code."""
+    """Execute each `ApplicationRun` from standard input, and return the exit code."""
     # Redirect what a state machine prints to standard error: standard output carries the answers.
     answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)

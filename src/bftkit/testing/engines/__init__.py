@@ -1,1 +1,4 @@
-"""Run groups of bare engines in one process, without replicas, disks or a network. Start with `group.py`."""
+"""Run groups of bare engines in one process, without replicas, disks or a network.
+
+Start with `group.py`.
+"""

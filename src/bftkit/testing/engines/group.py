@@ -1,4 +1,4 @@
-"""A group of bare engines: deterministic from a seed, and fast, without replicas, disks or encoded messages.
+"""A fast, deterministic test harness that runs a group of engines without replicas, disks or a network.
 
 `EngineGroup` does what replicas do for engines: it signs and verifies messages, makes records durable and executes
 batches instantly, creates checkpoints, delivers batch bodies and decided positions, and checks the safety rules at each
@@ -57,7 +57,7 @@ from bftkit.testing.engines.signing import GroupSigning
 __all__ = ["START", "Deliverable", "EngineGroup", "GroupSettings", "Instance", "OnStep", "Rewrite"]
 
 Deliverable = Callable[[int, int, Any], bool]
-"""Takes the sending instance, the receiving instance and a payload; returns whether to deliver the payload.
+"""A predicate that decides whether to deliver a payload, given the sender, the receiver and the payload.
 
 The payload is an engine message, a `FetchBatches` or `ForwardBatches` for batch bodies, a `CommitEntry` for decided
 positions, or a `CheckpointCertificate` for stable checkpoints.
@@ -73,7 +73,7 @@ _ANY_LIFE = -1
 
 
 def _reencoded(decoder: msgspec.msgpack.Decoder[Any], value: Any) -> Any:
-    """Encode and decode a value. Return None if the decoder does not accept its type."""
+    """Return a value after an encoding round trip, or None if the decoder rejects it."""
     try:
         return decoder.decode(canonical(value))
     except msgspec.ValidationError:
@@ -124,15 +124,15 @@ class EngineGroup:
         self.delay_ms: tuple[int, int] = (1, 1)
         """Minimum and maximum network delay."""
         self.deliverable: Deliverable | None = None
-        """Filters transmissions between instances at send time. None delivers everything."""
+        """A filter applied to each transmission at send time, or None to deliver everything."""
         self.on_step: OnStep | None = None
         """Called after each step, once its outputs have been performed or a crash has interrupted them."""
         self.on_commit: Callable[[Instance, CommitEntry], None] | None = None
-        """Called for each position that an engine decides, just before it is appended to the log."""
+        """Called just before each decided position is appended to an instance's log."""
         self.traced: bool = self.settings.traced
         self.trace: list[str] = []
         self.names: dict[bytes, str] = {}
-        """Names of batches in traces."""
+        """The name that traces show for each batch, keyed by digest."""
         self.accused: list[tuple[Instance, ReportEquivocation]] = []
         self.reads: list[tuple[Instance, ReadIndexReady]] = []
         self.watch: EngineInvariants | None = load_invariants(spec.name, members) if self.settings.invariants else None
@@ -159,7 +159,9 @@ class EngineGroup:
         self._performers: dict[type, Handler] = self._make_performers()
 
     def make_context(self, number: int, identity: ReplicaIndex) -> EngineContext:
-        """Create an instance's context. Subclasses may override this method.
+        """Create an instance's context.
+
+        Subclasses may override this method.
 
         Args:
             number: Index of the instance.
@@ -192,7 +194,7 @@ class EngineGroup:
     # --- Time ---
 
     def _after(self, delay: int, handler: Handler, instance: Instance, argument: Any = None) -> None:
-        """Schedule an event for an instance. The event is cancelled if the instance crashes."""
+        """Schedule an event that is cancelled if its instance crashes."""
         self._planned += 1
         heapq.heappush(self._events, (self.now + delay, self._planned, handler, instance, instance.life, argument))
 
@@ -580,14 +582,14 @@ class EngineGroup:
     # --- Decisions ---
 
     def _check_commit(self, instance: Instance, output: Commit) -> CommitEntry | None:
-        """Validate a commit. Return its log entry, or None if the position is already in the log."""
+        """Validate a commit and return its log entry, or None if the position is already in the log."""
         position = output.position
         if position <= len(instance.log):
             if instance.log[position - 1].refs != output.refs:
                 raise Violation(f"{instance.name} decides position {position} twice, with different batches")
             return None
         if position != len(instance.log) + 1:
-            raise Violation(f"{instance.name} commits position {position} after {len(instance.log)}")
+            raise Violation(f"{instance.name} commits position {position} after {len(instance.log)}, leaving a gap")
         entry = CommitEntry(position, output.refs, output.proof)
         problem = self._proof_problem(instance, entry)
         if problem is not None:
@@ -608,7 +610,9 @@ class EngineGroup:
                 )
         elif first != entry.refs:
             mine, theirs = describe_batches(entry.refs, self.names), describe_batches(first, self.names)
-            raise Violation(f"{instance.name} decides {mine} at position {entry.position}, another instance {theirs}")
+            raise Violation(
+                f"{instance.name} decides {mine} at position {entry.position}, but another instance decided {theirs}"
+            )
 
     def _proof_problem(self, instance: Instance, entry: CommitEntry) -> str | None:
         problem = self.spec.commit_problem(instance.context, entry)
@@ -703,7 +707,7 @@ class EngineGroup:
             self._after(FETCH_AGAIN_MS, self._try_fetch, instance, (from_all, True))
 
     def _forward(self, instance: Instance, output: ForwardBatches) -> None:
-        """Offer batch bodies to a member, which fetches those that it lacks and has not seen decided."""
+        """Offer batch bodies to a member, which then fetches any undecided batches that it lacks."""
         for receiver in self.of_identity[output.to]:
             if receiver is not instance and self._passes(instance, receiver, output) and not self._is_lost():
                 self.after_any_life(self._delay(), self._offered, receiver, (instance, output))
@@ -723,7 +727,7 @@ class EngineGroup:
             self.add_bodies(instance, new)
 
     def _find(self, instance: Instance, output: FetchBatches, refs: tuple[BatchRef, ...]) -> tuple[BatchRef, ...]:
-        """Return the bodies stored locally, or at a source that is reachable in both directions."""
+        """Return the requested batches that are available locally or from a reachable source."""
         found = {ref.digest: ref for ref in refs if instance.bodies.get(ref.digest) == ref}
         for source in output.sources:
             for one in self.of_identity[source]:

@@ -23,7 +23,7 @@ NEVER = -1
 """Value of `crash_after` when no crash is scheduled."""
 
 Rewrite = Callable[[int, Any], Any]
-"""Returns what a Byzantine member sends to an instance in place of a message, or None for nothing.
+"""A function that returns a Byzantine member's replacement for an outgoing message, or None to drop the message.
 
 The replacement needs a valid signature, from `EngineGroup.sign`.
 """
@@ -42,11 +42,14 @@ class Instance:
         self.identity: ReplicaIndex = identity
         self.context: EngineContext = context
         self.honest: bool = honest
-        """Whether the instance follows the protocol and has no twin. Only honest instances must agree."""
+        """Whether the instance follows the protocol and has no twin.
+
+        Only honest instances must agree.
+        """
         self.engine: Any = None
         self.alive: bool = True
         self.life: int = 0
-        """The incarnation number: how many times the instance has crashed."""
+        """Number of times that the instance has crashed."""
         self.crash_after: int = NEVER
         """Number of outputs to perform before the instance crashes."""
         self.timers: dict[str, int] = {}
@@ -62,7 +65,7 @@ class Instance:
         self.bodies: dict[bytes, BatchRef] = {}
         self.log: list[CommitEntry] = []
         self.decided: dict[bytes, int] = {}
-        """For each batch in the log, its position."""
+        """The log position of each decided batch, keyed by digest."""
         self.height: int = 0
         self.log_root: bytes = ZERO_DIGEST
         self.guard: SigningGuard = SigningGuard(self.spec.signing)
@@ -79,22 +82,27 @@ class Instance:
 
 
 class GroupSettings(msgspec.Struct, frozen=True):
-    """Settings of a group, fixed before it is created."""
+    """Immutable settings for an `EngineGroup`."""
 
     options: Any = None
-    """An instance of the engine's `options_type`; None for the defaults."""
+    """An instance of the engine's `options_type`, or None for the defaults."""
     interval: int = 4
     """Checkpoint interval, in positions."""
     leaders: LeaderSchedule | None = None
-    """The leader of each view; None for round robin."""
+    """The leader of each view, or None for round robin."""
     exchange_ms: int | None = 400
-    """Interval at which instances catch up from reachable peers. None disables periodic catch-up."""
+    """Interval at which instances catch up from reachable peers.
+
+    None disables periodic catch-up.
+    """
     begin_ms: int = 0
     """Time on the virtual clock when the group starts."""
     invariants: bool = False
-    """Whether to also check the engine's own invariants; see `bftkit.testing.checks.engine_invariants`."""
+    """Whether to check the engine's own invariants, as described in `bftkit.testing.checks.engine_invariants`."""
     thorough: bool = False
-    """Whether to encode and decode each message and record, and to call `references` and `routing_key` on messages.
+    """Whether to round-trip every message and record through the codec.
+
+    If true, the group also calls `references` and `routing_key` on every message.
     """
     traced: bool = False
     """Whether to write `EngineGroup.trace`."""

@@ -44,18 +44,21 @@ from bftkit.testing.engines.instance import NEVER, Instance
 BEGIN_OF_TRACE = "----"
 
 _HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
-"""Payloads that replicas exchange for their engines. The `lose` command accepts these as well as engine messages."""
+"""Payloads that replicas exchange for their engines.
+
+The `lose` command accepts these as well as engine messages.
+"""
 
 Lie = Callable[[int, EngineGroup], Rewrite]
-"""Creates the behaviour of a Byzantine member, from its number and the group."""
+"""A function that creates a Byzantine behaviour, given the member's index and the group."""
 
 
 class ScenarioError(ValueError):
-    """A line of a scenario is not a valid command, or cannot be executed."""
+    """Raised when a scenario line is invalid or cannot be executed."""
 
 
 class Scenario:
-    """Executes commands, one line each, on a group of engines."""
+    """Executes a scenario script line by line on a group of engines."""
 
     def __init__(
         self,
@@ -78,7 +81,7 @@ class Scenario:
 
     @property
     def group(self) -> EngineGroup:
-        """Return the group of the last `cluster` command."""
+        """Return the group created by the most recent `cluster` command."""
         if self._group is None:
             raise ScenarioError("a scenario must begin with the command `cluster`")
         return self._group
@@ -90,13 +93,17 @@ class Scenario:
         return trace
 
     def execute(self, line: str) -> None:
-        """Execute one line. Raises ScenarioError if it is not a valid command; ignores comments and empty lines."""
+        """Execute one scenario line, ignoring comments and empty lines.
+
+        Raises:
+            ScenarioError: If the line is not a valid command.
+        """
         if not line.strip() or line.startswith("#"):
             return
         word, *words = line.split()
         command = _COMMANDS.get(word)
         if command is None:
-            raise ScenarioError(f"no such command: {line}")
+            raise ScenarioError(f"no such command: {line}; use one of {', '.join(_COMMANDS)}")
         form, pattern, execute = command
         found = re.fullmatch(pattern, " ".join(words))
         if found is None:
@@ -107,7 +114,11 @@ class Scenario:
             raise ScenarioError(f"{line}: {error}") from error
 
     def _instances(self, words: str | None) -> list[int]:
-        """Parse a space-separated list of instances. Raises ScenarioError if an instance does not exist."""
+        """Parse a space-separated list of instances.
+
+        Raises:
+            ScenarioError: If an instance does not exist.
+        """
         group = self.group
         numbers: list[int] = []
         for word in (words or "").split():
@@ -236,7 +247,7 @@ class Scenario:
 
 def _below(bound: int, word: str) -> int:
     if int(word) >= bound:
-        raise ScenarioError(f"{word} is out of range: expected 0 to {bound - 1}")
+        raise ScenarioError(f"member {word} is out of range: expected 0 to {bound - 1}")
     return int(word)
 
 
@@ -246,7 +257,10 @@ def all_decided(instances: Sequence[Instance]) -> bool:
 
 
 _OWN_SETTINGS = {"seed": 0, "interval": 4, "twins": 0}
-"""Settings of `cluster` that belong to the group, with their defaults; all others are options of the engine."""
+"""Defaults for the group-level settings of the `cluster` command.
+
+Any other setting is passed to the engine as an option.
+"""
 
 _MEMBER, _NUMBER = r"(\d+|leader)", r"(\d+)"
 _MEMBERS = r"((?:\d+|leader)(?: (?:\d+|leader))*)"
@@ -283,7 +297,11 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
 
 
 def replay_scenario(text: str, spec: EngineSpec, lies: Mapping[str, Lie] | None = None) -> str:
-    """Run a scenario, and return its text with updated traces. Raises ScenarioError if a line cannot be executed."""
+    """Run a scenario and return its text with updated traces.
+
+    Raises:
+        ScenarioError: If a line cannot be executed.
+    """
     scenario = Scenario(spec, lies)
     out: list[str] = []
     in_trace = False

@@ -1,4 +1,4 @@
-"""Simulated, unforgeable signatures for an `EngineGroup`, subject to each instance's signing guard."""
+"""Simulated, unforgeable signatures for an `EngineGroup`, subject to each instance's double-signing guard."""
 
 from typing import Any
 
@@ -24,9 +24,10 @@ class GroupSigning:
         self._keys = [member.public_key for member in membership.members]
 
     def admit(self, instance: Instance, message: SignedMessage) -> bool:
-        """Return whether an instance's signing guard allows it to sign a message.
+        """Return whether the double-signing guard allows an instance to sign a message.
 
-        Raises `Violation` if an honest instance requests a forbidden signature.
+        Raises:
+            Violation: If an honest instance requests a forbidden signature.
         """
         statement = message.statement()
         problem = instance.guard.admit(statement)
@@ -47,12 +48,12 @@ class GroupSigning:
         return self._registry.sign(self._keys[identity], statement)
 
     def sign(self, identity: ReplicaIndex, message: Any) -> Any:
-        """Return a message with a member's signature."""
+        """Return a copy of the message signed by member `identity`."""
         signature = self.signature(identity, canonical(message.statement()))
         return msgspec.structs.replace(message, signature=signature)
 
     def is_signed(self, claim: MemberSignature) -> bool:
-        """Return whether a member has signed the statement of a claim."""
+        """Return whether a claimed signature is valid."""
         if not 0 <= claim.signer < len(self._keys):
             return False
         return self._registry.verify(self._keys[claim.signer], canonical(claim.statement), claim.signature)

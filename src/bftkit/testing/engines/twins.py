@@ -42,24 +42,36 @@ class TwinsPlan(msgspec.Struct, frozen=True):
     restarts: bool = False
     """Whether an instance may restart in each view."""
     seed: int | None = None
-    """Shuffle the scenarios with this seed; None for lexicographic order."""
+    """Seed for shuffling the scenarios, or None for lexicographic order."""
     options: Any = None
-    """An instance of the engine's `options_type`; None for its defaults."""
+    """An instance of the engine's `options_type`, or None for its defaults."""
     timing: TwinsTiming = TwinsTiming()
-    """Timing for groups of bare engines. Ignored if `change` is set."""
+    """Timing parameters for the scenarios, used only if `change` is false."""
     change: bool = False
     """Whether to run full replicas and reconfigure the group during the scenario."""
 
     def space(self) -> ScenarioSpace:
-        """Return all scenarios of the plan. Raises ValueError if there are none."""
+        """Return the plan's scenario space.
+
+        Raises:
+            ValueError: If the plan's parameters do not describe any valid scenario.
+        """
         return _space(self.members, self.twins, self.views, self.losses, self.aimed, self.restarts)
 
     def spec(self) -> EngineSpec:
-        """Return the engine. Raises EngineError if it is not installed."""
+        """Return the engine's specification.
+
+        Raises:
+            EngineError: If the engine is not installed.
+        """
         return load_engine(self.engine) if isinstance(self.engine, str) else self.engine
 
     def problem(self) -> str | None:
-        """Return why the plan cannot be run, or None. Raises EngineError if the engine is not installed."""
+        """Return why the plan cannot be run, or None.
+
+        Raises:
+            EngineError: If the engine is not installed.
+        """
         spec = self.spec()
         if self.members < spec.min_members:
             return f"{spec.name} needs at least {spec.min_members} members, not {self.members}"

@@ -30,7 +30,7 @@ LOAD = Profile(clients=2, envelopes=12, think_ms=60, checkpoint_interval=2, snap
 """Client load during the reconfiguration."""
 
 ASKED_US = 60_000
-"""When the operators request the reconfiguration. All members are connected by then."""
+"""Virtual time at which the operators request the reconfiguration, late enough for all members to be connected."""
 
 SLICE_US = 40_000
 """How long a leader's messages are delivered, measured from the first message in its view."""
@@ -39,7 +39,7 @@ WAIT_US = 900_000
 """Timeout after which the next view begins even without a message, since members may have left the epoch."""
 
 TIMEOUT_US = 4_000_000
-"""Timeout for all members to prepare for the next epoch, and separately for the scenario to finish."""
+"""Timeout that applies to preparing the next epoch, and again to running the scenario."""
 
 BOUND_US = 30_000_000
 """How long all members may take to enter the next epoch after the network has healed."""
@@ -63,19 +63,19 @@ class DividedWorld(World):
         for node in self.nodes:
             node.first.context = msgspec.structs.replace(node.first.context, leaders=self.leaders)
         self.ready: list[tuple[int, int, Any]] = []
-        """Ready votes held back until the scenario begins: sender, receiver and message."""
+        """Ready votes held back until the scenario begins, as `(sender, receiver, message)` tuples."""
         self.entered_at: dict[int, int] = {}
         """The start time of each scenario view, in virtual microseconds."""
 
     def begin(self) -> None:
-        """Start the scenario with the next view whose leader no engine has requested yet."""
+        """Start the scenario at the first view for which no engine has looked up the leader yet."""
         self.leaders.first = max(node.replica.engine.view for node in self.nodes) + self.ahead
         for sender, receiver, message in self.ready:
             self.network.send(sender, receiver, message)
 
     @property
     def ahead(self) -> int:
-        """Return the distance to the first view whose leader no engine has requested yet."""
+        """Return how many views to skip to reach a view for which no engine has looked up the leader yet."""
         return 1 + LOOKING_AHEAD * self.settings.spec.view_for_each_position
 
     def send(self, sender: int, receiver: int, message: Any) -> None:
@@ -102,7 +102,7 @@ class DividedWorld(World):
         return self._heard(sender, receiver, message, view - first)
 
     def _heard(self, sender: SimulatedNode, receiver: int, message: Any, place: int) -> bool:
-        """Return whether a message in a view of the scenario is delivered: within one block, until the view ends."""
+        """Return whether the scenario view at index `place` allows a message to be delivered."""
         now = self.events.now_us
         self._enter(place)
         if place >= len(self.scenario.views):
@@ -131,7 +131,10 @@ class DividedWorld(World):
 
 
 def run_change_case(spec: EngineSpec, scenario: TwinsScenario, *, options: Any = None) -> TwinsCase:
-    """Run one scenario. Restarted members, twins included, keep what was on their disk."""
+    """Run one Twins scenario during a reconfiguration.
+
+    All members, including twins, keep their disk contents when they restart.
+    """
     world = DividedWorld(spec, scenario, options)
     problem: str | None = None
     try:
@@ -149,7 +152,7 @@ def _play(world: DividedWorld) -> None:
     world.start()
     events.after(ASKED_US, world.operators.request, genesis, change)
     if not events.run(TIMEOUT_US, lambda: all(node.alive and node.replica.changes.open for node in honest)):
-        raise Violation("not all honest members prepare for the next epoch")
+        raise Violation(f"not all honest members prepared for the next epoch within {TIMEOUT_US // 1_000} ms")
     world.begin()
     events.run(events.now_us + TIMEOUT_US, lambda: len(world.entered_at) > len(world.scenario.views))
     # From here on every message is delivered, and no view of the scenario restarts a member.

@@ -40,18 +40,18 @@ class TwinsTiming(msgspec.Struct, frozen=True):
     wait_ms: int = 600
     """How long the other members wait for the leader, measured from the first message in the view."""
     timeout_ms: int = 30_000
-    """The scenario ends early if a view lasts longer than this timeout."""
+    """Maximum duration of a view before the scenario ends early."""
     bound_ms: int = 60_000
     """How long it may take to decide everything after the network has healed."""
     seed: int = 0
-    """Seed of the message delays."""
+    """Seed for the random message delays."""
 
 
 class TwinsCase(msgspec.Struct, frozen=True):
     """The outcome of one scenario."""
 
     problem: str | None
-    """The broken rule, or None."""
+    """A description of the violation, or None if the scenario passed."""
     views: int
     """Number of scenario views that were reached."""
     events: int
@@ -70,7 +70,10 @@ def run_twins_case(
     timing: TwinsTiming | None = None,
     traced: bool = False,
 ) -> TwinsCase:
-    """Run one scenario. An exception of the engine counts as a violation, because `step` must never raise."""
+    """Run one Twins scenario on bare engines.
+
+    An exception from the engine counts as a violation, because `step` must never raise.
+    """
     spec = load_engine(engine) if isinstance(engine, str) else engine
     play = _Play(spec, scenario, options, timing or TwinsTiming(), traced=traced)
     problem: str | None = None
@@ -102,7 +105,7 @@ class ScenarioLeaders:
 
 
 _VIEWS = ("view", "term", "round")
-"""Names of the field that holds the view in the messages of different protocols."""
+"""Field names that different protocols use for a message's view number."""
 
 
 def named_view(what: Any) -> int | None:
@@ -128,7 +131,7 @@ class _Play:
             instance.name = instance_name(scenario, instance.number)
         begin = spec.build(self.group.instances[0].context, self.group.genesis, START, ())
         self._first = leaders.first = begin.status().view
-        """The first view of the engine: terms, views and rounds may start from 0 or from 1."""
+        """The engine's initial view number, which is 0 or 1 depending on the protocol."""
         self.group.delay_ms = timing.delay_ms
         self.group.deliverable = self._passes
         self.frontier = -1
@@ -143,7 +146,11 @@ class _Play:
         """Digests of all batches that were submitted."""
 
     def play(self) -> None:
-        """Run all views, heal the network, and wait for the decisions. Raises `Violation` if a rule is broken."""
+        """Run all views, heal the network, and wait until every batch is decided.
+
+        Raises:
+            Violation: If an engine violates safety or fails to make progress.
+        """
         group, timing = self.group, self._timing
         group.start()
         if self.frontier < 0:
@@ -165,9 +172,9 @@ class _Play:
     # -- what passes ------------------------------------------------------------------------------
 
     def _passes(self, sender: int, receiver: int, what: Any) -> bool:
-        """Return whether something is delivered.
+        """Return whether the scenario allows a payload to be delivered.
 
-        Twins never receive each other's messages: no member connects to itself.
+        Twins never receive each other's messages, because a member does not connect to itself.
         """
         view = self._view_of(what)
         if view is None:
@@ -215,14 +222,17 @@ class _Play:
         self.group.after_any_life(delay, lambda *_: action(view), self.group.instances[0])
 
     def _begin(self, view: int) -> None:
-        """Submit two batches, in opposite order to the second instances of twins: this makes twins equivocate."""
+        """Submit two batches at the start of a view.
+
+        The two instances of a twin receive the batches in opposite orders, which makes the member equivocate.
+        """
         first, second = self._batch(f"a{view}"), self._batch(f"b{view}")
         for instance in self.group.instances:
             is_second = instance.number >= self._scenario.members
             self.group.add_bodies(instance, (second, first) if is_second else (first, second))
 
     def _end(self, view: int) -> None:
-        """End a view: drop the leader's messages, restart an instance if planned, and submit a batch to all."""
+        """End a view by silencing its leader, performing any planned restart, and submitting a new batch."""
         if self._ended[view] or self._whole:
             return
         self._ended[view] = True
@@ -235,7 +245,10 @@ class _Play:
     # -- batches ----------------------------------------------------------------------------------
 
     def _batch(self, name: str) -> BatchRef:
-        """Create a batch. All have the same origin, so that each engine orders them as they arrive."""
+        """Create a batch for the scenario.
+
+        All batches have the same origin, so that engines order them by arrival.
+        """
         ref = self.group.batch(name, self._scenario.members - 1)
         self._batches.append(ref.digest)
         return ref

@@ -18,35 +18,51 @@ from bftkit.core.ids import ReplicaIndex
 VOTES, PROPOSALS, VIEW_CHANGES = "votes", "proposals", "view changes"
 
 LOSSES = ("", VOTES, PROPOSALS, VIEW_CHANGES)
-"""The message kinds that a view may drop. The empty string drops nothing."""
+"""The message kinds that a view may drop, where the empty string means no loss."""
 
 MAX_HONEST = 6
-"""Maximum number of honest members. It is small because enumeration computes all their permutations."""
+"""Maximum number of honest members in a scenario.
+
+The limit is low because enumerating the scenarios computes every permutation of these members.
+"""
 
 _SHUFFLE_ROUNDS = 4
 
 
 class View(msgspec.Struct, frozen=True):
-    """One view of a scenario: its leader, and its faults."""
+    """The leader and the faults for one view of a Twins scenario."""
 
     leader: ReplicaIndex
     blocks: tuple[int, ...]
-    """For each instance, the number of its block; messages are delivered within a block only."""
+    """The side of the network partition that each instance is on.
+
+    Messages are delivered only between instances on the same side.
+    """
     lost: str = ""
     """The kind of messages that are lost, from `LOSSES`."""
     at: int | None = None
     """The instance at which the `lost` messages are dropped, or None for all instances."""
     restart: int | None = None
-    """An instance that crashes and restarts in the middle of the view; a twin restarts without its state."""
+    """The instance that crashes and restarts during the view, if any.
+
+    If the instance is a twin, it restarts without its state.
+    """
 
     def delivers(self, sender: int, receiver: int, kind: str, *, has_ended: bool) -> bool:
-        """Return whether a message is delivered. Once the view has ended, view changes reach every instance."""
+        """Return whether a message is delivered.
+
+        Once the view has ended, view changes reach every instance.
+        """
         is_lost = kind == self.lost and self.at in (None, receiver)
         return (has_ended and kind == VIEW_CHANGES) or (not is_lost and self.blocks[sender] == self.blocks[receiver])
 
 
 class TwinsScenario(msgspec.Struct, frozen=True):
-    """The views of one scenario. Raises ValueError if they are inconsistent."""
+    """A Twins scenario, given as a sequence of views.
+
+    Raises:
+        ValueError: If the group size or any view is invalid.
+    """
 
     members: int
     twins: int
@@ -54,20 +70,34 @@ class TwinsScenario(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.members < 1 or not 0 <= self.twins <= self.members:
-            raise ValueError(f"{self.members} members with {self.twins} twins are not a valid group")
+            raise ValueError(
+                f"{self.members} members with {self.twins} twins are not a valid group: "
+                "use at least one member and at most one twin per member"
+            )
         for number, view in enumerate(self.views):
             if not 0 <= view.leader < self.members:
-                raise ValueError(f"view {number} has the leader {view.leader}, who is not a member")
+                raise ValueError(
+                    f"view {number} has the leader {view.leader}, who is not a member: use 0 to {self.members - 1}"
+                )
             if len(view.blocks) != self.instances:
                 raise ValueError(
-                    f"view {number} has {len(view.blocks)} entries in `blocks` for {self.instances} instances"
+                    f"view {number} has {len(view.blocks)} entries in `blocks` for {self.instances} instances: "
+                    "give one entry per instance"
                 )
             if view.lost not in LOSSES:
-                raise ValueError(f"view {number} loses {view.lost!r}, which is not a kind of message")
+                raise ValueError(
+                    f"view {number} loses {view.lost!r}, which is not a kind of message: use one of {LOSSES}"
+                )
             if any(one is not None and not 0 <= one < self.instances for one in (view.at, view.restart)):
-                raise ValueError(f"view {number} names an instance that does not exist")
+                raise ValueError(
+                    f"view {number} names an instance that does not exist (at={view.at}, restart={view.restart}): "
+                    f"use 0 to {self.instances - 1}"
+                )
             if view.at is not None and not view.lost:
-                raise ValueError(f"view {number} names an instance that loses messages, but no kind of message")
+                raise ValueError(
+                    f"view {number} names an instance that loses messages, but no kind of message: "
+                    f"set `lost`, or remove at={view.at}"
+                )
 
     @property
     def instances(self) -> int:
@@ -76,11 +106,11 @@ class TwinsScenario(msgspec.Struct, frozen=True):
 
     @property
     def identity(self) -> tuple[ReplicaIndex, ...]:
-        """Return for each instance the member whose key it uses."""
+        """Return the member index of each instance."""
         return (*range(self.members), *range(self.twins))
 
     def is_twin(self, instance: int) -> bool:
-        """Return whether an instance shares its key with another one."""
+        """Return whether an instance shares its key with another instance."""
         return instance < self.twins or instance >= self.members
 
 
@@ -91,15 +121,15 @@ class _Branches(NamedTuple):
     """The possible next views of a canonical scenario."""
 
     choices: list[int]
-    """View indices in ascending order: the smallest of each orbit under the remaining permutations."""
+    """The smallest view index in each orbit under the remaining permutations, in ascending order."""
     totals: list[int]
-    """Cumulative counts: how many scenarios continue with this choice or an earlier one."""
+    """Cumulative number of scenarios up to and including each choice."""
     left: list[tuple[int, ...]]
     """For each choice, the permutations that leave it unchanged."""
 
 
 class ScenarioSpace:
-    """All scenarios with a number of views, one for each class under permutations of the honest members.
+    """The set of all scenarios of a given length, up to permutations of the honest members.
 
     A view combines a partition of the instances into at most two blocks, a leader, what may be lost (with `aimed` also
     at one instance), and which instance may restart. In a canonical scenario, each view is the smallest of its orbit
@@ -118,9 +148,13 @@ class ScenarioSpace:
         restarts: bool = False,
     ) -> None:
         if members - twins > MAX_HONEST:
-            raise ValueError(f"at most {MAX_HONEST} honest members are supported")
+            raise ValueError(f"at most {MAX_HONEST} honest members are supported, not {members - twins}")
         if views < 1 or not losses:
-            raise ValueError("a scenario needs at least one view, and `losses` at least one entry")
+            raise ValueError(
+                f"a scenario needs at least one view, not {views}"
+                if views < 1
+                else '`losses` needs at least one entry: pass ("",) for no message loss'
+            )
         self.members = members
         self.twins = twins
         self.views = views
@@ -143,7 +177,7 @@ class ScenarioSpace:
         """The number of scenarios."""
 
     def _permuted(self) -> list[list[int]]:
-        """For each permutation of the honest members, map each view's number to that of its image."""
+        """Return a table for each permutation of the honest members that maps view indices to permuted view indices."""
         numbers = {view: number for number, view in enumerate(self._choices)}
         tables = []
         for moved in permutations(range(self.twins, self.members)):
@@ -171,7 +205,11 @@ class ScenarioSpace:
         return known
 
     def scenario(self, index: int) -> TwinsScenario:
-        """Return the scenario with a zero-based index. Raises IndexError if the index is out of range."""
+        """Return the scenario at a zero-based index.
+
+        Raises:
+            IndexError: If the index is out of range.
+        """
         if not 0 <= index < self.size:
             raise IndexError(f"there are {self.size} scenarios, numbered from 0: {index} is out of range")
         group, views = self._all, []
@@ -199,7 +237,7 @@ class ScenarioSpace:
 
 
 def _renamed(view: View, to: tuple[int, ...]) -> View:
-    """Return a view with renumbered instances; `to` maps instance numbers."""
+    """Return a copy of a view in which instance `i` is renumbered to `to[i]`."""
     blocks = [0] * len(to)
     for instance, block in enumerate(view.blocks):
         blocks[to[instance]] = block
@@ -212,12 +250,12 @@ def _renamed(view: View, to: tuple[int, ...]) -> View:
 
 
 def instance_name(scenario: TwinsScenario, instance: int) -> str:
-    """Return an instance's name: its member's name, followed by a prime for the second twin."""
+    """Return an instance's display name, such as `n0`, or `n0'` for the second twin."""
     return f"n{instance}" if instance < scenario.members else f"n{instance - scenario.members}'"
 
 
 def scenario_text(scenario: TwinsScenario) -> str:
-    """Return a scenario as text, with one line for each view, which `parse_scenario` reads."""
+    """Format a scenario as text that `parse_scenario` can read."""
     lines = [f"members {scenario.members}", f"twins {scenario.twins}"]
     for view in scenario.views:
         parts = []
@@ -236,7 +274,11 @@ def scenario_text(scenario: TwinsScenario) -> str:
 
 
 def parse_scenario(text: str) -> TwinsScenario:
-    """Parse the text of `scenario_text`. Lines that start with # are comments. Raises ValueError if it is invalid."""
+    """Parse the output of `scenario_text`, ignoring lines that start with `#`.
+
+    Raises:
+        ValueError: If the text is not a valid scenario.
+    """
     lines = [line.strip() for line in text.splitlines()]
     lines = [line for line in lines if line and not line.startswith("#")]
     sizes: dict[str, int] = {}
@@ -255,17 +297,19 @@ def _parse_view(line: str, places: dict[str, int]) -> View:
     for part in line.split(", "):
         word, _, rest = part.partition(" ")
         if word not in ("leader", "blocks", "lost", "restart") or word in words:
-            raise ValueError(f"{line!r} is not 'leader n0, blocks n0 n1 | n2 ...[, lost KIND [at n1]][, restart n2]'")
+            raise ValueError(
+                f"invalid view {line!r}: expected 'leader n0, blocks n0 n1 | n2 ...[, lost KIND [at n1]][, restart n2]'"
+            )
         words[word] = rest
     if not {"leader", "blocks"} <= set(words):
-        raise ValueError(f"{line!r} needs a leader and blocks")
+        raise ValueError(f"{line!r} needs a leader and blocks, as in 'leader n0, blocks n0 n1 | n2 n3'")
     blocks: dict[int, int] = {}
     for number, names in enumerate(words["blocks"].split("|")):
         for name in names.split():
             if blocks.setdefault(_place(name, places), number) != number:
-                raise ValueError(f"{line!r} puts {name} in two blocks")
+                raise ValueError(f"{line!r} puts {name} in two blocks: list each instance only once")
     if len(blocks) != len(places):
-        raise ValueError(f"{line!r} does not assign each instance to a block")
+        raise ValueError(f"{line!r} does not assign each instance to a block: list all of {', '.join(places)}")
     ordered = tuple(blocks[instance] for instance in range(len(places)))
     lost, _, where = words.get("lost", "").partition(" at ")
     at = _place(where, places) if where else None

@@ -7,13 +7,13 @@ from bftkit.testing.faults.disk_files import SimulatedCrash
 from bftkit.testing.faults.plan import Fault
 
 FAILPOINT_HIT = "failpoint: "
-"""Prefix under which crashes at a failpoint are counted."""
+"""Prefix for the counters that record crashes at failpoints."""
 
 
 class CrashPlan:
     """The crashes and failures planned for a member.
 
-    Each is counted in `hits` when it happens: the member may never reach the planned point.
+    A fault is counted in `hits` only when it occurs, because the member may never reach the planned point.
     """
 
     def __init__(self, hits: Counter[str]) -> None:
@@ -21,9 +21,9 @@ class CrashPlan:
         self.in_recovery: list[int] = []
         """Number of disk operations before the crash, for each upcoming start in reverse order."""
         self._recovery_fault: Fault | None = None
-        """The fault that causes the crashes during recovery. It determines the crash mode and the downtime."""
+        """The fault that determines the crash mode and downtime for crashes during recovery."""
         self.fault: Fault | None = None
-        """The fault that caused the current crash; None if the crash was unplanned."""
+        """The fault that caused the current crash, or None if the crash was unplanned."""
         self.counts_outputs: bool = False
         """Whether `performing` must be called before each output."""
         self._outputs_left = -1
@@ -36,15 +36,18 @@ class CrashPlan:
         return bool(self._armed)
 
     def happens(self, kind: str, fault: Fault | None) -> None:
-        """Count a fault that stops the member now.
+        """Record that a fault is stopping the member.
 
-        `fault` decides the downtime; without it, the crash counts as unplanned.
+        `fault` determines the downtime. If `fault` is None, the crash counts as unplanned.
         """
         self._hits[kind] += 1
         self.fault = fault
 
     def during_recovery(self, operations: list[int], fault: Fault) -> None:
-        """Plan one crash per upcoming start. `operations` lists the disk operations before each, in reverse order."""
+        """Plan a crash during each of the member's next starts.
+
+        `operations` lists the number of disk operations before each crash, in reverse order.
+        """
         self.in_recovery, self._recovery_fault = operations, fault
 
     def starting(self, disk: SimulatedDisk) -> None:
@@ -57,7 +60,7 @@ class CrashPlan:
         self._outputs_left, self._at_output, self.counts_outputs = count, fault, True
 
     def arm(self, failpoint: str, hits: int, fault: Fault | None) -> None:
-        """Crash when a failpoint is passed for the `hits`-th time, in this incarnation or a later one."""
+        """Plan a crash for when the member has reached a failpoint `hits` times, counting across restarts."""
         self._armed[failpoint] = (hits, fault)
 
     def reached(self, failpoint: str) -> None:
@@ -72,7 +75,11 @@ class CrashPlan:
             raise SimulatedCrash(f"simulated crash at the failpoint {failpoint}")
 
     def performing(self) -> None:
-        """Count an output that is about to be performed. Raises SimulatedCrash if the crash is planned before it."""
+        """Count an output that is about to be performed.
+
+        Raises:
+            SimulatedCrash: If the member is due to crash before this output.
+        """
         if self._at_output is not None:
             self._outputs_left -= 1
             if self._outputs_left < 0:

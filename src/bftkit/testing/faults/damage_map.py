@@ -22,11 +22,11 @@ class Spare(Enum):
     """The data that disk damage must leave intact."""
 
     QUORUM = "quorum"
-    """Everything on all members except the victims. The group must stay live."""
+    """Only the designated victims may suffer disk damage, so the group must keep making progress."""
     COPY = "copy"
-    """The logs of all members except the victims, and one member's copy of everything else.
+    """Only the designated victims may lose their logs, and one member keeps an intact copy of all other files.
 
-    The group must stay live, unless more members halt than may be faulty.
+    The group must keep making progress unless more members halt than the engine tolerates.
     """
     NOTHING = "nothing"
     """Any file may be damaged, except that only victims may lose their logs if a member is Byzantine.
@@ -59,7 +59,7 @@ class FaultAtlas:
             room = members
         self._spare = spare
         self.victims: tuple[ReplicaIndex, ...] = tuple(sorted(order[:room]))
-        """Members that may lose any file, and so forget what they signed."""
+        """Members that may lose any file, including the log of what they signed."""
         spared = room < len(order) and spare is not Spare.NOTHING
         self.keeper: ReplicaIndex | None = order[room] if spared else None
         """A member whose disk is never damaged, or None."""
@@ -76,7 +76,7 @@ class FaultAtlas:
         return sorted(path for path in paths if self.may_damage(member, path))
 
     def choose(self, disks: Sequence[Iterable[str]], random: Random) -> tuple[ReplicaIndex, str] | None:
-        """Draw a member and one of its files, given the files of each member. Return None if nothing may be damaged.
+        """Choose a random member and file to damage, or return None if no file may be damaged.
 
         Members are drawn with equal probability, however many files they have.
         """
@@ -89,5 +89,8 @@ class FaultAtlas:
 
 
 def is_irreplaceable(path: str) -> bool:
-    """Return whether a file cannot be restored from peers. Only snapshots and state can be restored."""
+    """Return whether a file cannot be restored from peers.
+
+    Only snapshots and application state can be restored.
+    """
     return not path.startswith((f"{SNAPSHOT_DIRECTORY}/", f"{STATE_DIRECTORY}/"))

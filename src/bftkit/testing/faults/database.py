@@ -7,7 +7,7 @@ from bftkit.errors import StorageFull
 from bftkit.protocol.state.database import MemoryDatabase
 
 _Undo = tuple[dict[int, bytes | None], dict[bytes, bool]]
-"""Undo record of one commit: the previous values of the blobs and keys that it changed."""
+"""An undo record that holds the previous values of the blobs and keys changed by a commit."""
 
 
 class DatabaseOnDisk(MemoryDatabase):
@@ -56,10 +56,10 @@ class DatabaseOnDisk(MemoryDatabase):
 
 
 class SimulatedDatabase:
-    """An open database on a `SimulatedDisk`. Commits and syncs are subject to the disk's faults."""
+    """An open database whose commits and syncs are subject to the faults of a `SimulatedDisk`."""
 
     def __init__(self, content: DatabaseOnDisk, before: Callable[[str], None], after: Callable[[str], None]) -> None:
-        """`before` and `after` are called with the name of each operation."""
+        """Wrap a database so that `before` and `after` are called around each commit and sync."""
         self._content = content
         self._before = before
         self._after = after
@@ -69,7 +69,7 @@ class SimulatedDatabase:
         self.close: Callable[[], None] = content.close
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
-        """Commit; on a full disk, undo the changes instead."""
+        """Commit the changes, or roll them back if the disk is full."""
         try:
             self._before("write")
         except StorageFull:

@@ -29,10 +29,10 @@ from bftkit.testing.faults.disk_faults import (
 from bftkit.testing.faults.disk_files import CrashMode, DirectoryTree, FileOnDisk, SimulatedCrash, SimulatedLock
 
 Hook = Callable[[str, str], None]
-"""Called with the name of an operation and the path; may raise."""
+"""A callback that receives a disk operation's name and path, and may raise an exception to inject a fault."""
 
 Then = Callable[[], None]
-"""Callback for when a planned fault occurs. It is never called if no operation triggers the fault."""
+"""A callback that runs when a disk operation triggers a planned fault."""
 
 
 class SimulatedDisk:
@@ -47,7 +47,10 @@ class SimulatedDisk:
         self._random = stream
         self._tree = DirectoryTree()
         self.databases: dict[str, DatabaseOnDisk] = {}
-        """Databases by path. Their names are durable immediately, and they take no space."""
+        """The databases on this disk, keyed by path.
+
+        Unlike files, databases use no space and need no directory sync.
+        """
         self._locked: set[str] = set()
         self._faults = DiskFaults()
         self._crash_countdown = -1
@@ -57,7 +60,10 @@ class SimulatedDisk:
         self._before: Hook | None = None
         self._after: Hook | None = None
         self.generation: int = 0
-        """Number of crashes so far. File handles opened before the latest crash are invalid."""
+        """Number of crashes so far.
+
+        File handles opened before the latest crash are invalid.
+        """
         self.operations: int = 0
         """Number of operations so far, for choosing crash points."""
         self.watched: bool = False
@@ -68,16 +74,16 @@ class SimulatedDisk:
         self.misdirected: int = 0
         """Number of operations that were misdirected."""
         self.latency_us: int = 0
-        """Total latency of the operations since the last call of `take_latency_us`."""
+        """Total latency of the operations since the last call to `take_latency_us`."""
         self.failed: bool = False
         """Whether an injected error has occurred since the last crash."""
         self.capacity_bytes: int | None = None
-        """Maximum total size of all files; None for no limit. A full disk also refuses new files."""
+        """Maximum total size of all files, or None for no limit."""
 
     # The Storage protocol.
 
     def open_append(self, path: str) -> "SimulatedFile":
-        """Open a file for appending; create it if it is missing."""
+        """Open a file for appending, creating it if necessary."""
         self.enter("open_append", path)
         file = self._tree.files.get(path)
         if file is None:
@@ -140,7 +146,7 @@ class SimulatedDisk:
         self.done("sync_directory", path)
 
     def lock(self, path: str) -> SimulatedLock:
-        """Lock a path until it is released or the disk crashes."""
+        """Acquire a lock on a path, which is held until it is released or the disk crashes."""
         self.enter("lock", path)
         self._tree.require_parent(path)
         if path in self._locked:
@@ -149,7 +155,7 @@ class SimulatedDisk:
         return SimulatedLock(partial(self.unlock, path, self.generation))
 
     def open_database(self, path: str) -> Database:
-        """Open a database; create it if it is missing."""
+        """Open a database, creating it if necessary."""
         self.enter("open_database", path)
         self._tree.require_parent(path)
 
@@ -165,7 +171,7 @@ class SimulatedDisk:
         )
 
     def remove_database(self, path: str) -> None:
-        """Remove a database, if there is one."""
+        """Remove a database if it exists."""
         self.enter("remove_database", path)
         self.databases.pop(path, None)
         self.done("remove_database", path)
@@ -175,7 +181,7 @@ class SimulatedDisk:
         return self._random.randbytes(count)
 
     def copy(self, stream: Random) -> "SimulatedDisk":
-        """Return another disk with the same content, including unsynced writes, and without faults."""
+        """Return a copy of this disk that includes unsynced writes but no pending faults."""
         other = SimulatedDisk(stream)
         other._tree, other.databases = deepcopy((self._tree, self.databases))
         return other
@@ -183,7 +189,7 @@ class SimulatedDisk:
     # Immediate faults.
 
     def crash(self, mode: CrashMode = CrashMode.NOTHING, random: Random | None = None) -> bool:
-        """Simulate a crash and prepare for a restart; return whether unsynced data was at risk.
+        """Simulate a crash, and return whether unsynced data was at risk.
 
         `mode` determines which unsynced writes and directory entries survive. Pass `random` to make the result
         independent of earlier draws from the disk's own generator. Pending errors are cancelled. Misdirection and
@@ -213,9 +219,9 @@ class SimulatedDisk:
     def flip_bit(
         self, path: str, offset: int | None = None, random: Random | None = None, *, then: Then | None = None
     ) -> int:
-        """Flip one bit, in the byte at `offset` or in a random one, and return the offset.
+        """Flip one bit in a file, and return the offset of the damaged byte.
 
-        `then` is called when the byte is first read. It is not called if the byte is removed or overwritten before.
+        If `offset` is None, the byte is chosen at random. `then` is called when the damaged byte is first read.
         """
         random = self._random if random is None else random
         file = self._tree.require(path)
@@ -233,7 +239,7 @@ class SimulatedDisk:
     # occurrence.
 
     def crash_after(self, operations: int, then: Then | None = None) -> None:
-        """Raise `SimulatedCrash` after this many more operations."""
+        """Schedule a `SimulatedCrash` after the given number of additional disk operations."""
         self._crash_countdown, self._at_crash = operations, then
         self.watched = True
 
@@ -285,7 +291,7 @@ class SimulatedDisk:
 
     @property
     def before(self) -> Hook | None:
-        """Called with the operation's name and the path before each operation; may raise."""
+        """The hook that is called before each disk operation."""
         return self._before
 
     @before.setter
@@ -295,7 +301,7 @@ class SimulatedDisk:
 
     @property
     def after(self) -> Hook | None:
-        """Called with name and path after each operation that has changed something; may raise."""
+        """The hook that is called after each operation that modifies the disk."""
         return self._after
 
     @after.setter
@@ -304,24 +310,27 @@ class SimulatedDisk:
         self.watched = True
 
     def power_off(self, reason: str) -> NoReturn:
-        """Crash outside of a hook: raise `SimulatedCrash`, and refuse all later operations."""
+        """Cut the power immediately by raising `SimulatedCrash` and refusing all later operations."""
         self._dead = self.watched = True
         raise SimulatedCrash(reason)
 
     # Ongoing faults.
 
     def slow(self, operation: str, latency_us: int, path: str | None = None) -> None:
-        """Add `latency_us` to every later call of an operation; 0 removes the latency."""
+        """Set the latency for all later calls to an operation, or remove the latency if `latency_us` is 0."""
         self._faults.slow(operation, path, latency_us)
         self.watched = True
 
     def take_latency_us(self) -> int:
-        """Return how long the operations since the last call took, and reset the sum."""
+        """Return the accumulated latency in microseconds, and reset it to zero."""
         taken, self.latency_us = self.latency_us, 0
         return taken
 
     def fill(self, free_bytes: int = 0, *, then: Then | None = None) -> None:
-        """Leave only `free_bytes` of space. `then` is called when the first operation fails for lack of space."""
+        """Leave only `free_bytes` of space.
+
+        `then` is called when the first operation fails for lack of space.
+        """
         self.capacity_bytes = self.used_bytes() + free_bytes
         self._at_refusal = then
 
@@ -345,20 +354,25 @@ class SimulatedDisk:
 
     @property
     def paths(self) -> tuple[str, ...]:
-        """The paths of all files, in no particular order. Reading this property is not a disk operation."""
+        """The paths of all files, in no particular order.
+
+        Reading this property is not a disk operation.
+        """
         return tuple(self._tree.files)
 
     # Shared with the handles.
 
     def enter(self, operation: str, path: str) -> None:
-        """Count an operation, and apply the faults that are due before it."""
+        """Count a disk operation and apply any faults that are due."""
         self.operations += 1
         if self.watched:
             self._meet(operation, path)
 
     def _meet(self, operation: str, path: str) -> None:
         if self._dead:
-            raise SimulatedCrash("the power is off")
+            raise SimulatedCrash(
+                f"cannot perform {operation} on {path!r}: the power is off until crash() resets the disk"
+            )
         if self._crash_countdown >= 0:
             self._crash_countdown -= 1
             if self._crash_countdown < 0:
@@ -416,12 +430,12 @@ class SimulatedDisk:
             self._tree.files[astray.path].content[astray.offset : astray.offset + astray.length] = data
 
     def syncing(self, path: str) -> None:
-        """Raise the injected error of a sync, if one is pending."""
+        """Raise an injected sync error if such an error is pending for `path`."""
         if self._faults:
             self._fail_if_wanted("sync", path)
 
     def unlock(self, path: str, generation: int) -> None:
-        """Release a lock, unless the disk has crashed since it was taken."""
+        """Release a lock, unless the disk has crashed since the lock was acquired."""
         if generation == self.generation:
             self._locked.discard(path)
 
@@ -467,7 +481,7 @@ class SimulatedDisk:
 
 
 class SimulatedFile:
-    """An open file of a `SimulatedDisk`."""
+    """An open file on a `SimulatedDisk`."""
 
     __slots__ = ("_closed", "_disk", "_file", "_generation", "_path", "_poisoned")
 
@@ -480,7 +494,11 @@ class SimulatedFile:
         self._closed = False
 
     def write(self, buffers: Sequence[Buffer]) -> None:
-        """Append all buffers. On a full disk, append what fits, and raise StorageFull."""
+        """Append the buffers to the file.
+
+        Raises:
+            StorageFull: If the disk fills up. The data that fits is still appended.
+        """
         self._enter("write")
         start = self._file.append(buffers)
         disk = self._disk
@@ -489,7 +507,10 @@ class SimulatedFile:
             disk.done("write", self._path)
 
     def sync(self) -> None:
-        """Make the content durable. After an injected failure the handle is unusable, and the unsynced data is lost."""
+        """Make the file's content durable.
+
+        If the sync fails, the handle becomes unusable and the unsynced data never reaches the disk.
+        """
         if not self._disk.watched:
             self._enter("sync")
             self._file.synced()
@@ -518,7 +539,7 @@ class SimulatedFile:
 
     def _enter(self, operation: str) -> None:
         if self._generation != self._disk.generation:
-            raise SimulatedCrash("this handle was opened before a crash")
+            raise SimulatedCrash(f"the handle for {self._path!r} was opened before a crash: reopen the file")
         self._disk.enter(operation, self._path)
         if self._poisoned or self._closed:
             reason = "an earlier sync failed" if self._poisoned else "the file is closed"

@@ -30,11 +30,11 @@ class Pending(msgspec.Struct, frozen=True):
     operation: str
     failure: FailureKind
     part: str | None
-    """Substring that the path must contain; None matches any path."""
+    """Substring that the path must contain, or None to match any path."""
     random: Random
     """Random generator for details that depend on the operation's size."""
     place: Place | None = None
-    """Target of a misdirected operation; None chooses one at random."""
+    """Target of a misdirected operation, or None to choose a random target."""
     then: Callable[[], None] | None = None
     """Called when the fault occurs."""
 
@@ -61,13 +61,13 @@ class FlippedBit(NamedTuple):
 
 
 class DiskFaults:
-    """Pending faults in the order in which they were added, and slow operations."""
+    """The pending faults and artificial latencies of a simulated disk."""
 
     def __init__(self) -> None:
         self._pending: list[Pending] = []
         self._slow: list[tuple[str, str | None, int]] = []
         self.flipped: list[FlippedBit] = []
-        """Flipped bits that have not been read yet. They persist across crashes and `clear`."""
+        """Flipped bits that have not been read yet, which persist across crashes and calls to `clear`."""
 
     def __bool__(self) -> bool:
         return bool(self._pending or self._slow or self.flipped)
@@ -85,7 +85,7 @@ class DiskFaults:
         return None
 
     def report_flipped_bits(self, file: FileOnDisk, offset: int, length: int) -> None:
-        """Call `then` of each flipped bit that a read returns."""
+        """Run the callback for each flipped bit in the byte range being read."""
         if self.flipped:
             met = [bit for bit in self.flipped if bit.is_read(file, offset, length)]
             self.flipped = [bit for bit in self.flipped if bit not in met]
@@ -93,11 +93,11 @@ class DiskFaults:
                 bit.then()
 
     def put_back(self, pending: Pending) -> None:
-        """Return a fault that could not be applied to the front of the queue."""
+        """Requeue a fault that could not be applied, so that it affects the next matching operation."""
         self._pending.insert(0, pending)
 
     def slow(self, operation: str, part: str | None, latency_us: int) -> None:
-        """Add `latency_us` to every later call of an operation; 0 removes the latency."""
+        """Set the latency for all later calls to an operation, or remove the latency if `latency_us` is 0."""
         self._slow = [entry for entry in self._slow if entry[:2] != (operation, part)]
         if latency_us:
             self._slow.append((operation, part, latency_us))
@@ -107,14 +107,14 @@ class DiskFaults:
         return sum([took for slow, part, took in self._slow if slow == operation and _fits(part, path)])
 
     def process_died(self) -> None:
-        """Cancel errors that were meant for the crashed process.
+        """Cancel the errors that were planned for the crashed process.
 
-        Misdirected operations are the disk's fault and persist.
+        Pending misdirections remain, because they are hardware faults.
         """
         self._pending = [pending for pending in self._pending if pending.failure is FailureKind.MISDIRECTED]
 
     def clear(self) -> None:
-        """Cancel all pending faults and slowness."""
+        """Cancel all pending faults and artificial latencies."""
         self._pending.clear()
         self._slow.clear()
 
@@ -133,7 +133,7 @@ class Misdirection(NamedTuple):
 def misdirect(
     files: Mapping[str, FileOnDisk], path: str, begin: int, length: int, pending: Pending
 ) -> Misdirection | None:
-    """Choose a wrong location for an operation or one of its sectors; return None if no location fits.
+    """Choose a wrong location for a disk operation, or return None if no location is large enough.
 
     Disks misdirect whole sectors, so the offset within the sector is preserved.
     """

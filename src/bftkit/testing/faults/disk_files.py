@@ -13,7 +13,7 @@ from bftkit.host.storage.interface import Buffer
 T = TypeVar("T")
 
 SECTOR_BYTES = 512
-"""The unit that a real disk writes atomically. Reordering, loss and misdirection happen in these units."""
+"""Size of a disk sector, which is the unit in which writes are reordered, lost and misdirected."""
 
 
 class SimulatedCrash(BaseException):
@@ -27,7 +27,7 @@ class CrashMode(Enum):
     """Determines which unsynced writes survive a crash."""
 
     KILL = "kill"
-    """Only the process dies. All writes survive in the page cache, even those that a failed sync did not flush."""
+    """Only the process dies, so all writes survive in the page cache."""
     NOTHING = "nothing"
     """No unsynced write survives."""
     PREFIX = "prefix"
@@ -35,14 +35,14 @@ class CrashMode(Enum):
     TORN = "torn"
     """A prefix of the writes survives, then part of one write, possibly followed by zeros or garbage."""
     REORDERED = "reordered"
-    """A random subset of the written sectors survives; the gaps read as zeros."""
+    """A random subset of the written sectors survives, and the gaps read as zeros."""
 
 
 class _State(Enum):
     PENDING = 0
     SYNCED = 1
     LOST = 2
-    """A failed sync marked the write as clean. It remains readable but will never reach the disk."""
+    """The write is readable but will never reach the disk, because a failed sync marked it as clean."""
 
 
 class _Operation:
@@ -66,7 +66,10 @@ class FileOnDisk:
 
     def __init__(self) -> None:
         self.content: bytearray = bytearray()
-        """The bytes that reads return. Modify them directly only to inject faults."""
+        """The bytes that reads return.
+
+        Modify them directly only to inject faults.
+        """
         self._operations: list[_Operation] = []
         self._has_lost = False
 
@@ -96,14 +99,14 @@ class FileOnDisk:
                 operation.state = _State.SYNCED
 
     def sync_failed(self) -> None:
-        """Mark unsynced operations as lost: they remain readable but never reach the disk."""
+        """Mark unsynced operations as lost, so that they remain readable but never reach the disk."""
         for operation in self._operations:
             if operation.state is _State.PENDING:
                 operation.state = _State.LOST
                 self._has_lost = True
 
     def crash(self, mode: CrashMode, random: Random) -> bool:
-        """Apply a crash to the file's content; return whether any operation was unsynced."""
+        """Apply a crash to the file's content, and return whether any operation was unsynced."""
         if not self._operations:
             return False
         undone = self._undo_all()
@@ -180,7 +183,7 @@ class _NameChange:
         self.name = name
         """The path that changes."""
         self.file = file
-        """The file that the path refers to afterwards; None if it is removed."""
+        """The file that the path refers to afterwards, or None if it is removed."""
         self.source = source
         """The old path of a renamed file."""
 
@@ -198,7 +201,7 @@ class DirectoryTree:
 
     def __init__(self) -> None:
         self.files: dict[str, FileOnDisk] = {}
-        """Files by path. Change it only through the methods."""
+        """The visible files by path, which callers must not modify directly."""
         self._directories: dict[str, None] = {"": None}
         self._durable_files: dict[str, FileOnDisk] = {}
         self._durable_directories: dict[str, None] = {"": None}
@@ -206,14 +209,22 @@ class DirectoryTree:
         self._new_directories: dict[str, list[str]] = {}
 
     def require(self, path: str) -> FileOnDisk:
-        """Return a file. Raises StorageError if it does not exist."""
+        """Return the file at `path`.
+
+        Raises:
+            StorageError: If the file does not exist.
+        """
         file = self.files.get(path)
         if file is None:
             raise StorageError(f"no such file: {path!r}", path)
         return file
 
     def require_parent(self, path: str) -> str:
-        """Return the directory of a path. Raises StorageError if it does not exist."""
+        """Return the parent directory of `path`.
+
+        Raises:
+            StorageError: If the directory does not exist.
+        """
         directory = parent(path)
         if directory not in self._directories:
             raise StorageError(f"no such directory: {directory!r}", path)
@@ -224,7 +235,7 @@ class DirectoryTree:
         return path in self.files or path in self._directories
 
     def has_directory(self, path: str) -> bool:
-        """Return whether this is a directory."""
+        """Return whether `path` is a directory."""
         return path in self._directories
 
     def list(self, directory: str) -> builtins.list[str]:
@@ -244,7 +255,7 @@ class DirectoryTree:
     def rename(self, source: str, destination: str) -> None:
         """Rename a file within its directory."""
         if parent(source) != parent(destination):
-            raise StorageError(f"cannot rename {source!r} into another directory", source)
+            raise StorageError(f"cannot rename {source!r} into another directory as {destination!r}", source)
         self._change(_NameChange(destination, self.require(source), source))
 
     def remove(self, path: str) -> None:
@@ -257,7 +268,7 @@ class DirectoryTree:
         self._changes.setdefault(parent(change.name), []).append(change)
 
     def make_directory(self, path: str) -> None:
-        """Create a directory that does not exist."""
+        """Create a new directory."""
         directory = self.require_parent(path)
         self._directories[path] = None
         self._new_directories.setdefault(directory, []).append(path)
@@ -270,7 +281,7 @@ class DirectoryTree:
             self._durable_directories[created] = None
 
     def crash(self, mode: CrashMode, random: Random) -> bool:
-        """Apply a power loss to the directory entries and files; return whether anything was unsynced."""
+        """Apply a power loss to all directories and files, and return whether anything was unsynced."""
         unsynced = bool(self._changes or self._new_directories)
         self._crash_names(mode, random)
         seen: dict[int, FileOnDisk] = {}

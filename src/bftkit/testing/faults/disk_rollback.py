@@ -1,9 +1,9 @@
 """Replace a member's disk with an older copy (a backup, a virtual machine's snapshot), or with an empty disk.
 
-Such a member has forgotten votes and counts as faulty. If enough peers hold a signed mark of its newer log position, it
-must detect the rollback before it votes again (decision 0034). Otherwise it may vote again and the group must survive
-that, so the run only rolls back members that may be faulty anyway. A member with an empty disk must never vote again,
-whichever peers it connects to (decision 0057).
+Such a member has forgotten votes and counts as faulty. If enough peers hold a progress mark for a newer log position,
+it must detect the rollback before it votes again (decision 0034). Otherwise it may vote again and the group must
+survive that, so the run only rolls back members that may be faulty anyway. A member with an empty disk must never vote
+again, whichever peers it connects to (decision 0057).
 """
 
 from collections.abc import Sequence
@@ -35,7 +35,10 @@ LONGEST_DOWN_US = 400_000
 """Maximum downtime of a member while its disk is replaced."""
 
 WITH_UNAWARE_US = 1_000_000
-"""How long a wiped member can reach only peers that never saw its old log. This is long enough for an election."""
+"""How long a wiped member can reach only peers that never saw its old log.
+
+The period is long enough for an election.
+"""
 
 _UNSIGNED = frozenset(
     kind for kind in (*AnyReplicaMessage.__args__, BatchBody) if "signature" not in kind.__struct_fields__
@@ -65,7 +68,7 @@ class DiskRollbacks:
         self._tolerated = tolerated
         """How many Byzantine members the engine tolerates."""
         self.excused: tuple[int, ...] = ()
-        """Members that stopped because their disk was rolled back, in a group that tolerates crashes only."""
+        """Members of a crash-tolerant group that are allowed to stop because their disk was rolled back or wiped."""
 
     def plan(self) -> None:
         """Schedule the disk wipes, backups and rollbacks of a run."""
@@ -88,7 +91,10 @@ class DiskRollbacks:
                 self._context.events.after(copied_us, self._context.unless_healed, self._copy, node, fault)
 
     def _plan_wipe(self, number: int) -> None:
-        """Plan the worst case: some peers never see a member's original log, and only they reach it after the wipe."""
+        """Schedule a disk wipe under worst-case network conditions.
+
+        Some peers never see the member's original log, and only those peers can reach the member right after the wipe.
+        """
         context, candidates = self._context, self._candidates()
         if not candidates:
             return
@@ -124,7 +130,7 @@ class DiskRollbacks:
         self._separate(node.index, known, fault.lasts_us + WITH_UNAWARE_US)
 
     def _is_witnessed(self, node: SimulatedNode) -> bool:
-        """Return whether a member's durable log records that it has enough witnesses to vote."""
+        """Return whether a member has durably recorded that enough peers know its log for the member to vote."""
         log = self._read_log(node, self._durable(node.disk))
         return log is not None and log[0] is not None and log[0].is_witnessed
 
@@ -144,7 +150,7 @@ class DiskRollbacks:
         return True
 
     def _candidates(self) -> list[int]:
-        """Return members whose disk may be rolled back: those that may forget votes, or whose peers will detect it."""
+        """Return the members for which the group can tolerate or detect a disk rollback."""
         if self._context.drawn.spare is Spare.NOTHING or self._context.drawn.twins:
             return []
         if self._tolerated:
@@ -167,7 +173,7 @@ class DiskRollbacks:
         return copy
 
     def _roll_back(self, node: SimulatedNode, image: SimulatedDisk, fault: Fault) -> None:
-        """Replace a member's disk by the older copy."""
+        """Replace a member's disk with an older copy."""
         before, after = self._read_log(node, image), self._read_log(node, self._durable(node.disk))
         if node.stopped or node.left or before is None or after is None or before[1] == after[1]:
             return  # nothing was logged since the copy
@@ -182,7 +188,10 @@ class DiskRollbacks:
         self._context.checkers.suspects.setdefault(node.index, "its disk was set back")
 
     def _must_be_detected(self, node: SimulatedNode, next_index: int) -> bool:
-        """Return whether every quorum that this member could vote in contains a peer with a newer mark of its log."""
+        """Return whether a member is guaranteed to detect a rollback of its log to `next_index`.
+
+        Detection is guaranteed if every quorum contains a peer that holds a newer progress mark for the member.
+        """
         if self._context.drawn.swaps:
             return False  # a reconfiguration may change the quorum sizes
         others = [
@@ -218,7 +227,11 @@ class DiskRollbacks:
 
 
 def _expect_no_votes(member: ReplicaIndex, outputs: list[Any]) -> list[Any]:
-    """Raise Violation if a member votes though its peers can prove that its log lacks votes."""
+    """Check that a member does not vote after a detectable disk rollback.
+
+    Raises:
+        Violation: If `outputs` contains a message that the member must not send.
+    """
     for output in outputs:
         if type(output) in (Send, Broadcast) and type(output.message) not in _UNSIGNED:
             raise Violation(f"n{member} sends {output.message}, though its peers can prove that its log lacks votes")

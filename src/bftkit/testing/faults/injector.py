@@ -22,13 +22,16 @@ class FaultInjector:
         self._seen = (0, 0)
         """Latest epoch and height observed in any member's log."""
         self._faults_before: int | None = None
-        """Fault count at the start of the current reconfiguration; None if none is in progress."""
+        """Fault count at the start of the current reconfiguration, or None if none is in progress."""
         self._troubled = False
         self._waiting: list[Fault] = []
         """Faults deferred until the next reconfiguration."""
 
     def inject(self, fault: Fault) -> None:
-        """Inject a fault now. Handlers must schedule any follow-up faults through `RunContext.unless_healed`."""
+        """Inject a fault now.
+
+        Handlers must schedule any follow-up faults through `RunContext.unless_healed`.
+        """
         self._context.trace("f", fault.members[0], fault.number, fault.kind)
         self._handlers[fault.kind](fault)
 
@@ -42,7 +45,7 @@ class FaultInjector:
         return sum(count for kind, count in self._context.hits.items() if kind not in HARMLESS)
 
     def observe_log(self, epoch: int, height: int, *, is_changing: bool) -> None:
-        """Record whether a member's log shows a reconfiguration in progress. Lagging logs are ignored."""
+        """Record whether a member's log shows a reconfiguration in progress, unless that log is lagging."""
         if (epoch, height) < self._seen:
             return
         self._seen = (epoch, height)

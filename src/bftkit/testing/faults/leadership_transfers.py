@@ -12,14 +12,17 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 
 RETRY_US = 10_000
-"""Interval between transfer requests to the same leader, whose target may be lagging. See `member.handover`."""
+"""Interval between repeated leadership transfer requests.
+
+Retries are necessary because the target may still be catching up. See `member.handover`.
+"""
 
 MAX_REQUESTS = 40
 """Maximum number of requests for one leadership transfer."""
 
 
 def plan_leadership_transfers(context: RunContext, nodes: Sequence[SimulatedNode]) -> None:
-    """Schedule the planned stops and the transfers of a run."""
+    """Schedule the graceful stops and leadership transfers for a simulated run."""
     for number in range(context.profile.planned_stops):
         if context.choices.lead.chance("stop", number, 1.0):
             random = context.choices.random("stop", number)
@@ -39,7 +42,7 @@ def _stop(node: SimulatedNode, down_us: int) -> None:
 
 
 def _begin(context: RunContext, nodes: Sequence[SimulatedNode], target: ReplicaIndex) -> None:
-    """Request a transfer from every member that considers itself the leader. At most one of them is the current one."""
+    """Request a leadership transfer from every member that considers itself the leader."""
     for node in nodes:
         if _leads(node):
             context.hits["hand_overs"] += 1
@@ -55,7 +58,7 @@ def _suspect(node: SimulatedNode, target: ReplicaIndex) -> None:
 
 
 def _leads(node: SimulatedNode) -> bool:
-    """Return whether a member considers itself the leader, on an engine that supports transfers."""
+    """Return whether a member considers itself the leader and its engine supports leadership transfers."""
     if not node.alive or not node.replica.settings.has_vote or not node.replica.settings.spec.transfers_lead:
         return False
     return node.replica.engine.status().leader == node.replica.settings.own

@@ -49,7 +49,7 @@ class LinkFaults:
         self._cut_links(fault, _both_ways(fault.members[: fault.share], fault.members[fault.share :]))
 
     def _partition_partially(self, fault: Fault) -> None:
-        """Separate two groups. At least one member can still reach both."""
+        """Partition the network into two sides while leaving one member connected to both."""
         rest = fault.members[1:]
         half = max(1, min(fault.share, len(rest) - 1))
         self._cut_links(fault, _both_ways(rest[:half], rest[half:]))

@@ -31,7 +31,10 @@ STALLED = (("sync",), ("write",), ("read",), ("sync", "write", "read"))
 """Disk operations that stall together."""
 
 FAILING = ("read", "write", "rename", "remove", "sync_directory", "open_append")
-"""Disk operations that an I/O error can affect. Sync errors are a separate fault."""
+"""Disk operations that an I/O error can affect.
+
+Sync errors are a separate fault.
+"""
 
 DAMAGE_READ_US = 30_000
 """Maximum delay between a misdirected write and the crash that makes the member read the damaged file."""
@@ -111,7 +114,10 @@ class MemberFaults:
         crash()
 
     def _crash_at_failpoint(self, _: SimulatedNode, fault: Fault) -> None:
-        """Arm a failpoint on one member, or on all if it is rarely reached. Some faults also crash the member now."""
+        """Arm a failpoint on one member, or on all members if the failpoint is rarely reached.
+
+        Half of these faults also crash the affected members immediately.
+        """
         name, hits, on_all = failpoint_of(fault)
         for member in fault.members if on_all else fault.members[:1]:
             node = self._members.nodes[member]
@@ -138,7 +144,10 @@ class MemberFaults:
             node.disk.fail("sync", then=partial(node.crash_plan.happens, "sync_errors", fault))
 
     def _fail_io(self, node: SimulatedNode, fault: Fault) -> None:
-        """Make a later disk operation fail. Half of these faults crash the member first, so that recovery fails."""
+        """Make a later disk operation fail.
+
+        Half of these faults crash the member first, so that recovery fails.
+        """
         if node.alive and fault.number & 1 << 10:
             self._members.crashed(node, fault)
         operation = FAILING[fault.number % len(FAILING)]
@@ -159,7 +168,10 @@ class MemberFaults:
             self._context.events.after(fault.lasts_us, disk.slow, operation, 0)
 
     def _rot(self, _: SimulatedNode, fault: Fault) -> None:
-        """Damage a file where the atlas allows it, and crash its member, so that it reads the damaged file."""
+        """Damage a file that the `FaultAtlas` allows to be damaged.
+
+        The member is then crashed, so that it reads the damaged file during recovery.
+        """
         random = self._context.choices.random("rot", fault.number)
         nodes = self._members.nodes[: len(self._members.instances)]
         files = [[] if node.stopped else _filled(node.disk) for node in nodes]

@@ -28,8 +28,8 @@ NOT_SIMULATED = (
 )
 """Failpoints that the simulator never arms.
 
-They are in components that a simulated member lacks (data directory, outboxes, audit log), or only some applications
-reach them. Crashes during disk operations cover the database of a typed application.
+These failpoints are either in components that simulated members lack, or reached only by some applications. A typed
+application's database is covered by crashes during disk operations instead.
 """
 
 FAILPOINTS = tuple(point.name for point in registered() if point.name not in NOT_SIMULATED)
@@ -53,7 +53,7 @@ def _weight(name: str) -> int:
 
 
 _DRAWN = tuple(name for name in FAILPOINTS for _ in range(_weight(name)))
-"""Failpoints to draw from. Rare failpoints are repeated to increase their weight."""
+"""Failpoints to draw from, with rarely reached failpoints repeated to increase their weight."""
 
 MAX_HITS = 32
 """Maximum number of hits until a member crashes at a frequently reached failpoint."""
@@ -67,20 +67,23 @@ class Fault(msgspec.Struct, frozen=True):
 
     at_us: int
     kind: str
-    """One of `PLANNED`: "crashes", "partitions", ..."""
+    """The name of the fault kind from `PLANNED`, such as "crashes" or "partitions"."""
     members: tuple[int, ...]
-    """All members in random order. The fault affects a prefix, whose length depends on the kind."""
+    """All member indices in random order.
+
+    The fault affects the first few members, depending on its kind.
+    """
     share: int
     """Number of members on the first side of a partition."""
     lasts_us: int
     mode: CrashMode
     """Determines which unsynced writes survive a crash."""
     number: int
-    """A random number for details that depend on the kind."""
+    """A random number from which the fault's remaining parameters are derived."""
 
 
 def draw_faults(profile: Profile, members: int, random: Random) -> tuple[Fault, ...]:
-    """Draw the faults of a profile, ordered by time."""
+    """Draw random faults according to a profile, and return them in chronological order."""
     faults: list[Fault] = []
     least, spread = profile.down_ms
     for kind in PLANNED:

@@ -24,21 +24,24 @@ class Profile(msgspec.Struct, frozen=True):
     duration_ms: int = 4_000
     """Duration of the fault phase, after which all faults heal."""
     link_us: tuple[int, int] = (200, 1_000)
-    """Message delay. Each link uses a random fraction of the spread."""
+    """Minimum and spread of the message delay.
+
+    Each network link uses a random fraction of the spread.
+    """
     in_order: bool = True
     """Whether each link delivers messages in order, like a TCP connection."""
     adversarial: bool = False
-    """Whether events run in an adversarial order instead of by time: see `AdversarialHeap`."""
+    """Whether `AdversarialHeap` reorders events instead of running them in time order."""
     loss: float = 0.0
     """Fraction of messages lost between two members, and between clients and members."""
     duplication: float = 0.0
     """Fraction of messages that arrive twice."""
     spike: float = 0.0
-    """Fraction of messages that take a hundred times as long."""
+    """Fraction of messages whose delay is multiplied by 100."""
     replay: float = 0.0
     """Fraction of messages that trigger the replay of an old message from any link and session."""
     corruption: float = 0.0
-    """Fraction of frames that are corrupted or truncated in transit. Applies only to encoded messages."""
+    """Fraction of frames that are corrupted or truncated in transit, if messages are encoded."""
     partitions: int = 0
     """Number of network partitions that split the members into two groups."""
     partial_partitions: int = 0
@@ -68,25 +71,34 @@ class Profile(msgspec.Struct, frozen=True):
     power_cuts: int = 0
     """Number of simultaneous crashes of all members."""
     failpoints: int = 0
-    """Number of single-member crashes at a named failpoint, see `bftkit.node.failpoints`."""
+    """Number of crashes at the named failpoints in `bftkit.node.failpoints`."""
     sync_errors: int = 0
-    """Number of failed disk syncs. Each stops the member until it is restarted."""
+    """Number of failed disk syncs, each of which forces the member to restart."""
     full_disks: int = 0
     """Number of periods in which a disk is full."""
     stalled_disks: int = 0
     """Number of periods in which a disk's syncs, reads or writes take up to two seconds."""
     short_writes: int = 0
-    """Number of partial writes. Each stops the member until it is restarted."""
+    """Number of partial writes, each of which forces the member to restart."""
     io_errors: int = 0
-    """Number of other failed disk operations. Each stops the member until it is restarted."""
+    """Number of disk errors other than sync failures, each of which forces the member to restart."""
     rot: int = 0
     """Number of silent disk corruptions (bit flips and misdirected I/O), restricted by `spare`."""
     spare: Spare = Spare.QUORUM
-    """What disk damage must leave intact. With `Spare.NOTHING`, the group may stop making progress after a loss."""
+    """The data that disk damage must leave intact.
+
+    With `Spare.NOTHING`, the group may stop making progress after losing data.
+    """
     set_backs: int = 0
-    """Number of disk rollbacks. A disk is rolled back only if the group can tolerate or detect it."""
+    """Number of attempts to roll a member's disk back to an older copy.
+
+    An attempt is skipped unless the group can tolerate or detect the rollback.
+    """
     wipes: int = 0
-    """Number of disks wiped after their member may have voted. Such a member must never vote again."""
+    """Number of disks wiped after their member may have voted.
+
+    Such a member must never vote again.
+    """
     pauses: int = 0
     """Number of times that a member freezes and later resumes."""
     clock_leaps: int = 0
@@ -94,7 +106,7 @@ class Profile(msgspec.Struct, frozen=True):
     late_timers: float = 0.0
     """Fraction of timers whose delay is multiplied by up to ten."""
     clock_rates: tuple[int, ...] = (1_000,)
-    """Possible clock rates in microseconds per millisecond. Each member draws one rate."""
+    """Clock rates for members to draw from, in microseconds per millisecond of virtual time."""
     wrong_clocks: int = 0
     """Number of members whose wall clock is off by days, jumps by days, or drifts.
 
@@ -111,19 +123,19 @@ class Profile(msgspec.Struct, frozen=True):
     twins: bool = False
     """Whether the first Byzantine member runs as twins: two correct instances that share one key."""
     attacks: bool = False
-    """Whether the other `byzantine` members run a combination of attacks on throughput instead of a behaviour."""
+    """Whether Byzantine members other than twins run throughput attacks instead of a single behaviour."""
     flood: int = 1
     """Number of messages that a flooding attack sends to each member every 10 ms."""
     down_ms: tuple[int, int] = (20, 800)
     """How long a member stays down, or a link stays cut."""
     crash_modes: tuple[CrashMode, ...] = (CrashMode.TORN,)
-    """Crash modes to draw from. The mode determines which unsynced writes survive."""
+    """Crash modes to draw from, which determine the unsynced writes that survive a crash."""
     sync_us: tuple[int, int] = (100, 400)
-    """How long a sync of the log takes."""
+    """Minimum and spread of the log sync latency."""
     apply_us: tuple[int, int] = (20, 200)
-    """How long one turn of the apply loop takes."""
+    """Minimum and spread of the time taken by one iteration of the apply loop."""
     swaps: int = 0
-    """Number of reconfigurations to request. Each changes the engine, its options or the membership."""
+    """Number of requests to change the engine, its options or the membership."""
     governs: bool = False
     """Whether the default workload also requests reconfigurations."""
     aimed: bool = False
@@ -146,37 +158,52 @@ class Profile(msgspec.Struct, frozen=True):
     encoded: bool = False
     """Whether messages between members are encoded as frames instead of passed by reference."""
     workers: int = 0
-    """Number of worker processes per member. Workers are used only if `encoded` is set."""
+    """Number of worker processes per member, which applies only if `encoded` is set."""
     turn_us: int = 0
-    """How long a turn keeps a member busy. Input that arrives meanwhile is batched into the next turn."""
+    """How long each event-loop turn keeps a member busy.
+
+    Input that arrives in the meantime is batched into the next turn.
+    """
     checks_health: bool = False
     """Whether members run health checks, which can make them delay votes while lagging or transfer leadership."""
     real_signatures: bool = False
     """Whether to use Ed25519 instead of simulated signatures, which are faster and also unforgeable."""
     checkpoint_interval: int = 8
     snapshot_positions: int = 24
-    """Positions between snapshots. The default is small, so that runs include trimming and state transfer."""
+    """Number of log positions between snapshots.
+
+    The default is small so that simulations exercise log trimming and state transfer.
+    """
     snapshot_spread: float = 0.0
-    """Sets `ReplicaTuning.snapshot_spread`. With 0, all members take snapshots at the same positions."""
+    """Value for `ReplicaTuning.snapshot_spread`.
+
+    If the value is 0, all members take snapshots at the same positions.
+    """
     max_log_bytes: int = 0
-    """Overrides `ReplicaTuning.max_log_bytes`; 0 keeps the default, which no simulated run reaches."""
+    """Overrides `ReplicaTuning.max_log_bytes` if nonzero."""
     segment_bytes: int = 16_384
     """Size of a log segment."""
     max_sessions: int = 0
-    """Overrides `Limits.max_sessions`. With fewer sessions than clients, sessions are evicted.
+    """Overrides `Limits.max_sessions` if nonzero.
 
-    For this field and the next three, 0 keeps the workload's limit.
+    If there are more clients than this limit allows, sessions are evicted.
     """
     session_window: int = 0
-    """Overrides `Limits.session_window`. Must be at least the number of commands in one request."""
+    """Overrides `Limits.session_window` if nonzero.
+
+    The window must be large enough for the commands in one request.
+    """
     session_reply_bytes: int = 0
     open_batches: int = 0
     clock_ms: int = 0
-    """Overrides `Limits.clock_ms` if nonzero. The default workload then also sets timers."""
+    """Overrides `Limits.clock_ms` if nonzero.
+
+    A nonzero value also makes the default workload set timers.
+    """
     collect_requests: int = 0
-    """Mempool capacity, in maximum-size requests; 0 keeps the default of `ReplicaTuning`."""
+    """Mempool capacity as a number of maximum-size requests, or 0 for the `ReplicaTuning` default."""
     signers: int = 0
-    """Number of members that use an external signer. Twins are chosen first."""
+    """Number of members that use an external signer, starting with any twins."""
     signer_faults: float = 0.0
     """Fraction of signing requests that are delayed, are lost, or crash the signer."""
 
@@ -254,7 +281,7 @@ _SHARES = (0.15, 0.3, 0.5)
 """Possible values for the fraction of a profile's fault kinds that a seed enables."""
 
 _REAL_SIGNATURES = 100
-"""One in this many seeds signs with Ed25519."""
+"""Inverse of the probability that a simulation uses real Ed25519 signatures."""
 
 
 def draw_profile(name: str, random: Random) -> Profile:
@@ -320,7 +347,11 @@ def _draw_bounds(random: Random, rate: float) -> dict[str, Any]:
 
 
 def profile_of(profile: str | Profile, seed: int) -> Profile:
-    """Return a fixed profile unchanged, or draw one by name. Raises ConfigurationError for an unknown name."""
+    """Return a `Profile` unchanged, or draw a random profile if given a name.
+
+    Raises:
+        ConfigurationError: If the profile name is unknown.
+    """
     if isinstance(profile, Profile):
         return profile
     # Use separate random generators, so that these draws do not affect a seed's other faults.

@@ -1,4 +1,4 @@
-"""Every random decision of a simulated run: drawn from the seed, recorded, or replayed from a recording.
+"""Draw, record and replay the random decisions in a simulated run.
 
 Each decision is an integer, and 0 is the default outcome: no loss, the shortest delay, the first of several options.
 The few nonzero decisions therefore describe the whole run. Replaying them repeats it, and leaving some out gives a
@@ -22,17 +22,20 @@ T = TypeVar("T")
 
 
 class Stream:
-    """Decisions on one subject, drawn from the seed. Subclasses record or replay them."""
+    """A seeded stream of random decisions for one part of the simulation.
+
+    Subclasses record or replay the decisions.
+    """
 
     __slots__ = ("name", "random")
 
     def __init__(self, name: str, random: Random) -> None:
         self.name: str = name
         self.random: Random = random
-        """The source of the decisions."""
+        """The random generator from which decisions are drawn."""
 
     def chance(self, what: str, where: int, rate: float) -> bool:
-        """Return whether an event of this probability happens. The default is False."""
+        """Return True with probability `rate`."""
         return rate > 0.0 and self.random.random() < rate
 
     def below(self, what: str, where: int, bound: int, default: int = 0) -> int:
@@ -40,12 +43,15 @@ class Stream:
         return int(self.random.random() * bound)
 
     def among(self, what: str, where: int, options: Sequence[T]) -> T:
-        """Return one of the options. The first is the default."""
+        """Return a random element of `options`.
+
+        If shrinking removes this decision, a replay returns the first element.
+        """
         return options[self.below(what, where, len(options))]
 
 
 class _NamingStream(Stream):
-    """A stream that gives each decision its `Name`."""
+    """A random stream that assigns a unique identifier to each decision."""
 
     __slots__ = ("_asked", "_decisions")
 
@@ -61,7 +67,7 @@ class _NamingStream(Stream):
 
 
 class RecordingStream(_NamingStream):
-    """A stream that records its decisions. It draws the same ones as a plain `Stream`."""
+    """A stream that draws the same decisions as a plain `Stream` and records them."""
 
     def _note(self, what: str, where: int, answer: int) -> None:
         name = self._next_name(what, where)
@@ -70,7 +76,7 @@ class RecordingStream(_NamingStream):
             self._decisions[name] = int(answer)
 
     def chance(self, what: str, where: int, rate: float) -> bool:
-        """Return whether an event of this probability happens, and record the decision."""
+        """Return True with probability `rate`, and record the decision."""
         answer = super().chance(what, where, rate)
         self._note(what, where, answer)
         return answer
@@ -101,7 +107,9 @@ class ScriptedStream(_NamingStream):
 
 
 class Choices:
-    """The random streams of one run. Each subject has its own stream, so its draws do not affect other subjects.
+    """The independent random streams for one simulated run.
+
+    Each part of the simulation has its own stream, so that its draws do not affect the other parts.
 
     `links` covers the links between clients and members, `crash` the planned faults, `clock` also the jitter of timers,
     `order` adversarial event order, `backup` disk rollbacks, and `lead` leadership transfers.

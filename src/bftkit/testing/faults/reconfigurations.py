@@ -34,7 +34,10 @@ EXPIRES_AFTER = 40
 """Number of heights after which an unfinished reconfiguration expires."""
 
 RETRY_US = 600_000
-"""Retry interval for a request, which is lost if the member that received it crashes."""
+"""Interval between retries of a reconfiguration request.
+
+Retries are necessary because a request is lost if the receiving member crashes.
+"""
 
 CANCELLED = 0.1
 """Fraction of reconfigurations that are cancelled shortly after being requested."""
@@ -49,11 +52,11 @@ FALLBACKS = 0.3
 """Fraction of hot swaps that fall back to the current engine if the new engine commits nothing."""
 
 LATER = 0.3
-"""Fraction of reconfigurations scheduled for a height."""
+"""Fraction of reconfigurations that are scheduled for a future block height."""
 
 
 RIVALS = 0.1
-"""Fraction of reconfigurations that are followed by a competing one, at any stage of the first."""
+"""Fraction of reconfigurations that are followed shortly by a competing request."""
 
 LATEST_MS = 150
 """Maximum lead time of a reconfiguration scheduled for a time of day."""
@@ -130,7 +133,7 @@ class SimulatedOperators:
             self._context.events.after(self._random.randrange(1, RETRY_US), self._submit_repeatedly, command)
 
     def _time_ms(self) -> int:
-        """Return a time of day in the near future, or 0 for none."""
+        """Return a wall-clock time in the near future, or 0 to leave the reconfiguration unscheduled."""
         if self._times.random() >= AT_A_TIME:
             return 0
         return BEGINNING_MS + self._context.events.now_us // 1_000 + self._times.randrange(LATEST_MS)
@@ -173,7 +176,7 @@ class SimulatedOperators:
             node.turn(OrderControlCommand(node.clock.now_ms(), command))
 
     def signed(self, genesis: Genesis, statement: Statement) -> QuorumCertificate:
-        """Return the operators' signature of a statement, as a certificate."""
+        """Return a certificate with the operator's signature on a statement."""
         signature = self._key.sign(statement_bytes(genesis.domain(), statement))
         return QuorumCertificate.of(statement, {0: signature}, 1)
 
@@ -203,7 +206,10 @@ class SimulatedOperators:
         return after
 
     def with_new_key(self, config: EpochConfig, name: str) -> EpochConfig:
-        """Create a new key for a member, add it to the member's signer if any, and return the next configuration."""
+        """Return the next configuration with a new key for member `name`.
+
+        If the member has an external signer, the key is also added to that signer.
+        """
         key = self._signatures.public_key(f"{name} after epoch {config.epoch}")
         for node in self._nodes:
             if node.signer is not None and node.first.name == name:
@@ -230,7 +236,10 @@ class SimulatedOperators:
         )
 
     def _possible(self, config: EpochConfig) -> list[EngineSpec]:
-        """Return the engines that the group may change to; all tolerate Byzantine members if this run may have some."""
+        """Return the engines that the group may switch to.
+
+        If the simulation may include Byzantine members, only Byzantine fault-tolerant engines qualify.
+        """
         if self._has_own_engine:
             return [self._find_engine(config.engine)]
         byzantine = self._tolerated > 0
@@ -242,7 +251,7 @@ class SimulatedOperators:
 
 
 def _raised(limits: Limits) -> Limits:
-    """Return slightly higher limits, which runs can still reach, or `limits` if they cannot be raised."""
+    """Return slightly higher limits, or the original limits if they cannot be raised."""
     higher = msgspec.structs.replace(
         limits, session_reply_bytes=limits.session_reply_bytes + 10, max_batch_bytes=limits.max_batch_bytes + 256
     )

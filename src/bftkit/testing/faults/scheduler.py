@@ -1,4 +1,4 @@
-"""Adversarial event order: events run by random priorities instead of by time, to find bugs that need a rare order.
+"""Run events in a random priority order, to find bugs that depend on a rare interleaving.
 
 This is probabilistic concurrency testing (PCT; Burckhardt et al., ASPLOS 2010). Each task has a random priority, the
 one with the highest runs next, and a few times in a run the running task drops to the lowest. A bug that needs d such
@@ -19,7 +19,10 @@ from bftkit.testing.faults.random_choices import Stream
 from bftkit.testing.sim.clock import EventHeap
 
 LONGEST_WAIT_US = 2_000_000
-"""Maximum delay of the lowest priority: longer than several views, but shorter than a run."""
+"""Maximum delay for the event source with the lowest priority.
+
+The delay spans several views but is shorter than a simulated run.
+"""
 
 MAX_CHANGES = 5
 """Maximum number of priority change points in a run."""
@@ -55,7 +58,7 @@ class AdversarialHeap(EventHeap):
         self._latest_due_us = 0
         self._over = False
         self.changes: int = 0
-        """How often a source dropped to the lowest priority."""
+        """Number of times that an event source was demoted to the lowest priority."""
 
     def due(self, kind: str, where: int, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
         """Schedule an event after `delay_us` plus the additional delay of its source."""
@@ -73,14 +76,17 @@ class AdversarialHeap(EventHeap):
         )
 
     def _draw_wait_us(self, kind: str, where: int) -> int:
-        """Draw a priority. The cube makes most delays short compared with the longest."""
+        """Draw the extra delay that represents an event source's priority.
+
+        The random value is cubed so that most delays are short.
+        """
         share = self._stream.below(f"wait of {kind}", where, RESOLUTION)
         return self._longest_us * share**3 // RESOLUTION**3
 
     def _take_turn(
         self, order: int, source: Source, due_us: int, function: Callable[..., None], arguments: tuple[Any, ...]
     ) -> None:
-        """Run an event, unless its source has dropped in priority since the event was scheduled, or drops now."""
+        """Run an event, or postpone it if its source has been demoted since the event was scheduled."""
         if self._changes_at and self.now_us >= self._changes_at[0]:
             del self._changes_at[0]
             self.changes += 1
@@ -98,7 +104,7 @@ class AdversarialHeap(EventHeap):
         function(*arguments)
 
     def stop_reordering(self) -> None:
-        """Order events by time from now on. Events that were already due run next."""
+        """Switch to running events in time order, starting with overdue events."""
         self._over = True
         for place, event in enumerate(self._heap):
             if event[2] == self._take_turn:

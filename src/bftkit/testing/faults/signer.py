@@ -57,7 +57,11 @@ class SimulatedSigner:
         self._machine = SignerMachine(self._name, records, self.keys, self._find_engine, self._signatures.verify)
 
     def new_run(self) -> Callable[[ReplicaSettings], Callable[[bytes], bytes]]:
-        """Create a run key, and return a factory that maps an epoch's settings to a signing function."""
+        """Create a temporary key for a node that is starting.
+
+        Returns:
+            A factory that maps an epoch's settings to a function that signs with the temporary key.
+        """
         self._runs += 1
         key = SimulatedKey(self._signatures, self._signatures.public_key(f"{self._name}/run {self._runs}"))
         return partial(self._certified, key, self._runs)
@@ -98,7 +102,7 @@ class SimulatedSigner:
     def _check(self, request: SignRequest, answer: SignAnswer) -> None:
         """Raise Violation if the signer contradicts anything that it has ever signed."""
         if request.epoch < self._epoch:
-            raise Violation(f"the signer of {self._name} returns from epoch {self._epoch} to {request.epoch}")
+            raise Violation(f"the signer of {self._name} goes back from epoch {self._epoch} to epoch {request.epoch}")
         if request.epoch > self._epoch:
             self._epoch, self._signed = request.epoch, {}
         for statement, result in zip(request.statements, answer.results, strict=True):

@@ -1,4 +1,4 @@
-"""The apply loop of a simulated member: it runs the production jobs with random delays and a simulated CPU cost."""
+"""A simulated apply loop that runs the production jobs with random delays and a modelled CPU cost."""
 
 from collections import deque
 from typing import Any
@@ -86,7 +86,10 @@ class SimulatedApplyLoop:
         self._pay(outcome, 0 if member.has_unlimited_cpu else owed_us, member.processor.worked_us)
 
     def _pay(self, outcome: ApplyResult, owed_us: int, worked_us: int) -> None:
-        """Report an outcome after its CPU cost has elapsed, plus the CPU time spent on messages since `worked_us`."""
+        """Report a job's outcome once its simulated CPU time has elapsed.
+
+        CPU time spent on messages since `worked_us` extends the delay, because both kinds of work share one CPU.
+        """
         member, context = self._member, self._member.context
         owed_us += member.processor.worked_us - worked_us
         if owed_us > TURN_US:

@@ -1,4 +1,4 @@
-"""Simulated clients: the real `ClientSession` behind a lossy network, with a user who submits commands at random times.
+"""Simulated clients that submit commands at random times through a real `ClientSession` over a lossy network.
 
 Sequence numbers, signatures, reply counting and retries use the production code. The simulation adds repeated requests
 to several members, and two-faced clients that sign different commands under the same sequence numbers.
@@ -51,13 +51,13 @@ MAX_IN_FLIGHT = 3
 """Maximum number of requests that a client has in flight."""
 
 BUSY_US = 20_000
-"""Minimum pause of a client that cannot send, for example because it has reached `MAX_IN_FLIGHT`."""
+"""Minimum wait for a client that cannot send, for example because it has reached `MAX_IN_FLIGHT`."""
 
 MAX_COMMANDS = 5
 """Maximum number of commands in one request."""
 
 MAX_REQUESTS_AFTER_FAULTS = 2
-"""Maximum number of requests that a client sends after the faults end, to show that the group serves it."""
+"""Maximum number of requests that a client sends after the faults end."""
 
 LENGTH_BYTES = 5
 """Maximum encoding overhead per command, in bytes."""
@@ -88,7 +88,7 @@ _LOST = (RefusalCode.UNKNOWN_SESSION, RefusalCode.EVICTED)
 
 
 class SimulatedClient:
-    """One client. It reports every reply that its session accepts to the checkers."""
+    """A simulated client that reports every accepted reply to the checkers."""
 
     def __init__(
         self,
@@ -113,15 +113,18 @@ class SimulatedClient:
         self._left = envelopes
         self._members = len(settings.membership)
         self.tag: bytes = self._number.to_bytes(TAG_BYTES)
-        """Suffix of every nonce of this client."""
+        """The suffix that identifies this client's nonces."""
         self._nonce = self.public_key[: NONCE_BYTES - TAG_BYTES] + self.tag
         self._session: ClientSession | None = None
         self._versions: dict[tuple[int, int], list[_Commands]] = {}
-        """Commands of each run, by first sequence number and count. A two-faced client has two versions."""
+        """The commands in each request, keyed by first sequence number and command count.
+
+        An entry has two versions if the client equivocated.
+        """
         self._others: dict[bytes, bytes] = {}
         """Maps a request to a conflicting request with the same sequence numbers, which some members receive."""
         self._copied: set[int] = set()
-        """First sequence numbers of the runs that were also sent without the session's knowledge."""
+        """First sequence numbers of the requests that may have been duplicated without the session's knowledge."""
         self._ticking = self._thinking = self._has_left = False
         self._epoch, self._quorum = 0, settings.membership.quorum
         self._broken: set[ReplicaIndex] = set()
@@ -145,7 +148,7 @@ class SimulatedClient:
 
     @property
     def one_suffices(self) -> bool:
-        """Return whether this client accepts a single reply."""
+        """Return whether a single member's reply is enough for this client to accept a result."""
         return self._quorum.weak == 1
 
     @property
@@ -155,7 +158,10 @@ class SimulatedClient:
         return self._has_left or (session is not None and not session.pending and not self._left and self.reader.idle)
 
     def finish_soon(self, *, leaves: bool) -> None:
-        """Reconnect, and send only a few more requests. A client that `leaves` closes its session instead."""
+        """Reconnect and limit the client to a few more requests.
+
+        If `leaves` is true, the client closes its session instead of sending more requests.
+        """
         for member in sorted(self._broken):
             self._reconnect(member)
         self._left = min(self._left, MAX_REQUESTS_AFTER_FAULTS)
@@ -206,7 +212,7 @@ class SimulatedClient:
             self._post(turn(member, self._now_ms))
 
     def on_availability(self) -> None:
-        """Resend to an available member the requests that were sent only to unavailable members."""
+        """Resend any requests that have so far gone only to unavailable members."""
         if self._session is not None:
             self._post(self._session.on_availability(self._now_ms))
 
@@ -243,7 +249,7 @@ class SimulatedClient:
                 self._links.request(contact, self._number, self._version(send.data), is_copy=True)
 
     def _version(self, data: bytes) -> bytes:
-        """Return the version of a request to send; a two-faced client picks one of two at random.
+        """Return the request to send, choosing randomly between two versions if the client is equivocating.
 
         After the faults end, all members receive the original. Otherwise the client might never collect enough matching
         replies.
@@ -317,7 +323,7 @@ class SimulatedClient:
         self._versions.setdefault((first, len(commands)), []).append(tuple(commands))
 
     def _envelope(self, session: ClientSession, first: int, commands: list[bytes]) -> bytes:
-        """Encode and sign a run of commands without registering it with the session."""
+        """Encode and sign a request without registering it with the session."""
         encoded, count, acknowledged = canonical(commands), len(commands), session.acknowledged
         statement = envelope_statement(self._domain, session.id, first, count, acknowledged, encoded)
         signature = self._key.sign(statement)
@@ -330,7 +336,7 @@ class SimulatedClient:
         self.reader.answered(member, answer)
 
     def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
-        """Handle a member's reply, unless the connection to it is lost."""
+        """Handle a reply, unless the connection to the sending member is broken."""
         if member in self._broken:
             return
         if isinstance(reply, ReadReply) or (isinstance(reply, Busy) and reply.nonce):
@@ -378,7 +384,7 @@ class SimulatedClient:
                     self._left += 1  # its session is lost, and its outcome stays unknown
 
     def _split(self, run: CommandRun, parts: tuple[CommandRun, ...], reply: AnyReply) -> None:
-        """Record the parts of a split run, and report the results of the first part, if any."""
+        """Record the parts into which a request was split, and report any results for the first part."""
         if run.first in self._copied:
             self._copied.update(part.first for part in parts)
         for part in parts:
@@ -392,15 +398,18 @@ class SimulatedClient:
             self._versions[rest.first, len(rest.commands)] += others
 
     def _refused(self, run: CommandRun, reason: Reason) -> None:
-        """Check the session's claim that no member accepted a run, unless members received copies unknown to it."""
+        """Check the session's claim that no member accepted a request.
+
+        The check is skipped if the request may have been duplicated without the session's knowledge.
+        """
         if run.first not in self._copied:
             refusal = Refusal(run.session.id, run.first, len(run.commands), reason)
             self._context.checkers.acknowledged(refusal, (tuple(run.commands),))
 
     def _answered(self, run: CommandRun, reply: Reply | Refusal) -> None:
-        """Pass a reply that the session accepted to the checkers.
+        """Report an accepted reply to the checkers.
 
-        A refused part of a split run is not checked: the request that it came from may still be ordered.
+        A refusal for part of a split request is not checked, because the original request may still be ordered.
         """
         if run.is_part and isinstance(reply, Refusal) and not reply.executed:
             return

@@ -15,7 +15,7 @@ from bftkit.testing.sim.run_context import RunContext
 
 
 class LinkedClient(Protocol):
-    """The client end of a link."""
+    """The interface that `ClientLinks` requires from a simulated client."""
 
     public_key: bytes
     holder: bytes
@@ -23,7 +23,7 @@ class LinkedClient(Protocol):
 
     @property
     def one_suffices(self) -> bool:
-        """Whether the client accepts a single reply."""
+        """Whether a single member's reply is enough for the client to accept a result."""
 
     def channel(self, member: ReplicaIndex, up: bool) -> None:
         """Record that the connection to a member has opened or closed."""
@@ -42,18 +42,21 @@ class LinkedClient(Protocol):
 
 
 class Line:
-    """A client's connection. The same object represents the connection at every member."""
+    """A client connection, represented by the same object at every member."""
 
     def __init__(self, client: LinkedClient, *, is_for_copies: bool) -> None:
         self.client = client
         self.public_key: bytes = client.public_key
         self.holder: bytes = client.holder
         self.is_for_copies = is_for_copies
-        """Whether this connection carries duplicate requests that bypass the session. Replies to them are dropped."""
+        """Whether this connection carries duplicate requests that bypass the session.
+
+        If true, replies on this connection are dropped.
+        """
 
 
 class LinkedNode(WatchedMember, Protocol):
-    """The member end of a link."""
+    """The interface that `ClientLinks` requires from a simulated member."""
 
     alive: bool
 
@@ -77,7 +80,10 @@ class ClientLinks:
         self._epoch = 0
         self.clients: list[LinkedClient] = []
         self.lines: list[Line] = []
-        """Two connections per client; the second carries duplicate requests."""
+        """All client connections.
+
+        Each client has a main connection and a second connection for duplicate requests.
+        """
         self.unavailable: set[ReplicaIndex] = set()
         """Members that reported themselves unavailable, or went down and have not reported since."""
 
@@ -118,27 +124,27 @@ class ClientLinks:
         self._listen()
 
     def poll_epoch(self) -> None:
-        """Pass the newest epoch to the clients, as if they had polled for it.
+        """Pass the newest epoch to the clients, simulating a poll.
 
-        Polling is necessary because a member that restarts into a new epoch does not announce it.
+        Polling is necessary because a member that restarts into a new epoch does not announce the epoch.
         """
         running = [node.member.context.settings for node in self._nodes if node.alive]
         if running and (newest := max(running, key=lambda each: each.epoch)).epoch > self._epoch:
             self.enter_epoch(newest)
 
     def request(self, member: ReplicaIndex, client: int, data: bytes, *, is_copy: bool = False) -> None:
-        """Send a client's request to a member. The link may drop it."""
+        """Send a client's request to a member over the lossy network."""
         for instance in self._instances[member]:
             self._carry("requests", member, self._nodes[instance].submit, self.lines[2 * client + is_copy], data)
 
     def answer(self, member: ReplicaIndex, client: LinkedClient, reply: AnyReply) -> None:
-        """Send a member's reply to a client. The link may drop it."""
+        """Send a member's reply to a client over the lossy network."""
         for watcher in self._context.watchers.replies:
             watcher(member, client.public_key, reply)
         self._carry("answers", member, client.receive, member, reply)
 
     def read(self, member: ReplicaIndex, client: int, number: int, query: bytes, epoch: int | None) -> None:
-        """Send a client's query to a member. The link may drop it.
+        """Send a client's query to a member over the lossy network.
 
         If `epoch` is None, the query is a local read by the program that embeds the member.
         """
@@ -153,7 +159,7 @@ class ClientLinks:
         return min((node.executor for node in self._nodes if node.alive), key=lambda each: each.height)
 
     def answer_read(self, member: ReplicaIndex, client: LinkedClient, answer: AdminResponse) -> None:
-        """Send a member's response to a query back to the client. The link may drop it."""
+        """Send a member's query response to a client over the lossy network."""
         self._carry("answers", member, client.receive_read, member, answer)
 
     def _carry(self, kind: str, member: ReplicaIndex, function: Callable[..., None], *arguments: Any) -> None:

@@ -1,4 +1,4 @@
-"""Virtual time: a heap of events in whole microseconds, and the members' clocks, which drift and jump."""
+"""The event queue and member clocks that implement virtual time."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -6,13 +6,16 @@ from heapq import heapify, heappop, heappush
 from typing import Any
 
 BEGINNING = datetime(2026, 1, 1, tzinfo=UTC)
-"""The date that simulated clocks show at zero."""
+"""The date that corresponds to a simulated clock reading of zero."""
 TRUE_RATE = 1_000
 """Rate of a clock without drift, in microseconds per millisecond of virtual time."""
 
 
 class EventHeap:
-    """Future events, ordered by time. Simultaneous events run in the order in which they were scheduled."""
+    """Future events, ordered by time.
+
+    Simultaneous events run in the order in which they were scheduled.
+    """
 
     __slots__ = ("_heap", "_order", "now_us", "taken")
 
@@ -41,7 +44,7 @@ class EventHeap:
         heappush(self._heap, (self.now_us + delay_us, self._order, function, arguments))
 
     def stop_reordering(self) -> None:
-        """Stop reordering events. Only `AdversarialHeap` reorders, so this implementation does nothing."""
+        """Do nothing, because only the `AdversarialHeap` subclass reorders events."""
 
     def hasten(self, function: Callable[..., None], most_us: int) -> None:
         """Move all pending calls of a function forward, so that each runs within `most_us`.
@@ -56,9 +59,12 @@ class EventHeap:
         heapify(self._heap)
 
     def run(self, until_us: int, stop: Callable[[], bool] | None = None, every: int = 1) -> bool:
-        """Run events until `until_us`, or until `stop` returns True; return whether `stop` ended the run.
+        """Run events until `until_us` or until `stop` returns True.
 
-        `every` is the number of events between two calls of `stop`.
+        `stop` is evaluated once per `every` events.
+
+        Returns:
+            Whether `stop` returned True.
         """
         heap = self._heap
         while heap and heap[0][0] <= until_us:
@@ -72,7 +78,7 @@ class EventHeap:
 
 
 class VirtualClock:
-    """One member's monotonic clock in milliseconds, with its own offset and rate. It can jump forward."""
+    """A member's monotonic millisecond clock, which has its own offset and rate and can jump forward."""
 
     __slots__ = ("_events", "_offset_us", "_per_mille")
 
@@ -87,7 +93,10 @@ class VirtualClock:
         return (self._events.now_us * self._per_mille // 1_000 + self._offset_us) // 1_000
 
     def wall_time(self) -> datetime:
-        """Return a date that matches this clock. Simulated members check no certificates, so it may be wrong."""
+        """Return this clock's reading as a date.
+
+        The date need not be accurate, because simulated members do not check TLS certificates.
+        """
         return BEGINNING + timedelta(milliseconds=self.now_ms())
 
     def jump(self, ms: int) -> None:

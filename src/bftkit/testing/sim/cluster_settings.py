@@ -1,4 +1,4 @@
-"""The first epoch of a simulated cluster, and the tuning of its members."""
+"""Build the genesis and replica settings for a simulated cluster."""
 
 from typing import Any
 

@@ -1,7 +1,6 @@
-"""The codec of simulated members: messages travel as encoded frames, or by reference.
+"""The codec that simulated members use to pass messages as encoded frames or by reference.
 
-Both ways run the checks of a real member. Most runs pass messages by reference, which is faster; the others also
-exercise framing and encoding.
+Both modes validate messages as a real member does. Most simulations pass messages by reference because it is faster.
 """
 
 from collections.abc import Callable
@@ -33,11 +32,14 @@ A broadcast normally arrives everywhere long before the cache fills.
 """
 
 _FIELDS = bytes(128)
-"""Placeholder payload for a message without raw data. The receiver is charged for its length."""
+"""Placeholder payload whose length stands for the size of a message that has no bulk data."""
 
 
 class Packed(Encoded, frozen=True, gc=False):
-    """An outgoing message. `carried` is what the network transports: bytes, the message, or an `EpochMessage`."""
+    """An outgoing message together with the object that the simulated network transports.
+
+    `carried` is an encoded frame, the message itself, or an `EpochMessage`.
+    """
 
     carried: Any
 
@@ -58,7 +60,7 @@ class SharedVerdicts:
         self.opened: dict[tuple[bytes, int, int], tuple[Any, Opened | None, list[SignedBytes]]] = {}
         """The sent message, the verified message and its signatures, by domain, sender and object ID."""
         self.hashes_bodies: bool = False
-        """Whether batch bodies are checked against their digests. Needed only if some member is Byzantine."""
+        """Whether to check batch bodies against their digests, which is necessary only if a member is Byzantine."""
 
 
 def _payload_of(message: Any) -> bytes | memoryview:
@@ -66,7 +68,7 @@ def _payload_of(message: Any) -> bytes | memoryview:
 
 
 class SimulatedCodec(PeerCodec):
-    """The codec of one member in one epoch."""
+    """A simulated member's peer codec for one epoch."""
 
     def __init__(
         self,
@@ -171,7 +173,7 @@ class SimulatedCodec(PeerCodec):
         return Opened(validate_message(settings, verify, sender, message, is_redundant), epoch)
 
     def peek(self, data: bytes) -> Any:
-        """Decode the message in a frame without verifying it. Return `data` unchanged if it is malformed."""
+        """Decode a frame without verifying it, or return `data` unchanged if the frame is malformed."""
         try:
             frame = self.frame(data)
             if frame.type is FrameType.BODY:

@@ -1,4 +1,4 @@
-"""The client frontend of a simulated member: connections, replies, and the false replies of a Byzantine member."""
+"""The client-facing side of a simulated member, including the false replies that Byzantine members send."""
 
 from typing import Any
 
@@ -32,7 +32,7 @@ _replies: Codec[Any] = Codec(AnyReply)
 
 
 class SimulatedFrontend:
-    """The client port of one incarnation of a member."""
+    """Serves client connections for one incarnation of a simulated member."""
 
     def __init__(
         self, node: SimulatedMemberContext, links: ClientLinks, member: MemberMachine, executor: Executor
@@ -69,7 +69,7 @@ class SimulatedFrontend:
         }
 
     def submit(self, line: Line, data: bytes) -> None:
-        """Queue an encoded request for the member's next turn."""
+        """Queue an encoded client request for the member to process."""
         node, check = self._node, getattr(self.executor.application, "check", None)
         self._requests.receive(line, (data,))
         if node.honest and check is not None and isinstance(request := decode_request(data), SignedCommands):
@@ -100,7 +100,10 @@ class SimulatedFrontend:
             raise Violation(f"n{self._node.index} disconnects a correct client: {effect.reason}")
 
     def read(self, read: Read) -> None:
-        """Queue a read for the member's next turn. A Byzantine member may instead answer from a stale state."""
+        """Queue a read for the member to process.
+
+        A Byzantine member may instead answer immediately from a stale state.
+        """
         node = self._node
         client, number, query = read.reader
         if node.behaviour is None or not node.context.choices.byzantine.chance("reads", node.index, STALE_ANSWERS):

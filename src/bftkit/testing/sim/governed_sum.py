@@ -18,14 +18,14 @@ from bftkit.testing.faults.reconfigurations import with_distinct_timeouts
 from bftkit.testing.sim.workload import Sum, Workload, small_numbers
 
 REQUESTS = 0.1
-"""Fraction of commands that request a change."""
+"""Fraction of commands that request a reconfiguration."""
 
 _LASTS = (4, 40, 1_000)
 """Possible lifetimes of a reconfiguration request, in heights."""
 
 
 class GovernedSum(Sum):
-    """A sum whose commands can also swap the engine, and remove or re-add the last member.
+    """A `Sum` state machine whose commands can also swap the engine, and remove or re-add the last member.
 
     The member count, reconfiguration outcomes and evidence all affect the sum, so replicas that disagree about them
     diverge.
@@ -39,11 +39,14 @@ class GovernedSum(Sum):
         self._last: Member | None = None
 
     def genesis(self, arguments: dict[str, object]) -> None:
-        """Store the last member."""
+        """Remember the group's last member, which commands may later remove and re-add."""
         self._last = members()[-1]
 
     def apply(self, command: bytes) -> bytes:
-        """Add a number and return the sum. The command `?N` requests a random reconfiguration, seeded with N."""
+        """Add a number and return the sum.
+
+        The command `?N` requests a random reconfiguration, seeded with N.
+        """
         if not command.startswith(b"?"):
             return super().apply(command)
         number = int(command[1:])
@@ -63,21 +66,21 @@ class GovernedSum(Sum):
         return super().apply(b"%d" % len(members()))
 
     def on_change(self, outcome: ChangeOutcome) -> None:
-        """Add the request's height if the reconfiguration succeeded; otherwise subtract it."""
+        """Add the request's height to the sum if the reconfiguration succeeded, or subtract the height if it failed."""
         self.total += outcome.request.height * (1 if outcome.problem is None else -1)
 
     def on_evidence(self, evidence: Evidence) -> None:
-        """Add the position of the evidence, and remove the member if it is the last one."""
+        """Fold the evidence's position into the sum, and remove the accused member if it is the group's last member."""
         self.total += 1 + evidence.position
         if self._last is not None and evidence.member == self._last.name:
             change_members(remove=[evidence.member])
 
     def snapshot(self) -> bytes:
-        """Return the sum and the last member."""
+        """Serialise the sum and the removable member."""
         return canonical((self.total, self._last))
 
     def restore(self, data: bytes) -> None:
-        """Replace the sum and the last member."""
+        """Restore the sum and the removable member from a snapshot."""
         self.total, self._last = msgspec.msgpack.decode(data, type=tuple[int, Member | None])
 
 

@@ -19,11 +19,11 @@ from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.wall_clock import WallClock
 
 Rewrite = Callable[[list[Any]], list[Any]]
-"""Changes the outputs of a replica."""
+"""A function that rewrites a replica's outputs."""
 
 
 class SimulatedMemberContext(ABC):
-    """One instance of a member, across restarts. `SimulatedNode` adds the replica."""
+    """Base class for `SimulatedNode` that holds an instance's identity, fault status, clocks and disk."""
 
     clock: VirtualClock
     """The monotonic clock of this incarnation."""
@@ -37,7 +37,7 @@ class SimulatedMemberContext(ABC):
         self.index = member
         """The member whose key this instance holds."""
         self.instance = instance
-        """The instance's number in the network. It is all that distinguishes twins."""
+        """The instance's index in the network, which distinguishes a twin from its sibling."""
         self.honest: bool = True
         """Whether the checkers require this instance to follow the protocol."""
         self.disk_damaged: bool = False
@@ -47,13 +47,13 @@ class SimulatedMemberContext(ABC):
         self.left: bool = False
         """Whether this member has been removed from the group."""
         self.stopped: str = ""
-        """Why the member stopped permanently; empty if it can be restarted."""
+        """The reason why the member stopped permanently, or an empty string if the member can restart."""
         self.rewrite: Rewrite | None = None
-        """Changes the replica's outputs before they are performed, for faulty members."""
+        """A hook that lets a faulty member change its replica's outputs before they are performed."""
         self.behaviour: Behaviour | None = None
-        """Changes each message before it is signed and sent, for Byzantine members."""
+        """A hook that lets a Byzantine member change each message before it is signed and sent."""
         self.has_unlimited_cpu: bool = False
-        """Whether the member's work takes no virtual time. This is true for attackers."""
+        """Whether the member's work takes no virtual time, as is the case for attackers."""
         self.alive = False
         self.incarnation = 0
         self.crash_plan: CrashPlan = CrashPlan(context.hits)
@@ -64,7 +64,12 @@ class SimulatedMemberContext(ABC):
         self.paused_until_us: int = 0
 
     def turn_faulty(self, behaviour: Behaviour | None = None, rewrite: Rewrite | None = None) -> None:
-        """Exempt this instance from all checks. `behaviour` changes its messages, `rewrite` its replica's outputs."""
+        """Mark this instance as faulty, which exempts it from all checks.
+
+        Args:
+            behaviour: Changes the instance's outgoing messages.
+            rewrite: Changes the replica's outputs.
+        """
         self.honest, self.behaviour, self.rewrite = False, behaviour, rewrite
         self.wall_clock = WallClock(self.context.events, None)
 
@@ -79,7 +84,10 @@ class SimulatedMemberContext(ABC):
     # -- disk -------------------------------------------------------------------------------------
 
     def mark_disk_damaged(self, *, loses_log: bool) -> None:
-        """Mark the disk as damaged. With `loses_log`, the member may also have forgotten its votes."""
+        """Mark the disk as damaged.
+
+        If `loses_log` is true, the member may also have forgotten its votes.
+        """
         self.disk_damaged = True
         self.log_unreliable = self.log_unreliable or loses_log
 
@@ -90,7 +98,7 @@ class SimulatedMemberContext(ABC):
         self.mark_disk_damaged(loses_log=True)
 
     def arm(self, failpoint: str, hits: int = 1, fault: Fault | None = None) -> None:
-        """Crash this member when it passes a failpoint for the `hits`-th time; see `CrashPlan.arm`."""
+        """Plan a crash for when this member has reached a failpoint `hits` times."""
         self.crash_plan.arm(failpoint, hits, fault)
         self.watch_disk()
 
@@ -118,11 +126,11 @@ class SimulatedMemberContext(ABC):
 
     @abstractmethod
     def turn(self, *events: Any) -> None:
-        """Pass I/O results or replica inputs to the member, run one turn, and perform its effects."""
+        """Have the member process I/O results or replica inputs, and perform the resulting effects."""
 
     @abstractmethod
     def run_event(self, function: Callable[..., None], arguments: tuple[Any, ...]) -> None:
-        """Run one event of this member now."""
+        """Run an event handler on this member immediately."""
 
     def pause(self, lasts_us: int) -> None:
         """Suspend event handling for `lasts_us` microseconds."""
@@ -140,7 +148,10 @@ class SimulatedMemberContext(ABC):
             self.run_when_resumed(function, *arguments)
 
     def run_when_resumed(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Run an event now, or when the pause of this member ends. A member that is down ignores it."""
+        """Run an event handler as soon as this member is not paused.
+
+        If the member is down, the event is dropped.
+        """
         if not self.alive:
             return
         if self.paused_until_us > self.context.events.now_us:

@@ -54,9 +54,10 @@ class SimulatedMembers(Generic[NodeT]):
         self.verdicts: SharedVerdicts = SharedVerdicts()
 
     def distrust(self, member: ReplicaIndex, why: str, behaviour: Behaviour | None = None) -> None:
-        """Exempt a member from all checks from now on, whether or not the engine tolerates another faulty member.
+        """Mark a member as faulty, which exempts it from all checks.
 
-        `behaviour` changes its messages.
+        This method does not check whether the engine tolerates another faulty member. If `behaviour` is given, it
+        changes the member's messages.
         """
         for instance in self.instances[member]:
             self.nodes[instance].turn_faulty(behaviour)
@@ -64,7 +65,10 @@ class SimulatedMembers(Generic[NodeT]):
         self.verdicts.hashes_bodies = True
 
     def post(self, sender: NodeT, receivers: Iterable[ReplicaIndex], message: Any, carried: Any) -> None:
-        """Send a message to every instance of the receivers. `carried` is the form that the network transports."""
+        """Send a message to every instance of the receivers.
+
+        `carried` is the form that the network transports.
+        """
         for receiver in receivers:
             for watcher in self._context.watchers.messages:
                 watcher(sender.index, receiver, message)
@@ -109,7 +113,7 @@ class SimulatedMembers(Generic[NodeT]):
             self.switch_on(node)
 
     def stopped(self, node: NodeT, reason: str) -> None:
-        """Stop a member permanently, because its disk was damaged. `reason` is the error that it reported."""
+        """Permanently stop a member whose damaged disk caused the error in `reason`."""
         node.stop_permanently(reason)
         self._context.trace("e", node.instance, node.incarnation, "stopped")
         self._context.counters["stopped permanently"] += 1
@@ -145,7 +149,7 @@ class SimulatedMembers(Generic[NodeT]):
             raise StorageError(f"{what}: replace this member with a new one")
 
     def mark_damaged(self, node: NodeT, path: str) -> None:
-        """Record that a member may have lost the content of a file, and relax the checks on it accordingly."""
+        """Record that a member's file may be damaged, and relax the checks for that member accordingly."""
         checkers, loses_log = self._context.checkers, is_irreplaceable(path)
         node.mark_disk_damaged(loses_log=loses_log)
         if loses_log:
@@ -173,7 +177,7 @@ class SimulatedMembers(Generic[NodeT]):
         self.switch_off(node)
 
     def entered(self, node: NodeT, settings: ReplicaSettings) -> None:
-        """Record that a member has entered another epoch; start members that have been added again."""
+        """Record that a member has entered a new epoch, and start any members that the epoch re-adds."""
         self._context.trace("h", node.instance, settings.epoch, settings.spec.name)
         if not node.honest:
             return

@@ -17,35 +17,40 @@ RESOLUTION = 1_024
 """Number of distinct values that a random delay can take."""
 
 ARCHIVED = 1 << 16
-"""Maximum number of messages archived for replay. When the archive is full, new messages overwrite old ones."""
+"""Maximum number of messages to archive for replay before older messages are overwritten."""
 
 RESENT = 0.25
-"""Fraction of replayed messages that a Byzantine member, if there is one, sends under its own name."""
+"""Fraction of replayed messages that a Byzantine member resends as its own."""
 
 
 _BULK_FRAMES = (bytes([FrameType.BODY]), bytes([FrameType.BULK]))
 
 
 class CorruptedFrame(bytes):
-    """A frame that was corrupted in transit. The receiver must handle it without crashing."""
+    """A frame that was corrupted in transit, which the receiver must handle without crashing."""
 
 
 class EpochMessage(msgspec.Struct, frozen=True):
-    """A message passed by reference, tagged with its epoch. Messages of epoch 0 are not wrapped."""
+    """A wrapper that tags a message with its epoch when the message is passed by reference.
+
+    Messages in epoch 0 are not wrapped.
+    """
 
     epoch: int
     message: Any
 
 
 def is_bulk(message: Any) -> bool:
-    """Return whether a message is bulk traffic, which outboxes drop first: batch bodies and snapshots of any size."""
+    """Return whether a message is bulk traffic, such as a batch body or a snapshot chunk."""
     if isinstance(message, bytes):
         return message[TYPE_OFFSET : TYPE_OFFSET + 1] in _BULK_FRAMES
     return isinstance(message.message if type(message) is EpochMessage else message, (BatchBody, *BULK_MESSAGES))
 
 
 class Network:
-    """Sessions between instances: at most one for each pair. Messages in transit are lost when their session ends.
+    """A simulated network with at most one session between each pair of instances.
+
+    Messages in transit are lost when their session ends.
 
     `deliver(sender, receiver, message)` delivers a message. `changed(receiver, peer, up)` notifies an instance that its
     session with a peer has opened or ended.
@@ -68,7 +73,7 @@ class Network:
         """Instances that may resend the messages of others as their own."""
         self._alive = [False] * size
         self._session = [[0] * size for _ in range(size)]
-        """ID of each pair's open session, stored symmetrically; 0 if there is none."""
+        """Symmetric matrix of session IDs for each pair of instances, where 0 means that no session is open."""
         self._sessions = 0
         links = size * size
         self._cuts = [0] * links
@@ -77,7 +82,7 @@ class Network:
         """Number of active faults that hold messages back, per link."""
         self._held: dict[int, list[tuple[Any, ...]]] = {}
         self._pace_us = [0] * links
-        """Transmission time of one message, per link; 0 if the link is not throttled."""
+        """Transmission time per message for each network link, where 0 means that the link is not throttled."""
         self._sheds = [0] * links
         """Number of active faults that drop bulk traffic, per link."""
         least, spread = context.profile.link_us
@@ -85,7 +90,7 @@ class Network:
         self._spread_us = [1 + spread * stream.below("share", link, RESOLUTION) // RESOLUTION for link in range(links)]
         self._busy_until = [0] * links
         self._archive: list[tuple[int, int, Any]] = []
-        """Old messages, with sender and receiver."""
+        """Messages archived for replay, as `(sender, receiver, message)` tuples."""
         self.sent: int = 0
         self.lost: int = 0
         """Number of messages that were dropped for any reason."""
@@ -93,7 +98,7 @@ class Network:
     # -- messages ---------------------------------------------------------------------------------
 
     def send(self, sender: int, receiver: int, message: Any) -> None:
-        """Send a message; it may be lost, delayed or duplicated."""
+        """Send a message, subject to loss, delay and duplication."""
         self.sent += 1
         session = self._session[sender][receiver]
         link = sender * self._size + receiver
@@ -194,19 +199,19 @@ class Network:
     # -- sessions ---------------------------------------------------------------------------------
 
     def start(self, member: int) -> None:
-        """Connect an instance that has started to its peers after a short delay."""
+        """Connect a newly started instance to its peers after a short delay."""
         self._alive[member] = True
         for peer in range(self._size):
             self._connect_later(member, peer)
 
     def crash(self, member: int) -> None:
-        """End all sessions of an instance that has crashed; its peers are notified."""
+        """End a crashed instance's sessions and notify its peers."""
         self._alive[member] = False
         for peer in range(self._size):
             self._end_session(member, peer)
 
     def reset(self, one: int, other: int) -> None:
-        """End the session of a pair. It reopens after a short delay."""
+        """Close the session between two instances and reopen it after a short delay."""
         if self._session[one][other]:
             self._context.hits["resets"] += 1
             self._end_session(one, other)
@@ -239,7 +244,10 @@ class Network:
     # -- faults -----------------------------------------------------------------------------------
 
     def cut(self, sender: int, receiver: int) -> None:
-        """Drop every message from `sender` to `receiver`. Their session ends after a random detection delay."""
+        """Drop every message from `sender` to `receiver`.
+
+        Their session ends after a random detection delay.
+        """
         link = sender * self._size + receiver
         self._cuts[link] += 1
         notice_us = 5_000 + self._stream.below("notice", link, 1_500_000)
@@ -250,18 +258,21 @@ class Network:
             self._end_session(sender, receiver)
 
     def heal(self, sender: int, receiver: int) -> None:
-        """Undo one `cut`."""
+        """Undo one call to `cut` for the network link from `sender` to `receiver`."""
         link = sender * self._size + receiver
         if self._cuts[link]:
             self._cuts[link] -= 1
             self._connect_later(sender, receiver)
 
     def clog(self, sender: int, receiver: int) -> None:
-        """Hold back every message that arrives over a link, without losing it."""
+        """Hold back all messages from `sender` to `receiver` until `release` is called."""
         self._clogs[sender * self._size + receiver] += 1
 
     def release(self, sender: int, receiver: int) -> None:
-        """Undo one `clog`. Messages that were held back arrive immediately, in order."""
+        """Undo one call to `clog`.
+
+        If no other fault is blocking the network link, the held messages arrive immediately and in order.
+        """
         link = sender * self._size + receiver
         if self._clogs[link]:
             self._clogs[link] -= 1
@@ -270,7 +281,7 @@ class Network:
                     self._context.events.after(0, self._arrive, *arguments)
 
     def pace(self, sender: int, receiver: int, pace_us: int) -> None:
-        """Throttle a link to one message per `pace_us`; 0 removes the limit."""
+        """Throttle a network link to one message per `pace_us`, or remove the limit if `pace_us` is 0."""
         self._pace_us[sender * self._size + receiver] = pace_us
 
     def shed(self, sender: int, receiver: int, more: int) -> None:

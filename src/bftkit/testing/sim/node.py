@@ -1,4 +1,4 @@
-"""One machine of a simulated cluster: it drives a real `MemberMachine` in virtual time, as `bftkit.node.driver` does.
+"""A simulated node that drives a real `MemberMachine` in virtual time, in place of `bftkit.node.driver`.
 
 Time, network, CPU, disk and keys are simulated. Everything else is production code: the member with its replica, the
 log, snapshots, the jobs of the apply loop, and recovery after a crash.
@@ -79,7 +79,10 @@ LOADING_US = 500
 """How long it takes to load an engine."""
 
 MEMORY_BYTES = 8_192
-"""Size of the batch body cache in bytes. It is small, so that runs also read bodies back from the log."""
+"""Size of the batch body cache in bytes.
+
+The cache is small so that simulations also read bodies back from the log.
+"""
 
 MAX_LATENESS = 10
 """Maximum factor by which a late timer's delay is multiplied."""
@@ -89,7 +92,7 @@ WORKER_JOB_US = (200, 200, 200, 2_000, 2_000 * JOB_TIMEOUT_MS)
 
 
 class ReplicaAudit:
-    """Checks the outputs of a replica and lets a faulty member rewrite them. Implements `StepObserver`."""
+    """A `StepObserver` that checks a replica's outputs and lets a faulty member rewrite them."""
 
     def __init__(self, node: SimulatedMemberContext, log: Log, epoch: int) -> None:
         self._node = node
@@ -134,7 +137,10 @@ class ReplicaAudit:
 
 
 class SimulatedNode(SimulatedMemberContext):
-    """A member's machine. The disk survives a crash; everything else is rebuilt by each `start`."""
+    """A simulated machine that runs one member.
+
+    Only the disk survives a crash, so each call to `start` rebuilds the in-memory state.
+    """
 
     member: MemberMachine
     replica: Replica
@@ -170,9 +176,15 @@ class SimulatedNode(SimulatedMemberContext):
         self.delay_of: Callable[[Any], int] | None = None
         """Returns how long a Byzantine member delays an incoming message, in microseconds."""
         self.history: BlockKeeper | None = None
-        """Receives the blocks that this member executes. Takes effect at the next start."""
+        """The block store that receives this member's executed blocks, if any.
+
+        A new value takes effect when the member next starts.
+        """
         self.signer: SimulatedSigner | None = None
-        """External signer for this member's votes. Takes effect at the next start; Byzantine behaviours bypass it."""
+        """The external signer for this member's votes, if any.
+
+        A new value takes effect when the member next starts. Byzantine behaviours bypass the signer.
+        """
         self._promised = 0
         """The highest log index that any incarnation of this member reported as durable."""
 
@@ -232,7 +244,7 @@ class SimulatedNode(SimulatedMemberContext):
             self._sample()
 
     def _recover(self) -> None:
-        """Recover in the same order as a real node: log, state, replica."""
+        """Recover the log, the application state and the replica, in the same order as a real node."""
         context, settings = self.context, self.first
         identity = identity_of(settings.genesis, settings.membership.name(self.index))
         self.log: Log = open_log(self.disk, LOG_DIRECTORY, identity, None, segment_bytes=context.profile.segment_bytes)
@@ -257,13 +269,20 @@ class SimulatedNode(SimulatedMemberContext):
             context.checkers.state_found(self.index, snapshot[0].checkpoint.height if snapshot is not None else 0)
 
     def _incarnation_name(self) -> bytes:
-        """Draw the identifier of this incarnation. Twins have none: they must look like a single member."""
+        """Draw a random identifier for this incarnation.
+
+        Twins get an empty identifier, because they must look like a single member.
+        """
         if len(self.members.instances[self.index]) > 1:
             return b""
         return self.context.choices.random("run", self.instance, self.incarnation).randbytes(RUN_BYTES)
 
     def crash(self, mode: CrashMode) -> bool:
-        """Crash the member, discarding everything but its disk. Return whether unsynced writes were at risk."""
+        """Crash the member, discarding everything except its disk.
+
+        Returns:
+            Whether unsynced writes were at risk.
+        """
         self.alive = False
         self.incarnation += 1
         self.paused_until_us: int = 0
@@ -289,7 +308,10 @@ class SimulatedNode(SimulatedMemberContext):
         self.disk.take_latency_us()
 
     def run_event(self, function: Callable[..., None], arguments: tuple[Any, ...]) -> None:
-        """Run one event of this member. An exception is either a planned crash or a violation."""
+        """Run an event handler on this member.
+
+        If an injected fault causes an exception, the member crashes or stops. Any other exception is a violation.
+        """
         try:
             function(*arguments)
             if not self.has_unlimited_cpu:
@@ -324,7 +346,7 @@ class SimulatedNode(SimulatedMemberContext):
     # -- time -------------------------------------------------------------------------------------
 
     def _draw_delay(self, delay_ms: int, jitter_ms: int) -> int:
-        """Return the delay of a timer, which may be late."""
+        """Return a timer's actual delay, including jitter and any injected lateness."""
         context, stream = self.context, self.context.choices.clock
         if jitter_ms:
             # The default differs between members. With equal delays, all would stand for election at the same moment
@@ -425,9 +447,9 @@ class SimulatedNode(SimulatedMemberContext):
     # -- turns ------------------------------------------------------------------------------------
 
     def _turn_when_free(self) -> None:
-        """Start a turn now, or schedule one for when the CPU is free.
+        """Process the member's queued input as soon as its CPU is free.
 
-        That turn handles all input received meanwhile.
+        Input that arrives while the CPU is busy is processed together.
         """
         context = self.context
         delay_us = max(self.processor.busy_until_us, self._turned_us + context.profile.turn_us) - context.events.now_us
@@ -442,7 +464,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.turn()
 
     def turn(self, *events: Any) -> None:
-        """Pass I/O results or replica inputs to the member, run one turn, and perform its effects."""
+        """Have the member process I/O results or replica inputs, and perform the resulting effects."""
         member, plan, now, steps = self.member, self.crash_plan, self.clock.now_ms(), self.member.counters.steps
         member.done(*events)
         self._turned_us, only_results, has_acted = self.context.events.now_us, False, False
@@ -527,7 +549,10 @@ class SimulatedNode(SimulatedMemberContext):
                 self.send_signed((to,), altered)
 
     def send_signed(self, receivers: Iterable[int], message: Any) -> None:
-        """Send a message, signing it as this member if it is unsigned. Drop it if it cannot be encoded."""
+        """Send a message, adding this member's signature if the signature is missing.
+
+        A message that cannot be encoded is dropped.
+        """
         settings, codec = self._codec.settings, self._codec
         if codec.can_encode(message):
             signed = with_signature(message, settings, self._signer_in(settings))
@@ -537,7 +562,7 @@ class SimulatedNode(SimulatedMemberContext):
         return partial(self._signatures.sign, settings.membership.public_key(settings.own))
 
     def batch_signer(self) -> tuple[bytes, Callable[[bytes], bytes]]:
-        """Return what `make_batch` needs to sign as this member."""
+        """Return the signature domain and signing function for this member's batches."""
         return self.replica.settings.domain, self._signer_in(self.replica.settings)
 
     def reads(self, member: int) -> bool:

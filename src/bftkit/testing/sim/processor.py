@@ -1,4 +1,4 @@
-"""The CPU of a simulated member: each event takes virtual time, according to the cost model of real nodes."""
+"""A simulated CPU that charges virtual time for each event, using the same cost model as real nodes."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from bftkit.replication.replica.message_cost import DATA_BYTES_PER_US, MESSAGE_U
 from bftkit.testing.sim.network import EpochMessage
 
 TURN_US = 500
-"""CPU time up to which an event does not delay other events.
+"""Maximum CPU time that an event can use without delaying other events.
 
 A real node does this much work in one iteration of its event loop. Modelling shorter delays would slow runs down
 without producing more interesting schedules.
@@ -20,18 +20,18 @@ class SimulatedProcessor:
     def __init__(self, verify: VerifySignature) -> None:
         self._verify = verify
         self._known: set[bytes] = set()
-        """Valid signatures that this member has verified. A real node finds them in its cache."""
+        """Signatures that this member has already verified, which model a real node's signature cache."""
         self._charged = 0
         """Number of signature cache misses already charged to earlier events."""
         self._transfer_us = 0
         """CPU time for the messages of the current event, excluding signature verification."""
         self.worked_us: int = 0
-        """Total CPU time of all events so far, which the apply loop competes with."""
+        """Total CPU time spent on events so far, and therefore unavailable to the apply loop."""
         self._free_at_us = 0
         self.misses: int = 0
         self.average_us: float = SIGNATURE_US
         self.busy_until_us: int = 0
-        """Virtual time until which the CPU is busy; 0 if the next event need not wait."""
+        """Virtual time until which the CPU is busy, or 0 if the next event need not wait."""
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
         """Return whether a signature is valid."""

@@ -30,10 +30,13 @@ from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource
 
 RETRY_MS = 400
-"""Minimum delay before an unanswered read is retried. Unlike a real connection, a simulated link drops messages."""
+"""Minimum delay before an unanswered read is retried.
+
+Retries are necessary because simulated connections, unlike real connections, can drop individual messages.
+"""
 
 READ_MODES = ("quorum", "quorum", "own", "ordered")
-"""Read modes to choose from in a Byzantine fault-tolerant epoch. Repetition increases the weight."""
+"""Read modes to choose from in a Byzantine fault-tolerant epoch, weighted by repetition."""
 
 TICK_US = 100_000
 """Interval between retry checks while ordered reads are pending."""
@@ -50,11 +53,11 @@ class _OpenRead:
     def __init__(self, request: bytes, floor: int) -> None:
         self.request = request
         self.floor = floor
-        """Greatest height known to any client when this read began. The answer must not be older."""
+        """The minimum height for the answer, which is the greatest height known to any client when the read began."""
         self.ordered: OrderedRead | None = None
-        """State of the ordered read; None unless the read goes through the log."""
+        """State of the ordered read, or None if the read does not go through the log."""
         self.answers: EqualAnswers | None = None
-        """Counts matching responses; None unless this is a quorum read."""
+        """The tally of matching responses, or None if this is not a quorum read."""
         self.asked = 0
         self.responses: dict[int, AdminResponse] = {}
 
@@ -106,7 +109,7 @@ class SimulatedReader:
         self._ask(number, read)
 
     def enter_epoch(self, settings: ReplicaSettings, quorum: Quorum) -> None:
-        """Switch to the settings of a later epoch. `quorum` applies to the replies to ordered reads."""
+        """Adopt a later epoch's settings, using `quorum` to count replies to ordered reads."""
         self._settings, self._ordered.quorum = settings, quorum
 
     # -- through the log --------------------------------------------------------------------------
@@ -132,7 +135,7 @@ class SimulatedReader:
             self._context.events.due("reader", self._number, TICK_US, self._tick)
 
     def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
-        """Handle a member's answer to an ordered read, or its refusal."""
+        """Handle a member's reply or refusal for an ordered read."""
         if isinstance(reply, ReadReply):
             self._ordered.on_reply(member, reply, canonical(reply))
         elif isinstance(reply, Busy):
@@ -142,7 +145,7 @@ class SimulatedReader:
         ordered = self._open[number].ordered
         reply = None if ordered is None else ordered.outcome
         if isinstance(reply, Busy):
-            raise Violation(f"a read was not answered: {reply}")
+            raise Violation(f"a read was not answered: the members refused it with {reply}")
         if reply is None:
             self._start(number, self._open[number])
         else:
@@ -178,7 +181,10 @@ class SimulatedReader:
         context.events.due("reader", self._number, delay_ms * 1_000, self._ask, number, read)
 
     def answered(self, member: ReplicaIndex, answer: AdminResponse) -> None:
-        """Handle a member's response. After a temporary refusal, the read stays open until the next retry."""
+        """Handle a member's response.
+
+        After a temporary refusal, the read stays open until the next retry.
+        """
         number, read = answer.id, self._open.get(answer.id)
         if answer.refusal == OTHER_EPOCH:
             self._links.poll_epoch()

@@ -24,11 +24,11 @@ class RunContext:
         self.drawn = profile
         """The profile that the run started with."""
         self.profile: Profile = profile
-        """The current profile: `drawn` at first, and `CALM` after the faults end."""
+        """The active fault profile, which changes from `drawn` to `CALM` when the faults end."""
         self.healed: bool = False
         """Whether the faults are over."""
         self.hits: Counter[str] = Counter()
-        """Number of faults that actually occurred, by kind. Planned faults without an effect are not counted."""
+        """Number of faults that actually took effect, by kind."""
         self.counters: Counter[str] = Counter()
         """Counts of member reports and other events, by name."""
         self.events: EventHeap = EventHeap()
@@ -40,12 +40,15 @@ class RunContext:
         self._unhashed: list[tuple[Any, ...]] = []
 
     def unless_healed(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a function unless the faults are over. Every fault begins through this method."""
+        """Call a function that injects a fault, unless the fault phase has ended."""
         if not self.healed:
             function(*arguments)
 
     def heal(self) -> None:
-        """End the fault phase. Events are no longer reordered, because recovery is measured in virtual time."""
+        """End the fault phase.
+
+        Events are no longer reordered, because recovery is measured in virtual time.
+        """
         self.healed = True
         self.profile = CALM
         self.events.stop_reordering()
@@ -66,6 +69,6 @@ class RunContext:
 
     @property
     def trace_hash(self) -> str:
-        """Return the hash of the trace so far. Equal runs have equal hashes, on any machine."""
+        """Return a machine-independent hash of the trace so far."""
         self._hash_trace()
         return self._hash.hexdigest()

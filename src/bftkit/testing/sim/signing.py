@@ -1,7 +1,7 @@
-"""Signatures in a simulated run: fast tags that cannot be forged, or real Ed25519 in some runs.
+"""Signature schemes for simulations, using either fast fake signatures or real Ed25519.
 
-The registry stores which key signed which statement, and accepts a tag only for such a pair. So no code in the run can
-forge one.
+Fake signatures cannot be forged, because a registry records which key signed which statement and accepts only those
+pairs.
 """
 
 from hashlib import blake2b, sha256
@@ -12,14 +12,17 @@ from bftkit.protocol.wire.run_key import is_signed_by_run_key
 
 
 class Signatures(Protocol):
-    """Signs and verifies in one run, in place of a node's key and `SignatureVerifier`."""
+    """The signing and verification interface that simulations use in place of node keys and `SignatureVerifier`."""
 
     def public_key(self, name: str) -> bytes:
-        """Return the public key for a name; equal names have equal keys."""
+        """Return the public key that is deterministically derived from `name`."""
         ...
 
     def sign(self, public_key: bytes, statement: bytes) -> bytes:
-        """Sign a statement with the private key that matches `public_key`. The caller must own that key."""
+        """Sign a statement with the private key that matches `public_key`.
+
+        The caller must own that key.
+        """
         ...
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
@@ -38,7 +41,10 @@ class SignatureRegistry:
         return sha256(name.encode()).digest()
 
     def sign(self, public_key: bytes, statement: bytes) -> bytes:
-        """Sign a statement with the private key that matches `public_key`. The caller must own that key."""
+        """Sign a statement with the private key that matches `public_key`.
+
+        The caller must own that key.
+        """
         signed = self._signed.get((public_key, statement))
         if signed is None:
             # Anyone can compute this tag. It is valid only because it is in the registry, see `verify`.
@@ -56,7 +62,7 @@ class SignatureRegistry:
 
 
 class RealSignatures:
-    """Ed25519 signatures; each key is derived from its name."""
+    """Real Ed25519 signatures with keys derived from names."""
 
     def __init__(self) -> None:
         self._keys: dict[bytes, SigningKey] = {}
@@ -73,7 +79,7 @@ class RealSignatures:
         return self._keys[public_key].sign(statement)
 
     def verify(self, public_key: bytes, statement: bytes, signature: bytes) -> bool:
-        """Return whether this key signed this statement. Results are cached."""
+        """Return whether a signature is valid, caching the result."""
         question = (public_key, statement, signature)
         verdict = self._verified.get(question)
         if verdict is None:

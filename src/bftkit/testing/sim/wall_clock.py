@@ -8,26 +8,29 @@ BEGINNING_MS = 1_000_000_000
 """True wall-clock time at the start of a run."""
 
 SKEW_MS = 300
-"""Maximum initial skew of a good wall clock, in either direction."""
+"""Maximum initial skew of a non-faulty wall clock, in either direction."""
 
 STEP_MS = 2_000
-"""Maximum size of a good wall clock's step adjustment, in either direction."""
+"""Maximum size of a non-faulty wall clock's step adjustment, in either direction."""
 
 STEPPED_WITHIN_MS = 10_000
 """Latest virtual time at which a wall clock is stepped."""
 
 WRONG_MS = 864_000_000
-"""Error of a faulty wall clock: ten days."""
+"""Offset of a faulty wall clock from the true time (ten days)."""
 
 BYZANTINE_SKEW_MS = 3_600_000
 """Skew of a Byzantine member's wall clock, large enough that every scheduled time appears to have passed."""
 
 
 class WallClock:
-    """One member's wall clock, which keeps running across restarts. It has a random skew and is stepped once."""
+    """A member's wall clock, with a random skew and a single step adjustment.
+
+    The clock keeps running across restarts.
+    """
 
     def __init__(self, events: EventHeap, random: Random | None) -> None:
-        """Draw the skew and the step. If `random` is None, create the clock of a Byzantine member."""
+        """Create a clock with a random skew and step adjustment, or a Byzantine member's clock if `random` is None."""
         self._events = events
         self.is_good: bool = random is not None
         """Whether the clock stays within `SKEW_MS + STEP_MS` of the true time."""
@@ -38,7 +41,7 @@ class WallClock:
             self._stepped_at_ms = random.randrange(STEPPED_WITHIN_MS)
 
     def make_faulty(self, random: Random) -> None:
-        """Make the clock faulty: it is off by days, jumps by days, or runs at the wrong rate."""
+        """Give the clock a large offset, a large jump or the wrong rate, chosen at random."""
         self.is_good, sign = False, random.choice((-1, 1))
         match random.choice(("off", "jumps", "drifts")):
             case "off":
@@ -49,22 +52,28 @@ class WallClock:
                 self._pace = 4.0**sign
 
     def keep_within(self, most_ms: int) -> None:
-        """Scale the errors of a good clock down, so that it stays within `most_ms` of the true time."""
+        """Scale down a non-faulty clock's errors so that the clock stays within `most_ms` of the true time."""
         if self.is_good:
             share = most_ms / (SKEW_MS + STEP_MS)
             self._skew_ms, self._step_ms = int(self._skew_ms * share), int(self._step_ms * share)
 
     def skip(self, ms: int) -> None:
-        """Advance the clock by `ms` instantly. Advancing all clocks of a run simulates an idle period."""
+        """Advance the clock by `ms` instantly.
+
+        Advancing all clocks of a run simulates an idle period.
+        """
         self._skew_ms += int(ms * self._pace)
 
     def now_ms(self) -> int:
-        """Return milliseconds since 1970."""
+        """Return the current reading in milliseconds since the Unix epoch."""
         now_ms = self._events.now_us // 1_000
         return self._before_step(now_ms) + (self._step_ms if now_ms >= self._stepped_at_ms else 0)
 
     def latest_ms(self) -> int:
-        """Return the latest time that this clock has shown; a correction may have moved it back since."""
+        """Return the highest reading that this clock has shown.
+
+        The result exceeds the current reading if the clock was recently stepped back.
+        """
         return max(self.now_ms(), self._before_step(min(self._events.now_us // 1_000, self._stepped_at_ms)))
 
     def _before_step(self, now_ms: int) -> int:

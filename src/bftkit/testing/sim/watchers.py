@@ -1,4 +1,4 @@
-"""Hooks for programs that watch a simulated run: its messages, replies and executions."""
+"""Hooks for observing the messages, replies and executed batches in a simulated run."""
 
 from collections.abc import Callable
 from typing import Any
@@ -18,8 +18,11 @@ class Watchers(msgspec.Struct):
     """
 
     messages: list[Callable[[ReplicaIndex, ReplicaIndex, Any], None]] = []
-    """Called with sender, receiver and each decoded message that a member sends; the network may still lose it."""
+    """Callbacks that receive the sender, receiver and decoded message for each send, even if the message is lost."""
     replies: list[Callable[[ReplicaIndex, bytes, AnyReply], None]] = []
-    """Called with a member, the key of a client, and each reply or refusal that it sends to that client."""
+    """Callbacks that receive the member, the client's public key and the reply whenever a member answers a client."""
     executions: list[Callable[[ReplicaIndex, CommittedBatch, list[Result]], None]] = []
-    """Called with a correct member, each batch that it executes or re-executes after a restart, and the results."""
+    """Callbacks that receive the member, batch and results whenever a correct member executes a batch.
+
+    Batches that are executed again after a restart are reported again.
+    """

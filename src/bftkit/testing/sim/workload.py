@@ -1,4 +1,4 @@
-"""The replicated state machine of a simulated run and the commands of its clients: a sum by default."""
+"""Workloads, which define the state machine and the client commands for a simulated run."""
 
 from bisect import insort
 from collections.abc import Callable
@@ -15,10 +15,16 @@ from bftkit.core.epoch import Limits
 from bftkit.testing.checks.tagged_machine import tagged
 
 LIMITS = Limits(max_command_bytes=128, max_batch_bytes=4_096, max_sessions=64, clock_ms=0)
-"""Small limits that runs actually reach. Agreed time is disabled unless the profile enables it."""
+"""Default limits for simulations, small enough to be reached in practice.
+
+Agreed time is disabled unless the profile enables it.
+"""
 
 _COUNT_BITS = 32
-"""Number of low bits in a query's tag that hold the read number. The high bits hold the client number."""
+"""Number of low bits in a query's tag that hold the read number.
+
+The high bits hold the client number.
+"""
 
 Commands = Callable[[Random], bytes]
 """A function that generates a random command for the state machine."""
@@ -37,7 +43,7 @@ class Sum:
         self.total: int = 0
 
     def apply(self, command: bytes) -> bytes:
-        """Add a number; return the sum."""
+        """Add a number and return the new sum."""
         self.total += int(command)
         return b"%d" % self.total
 
@@ -46,16 +52,16 @@ class Sum:
         return b"%d" % self.total
 
     def snapshot(self) -> bytes:
-        """Return the sum."""
+        """Serialise the sum as a decimal number."""
         return b"%d" % self.total
 
     def restore(self, data: bytes) -> None:
-        """Replace the sum."""
+        """Restore the sum from a snapshot."""
         self.total = int(data)
 
 
 class LateSum(Sum):
-    """A sum that adds each number N immediately, and again from a timer after 10 * N milliseconds."""
+    """A state machine that adds each number N immediately, and again from a timer after 10 * N milliseconds."""
 
     total: int
 
@@ -64,25 +70,25 @@ class LateSum(Sum):
         self._timers: list[tuple[datetime, int]] = []
 
     def apply(self, command: bytes) -> bytes:
-        """Add a number and set its timer; return the sum."""
+        """Add a number, set a timer to add it again, and return the new sum."""
         number = int(command)
         insort(self._timers, (now() + timedelta(milliseconds=10 * number), number))
         return super().apply(command)
 
     def next_due(self) -> datetime | None:
-        """Return the time of the first timer."""
+        """Return when the earliest timer is due, or None if no timer is set."""
         return self._timers[0][0] if self._timers else None
 
     def on_time(self) -> None:
-        """Run the first timer."""
+        """Remove the earliest timer and add its number to the sum."""
         self.total += self._timers.pop(0)[1]
 
     def snapshot(self) -> bytes:
-        """Return the sum and the timers."""
+        """Serialise the sum and the pending timers."""
         return msgspec.msgpack.encode((self.total, self._timers))
 
     def restore(self, data: bytes) -> None:
-        """Replace the sum and the timers."""
+        """Restore the sum and the pending timers from a snapshot."""
         self.total, self._timers = msgspec.msgpack.decode(data, type=tuple[int, list[tuple[datetime, int]]])
 
 
@@ -92,13 +98,13 @@ def small_numbers(random: Random) -> bytes:
 
 
 class Workload(msgspec.Struct, frozen=True):
-    """The state machine of a simulated run, and the generators of its commands and queries."""
+    """The state machine for a simulated run, together with its command and query generators."""
 
     make_machine: Callable[[], Application] = Sum
     """Creates a new state machine each time a member starts."""
     make_command: Commands = small_numbers
     limits: Limits = LIMITS
-    """Limits of the cluster. The checkpoint interval comes from the profile instead."""
+    """The cluster's limits, except for the checkpoint interval, which comes from the profile."""
     make_query: Queries | None = None
     """Generates queries, each of which the state machine must answer.
 

@@ -1,4 +1,4 @@
-"""One simulated run of a whole cluster: members, network, clients and faults, driven by one event loop in virtual time.
+"""Simulate a whole cluster, including its network, clients and faults, on one virtual-time event loop.
 
 A run is a loop over `World.events`, a heap of callbacks ordered by virtual time. `World.start` schedules the first
 ones: members start, clients connect, planned faults occur. Each callback may schedule more: a `SimulatedNode` handles a
@@ -111,9 +111,12 @@ class World:
     """
 
     replay: str
-    """A shell command or line of Python that reproduces this run. Empty if `decisions` or `byzantine` was passed."""
+    """A shell command or line of Python that reproduces this run.
+
+    The string is empty if `decisions` or `byzantine` was passed.
+    """
     nodes: list[SimulatedNode]
-    """All instances. The first instance of member i is at index i; second instances of twins follow."""
+    """All simulated nodes in member order, followed by the second instances of any twins."""
     instances: list[tuple[int, ...]]
     """For each member, the indices of its instances in `nodes`."""
     atlas: FaultAtlas
@@ -125,7 +128,7 @@ class World:
     network_type: type[Network] = Network
     links_type: type[ClientLinks] = ClientLinks
     tuning: ReplicaTuning | None = None
-    """Replica tuning; if None, small values are derived from the profile."""
+    """Replica tuning, or None to derive small values from the profile."""
 
     def __init__(  # noqa: PLR0913  # every argument except the seed is optional
         self,
@@ -296,7 +299,9 @@ class World:
             self.events.after(fault.at_us, context.unless_healed, injector.inject_now_or_at_change, fault)
 
     def unless_healed(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a function unless `heal` has been called. Use this method to start custom faults.
+        """Call a function unless `heal` has been called.
+
+        Use this method to start custom faults.
 
         Args:
             function: The function that injects the fault.
@@ -347,7 +352,7 @@ class World:
         """
         if not self.atlas.may_damage(member, path):
             may = ", ".join(f"n{victim}" for victim in self.atlas.victims) or "none"
-            raise ConfigurationError(f"{path} of n{member} may not be damaged; members that may lose any file: {may}")
+            raise ConfigurationError(f"{path} on n{member} may not be damaged; members that may lose any file: {may}")
         node, random = self.nodes[member], self.choices.random("damage", member, self.events.now_us)
         node.disk.flip_bit(path, random=random, then=partial(self.hits.update, ["bit_flips"]))
         self.members.mark_damaged(node, path)
@@ -358,9 +363,10 @@ class World:
 
     @property
     def may_halt(self) -> bool:
-        """Whether the group may stop making progress: needed data may be lost, or too many members refuse to start.
+        """Whether disk damage is severe enough that the group is allowed to stop making progress.
 
-        A member that loses its newest snapshot refuses to start if its log does not reach back to an older one.
+        Essential data may be lost, or too many members may refuse to start. A member that loses its newest snapshot
+        refuses to start if its log does not reach back to an older snapshot.
         """
         if self.context.drawn.spare is Spare.NOTHING:
             return any(node.disk_damaged for node in self.nodes)

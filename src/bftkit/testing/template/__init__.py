@@ -1,4 +1,7 @@
-"""Generate a new engine package from the templates in this directory. Start with `engine.py.in`."""
+"""Generate a new engine package from the templates in this directory.
+
+Start with `engine.py.in`.
+"""
 
 import re
 import shutil
@@ -18,10 +21,13 @@ _NAME = re.compile(r"[a-z][a-z0-9]*(?:[_-][a-z0-9]+)*")
 
 
 def write_engine_package(name: str, directory: Path) -> list[Path]:
-    """Write an engine package into a new directory, and return the paths of its files.
+    """Write an engine package into a new directory, and return the paths of the files.
 
-    Raises ConfigurationError if the name is invalid or taken, or if the directory exists. Raises OSError if the files
-    cannot be written. A failed call leaves nothing behind.
+    A failed call leaves nothing behind.
+
+    Raises:
+        ConfigurationError: If the name is invalid or taken, or the directory already exists.
+        OSError: If the files cannot be written.
     """
     if not _NAME.fullmatch(name) or len(name) > LONGEST_NAME:
         raise ConfigurationError(
