@@ -1,6 +1,6 @@
-"""Operator tools: reconfiguration, backups, diagnostics and deployment. Start with `operator.py`.
+"""Operator tools: reconfiguration, backups, diagnostics and deployment.
 
-`__init__.pyi` lists the public names. Each name is imported on first use.
+Start with `operator.py`. `__init__.pyi` lists the public names. Each name is imported on first use.
 """
 
 import lazy_loader

@@ -43,7 +43,7 @@ from bftkit.plugins import load_engines
 from bftkit.protocol.wire.handshake import CertificateRole
 
 RENEWED_DIR = "renewed"
-"""Subdirectory of the cluster directory for renewed certificates whose owner's directory is read-only or remote."""
+"""Subdirectory of the cluster directory for renewed certificates that cannot be written in place."""
 
 ASK_S = 3.0
 """Timeout for fetching the current membership from the cluster."""
@@ -57,7 +57,10 @@ class Renewed(msgspec.Struct, frozen=True):
     directory: str
     """Where the certificate was written."""
     in_place: bool
-    """Whether the owner's files were replaced. If not, the operator must copy the new files."""
+    """Whether the owner's certificate files were replaced in place.
+
+    If false, the operator must copy the new files to the owner.
+    """
     expires_at: datetime
 
 
@@ -110,7 +113,8 @@ def renew(
         trusted = owner.files[-1] if owner.files else None
         if trusted and trusted.is_file() and not is_issued_by(credentials.certificate_pem, trusted.read_bytes()):
             raise ConfigurationError(
-                f"{owner.name} trusts the authority in {trusted}, which differs from the authority in {directory}"
+                f"{owner.name} trusts the authority in {trusted}, which differs from the authority in {directory}: "
+                f"select the trusted authority with --authority"
             )
     renewed = []
     for owner, credentials in issued:
@@ -125,26 +129,39 @@ def renew(
 
 
 def _is_reader(owner: _Owner, authority: Path) -> bool:
-    """Return whether a client has read access, according to its current certificate or else all recorded ones."""
+    """Return whether a client's certificate grants access to blocks and proofs.
+
+    If the current certificate is not available locally, all of the client's recorded certificates must grant access.
+    """
     own = [owner.files[1]] if owner.files and owner.files[1].is_file() else []
     files = own or sorted((authority / ISSUED_DIR / owner.name).glob("*.pem"))
     return owner.role == "client" and (all(map(is_reader_certificate, files)) if files else owner.name == CLIENT_NAME)
 
 
 def valid_authority(directory: Path) -> Authority:
-    """Load the CA from a directory. Raise ConfigurationError if it is missing or has expired."""
+    """Load the certificate authority from a directory.
+
+    Raises:
+        ConfigurationError: The authority is missing or has expired.
+    """
     if not (directory / AUTHORITY_KEY_FILE).is_file():
         raise ConfigurationError(
             f"there is no {AUTHORITY_KEY_FILE} in {directory}: specify its directory with --authority"
         )
     issuer = read_authority(directory)
     if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
-        raise ConfigurationError(f"the authority in {directory} expired on {end:%Y-%m-%d}")
+        raise ConfigurationError(
+            f"the authority in {directory} expired on {end:%Y-%m-%d}: create a new authority and reissue all "
+            f"certificates"
+        )
     return issuer
 
 
 def _without_revoked(owners: list[_Owner], names: Sequence[str], configs: Sequence[EpochConfig]) -> list[_Owner]:
-    """Omit owners whose certificate is revoked, unless explicitly named. Renewal would restore their access."""
+    """Filter out owners with a revoked certificate, because renewal would restore their access.
+
+    Nothing is filtered if the operator selected owners explicitly with `names`.
+    """
     revoked = {each.certificate for config in configs for each in config.revoked}
 
     def is_revoked(owner: _Owner) -> bool:
@@ -261,7 +278,10 @@ def _files_in(directory: Path) -> tuple[Path, Path, Path]:
 
 
 def _write(credentials: Credentials, files: tuple[Path, Path, Path], *, is_in_use: bool) -> None:
-    """Write each credential file atomically. If this is interrupted between files, renewing again repairs the set."""
+    """Write the key, certificate and CA certificate, replacing each file atomically.
+
+    An interruption may leave mismatched files, which the next renewal repairs.
+    """
     key, certificate, authority = files
     try:
         (replace_file if key.exists() else write_private_file)(key, credentials.key_pem)

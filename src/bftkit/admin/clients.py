@@ -29,7 +29,7 @@ from bftkit.protocol.wire.auth import SigningKey
 
 
 class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """One certificate of a client or operator."""
+    """A certificate issued to a client or an operator."""
 
     name: str
     role: str
@@ -38,9 +38,15 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     expires_at: datetime | None
     """The expiry time, or None if the certificate is known only from its revocation."""
     is_reader: bool = False
-    """Whether the certificate lets a client read blocks and proofs. Operators always have this right."""
+    """Whether the certificate lets a client read blocks and proofs.
+
+    Operators always have this right.
+    """
     revoked_in: int | None = None
-    """The epoch that revoked the certificate. With sharding, the highest such epoch, once all groups revoked it."""
+    """The epoch in which the certificate was revoked, or None if any group still accepts the certificate.
+
+    In a sharded cluster, this is the highest revocation epoch across the groups.
+    """
     accepted_by: list[int] | msgspec.UnsetType = msgspec.UNSET
     """The groups that still accept a partially revoked certificate."""
 
@@ -65,10 +71,10 @@ def add_client(
     is_reader: bool = False,
     key: SigningKey | None = None,
 ) -> AddedClient:
-    """Create a client directory, by default `clients/NAME` in the cluster directory. This needs no reconfiguration.
+    """Create a client directory, by default `clients/NAME` in the cluster directory.
 
-    With `is_reader`, the client may read blocks and proofs, which expose the data of all clients. The client signs its
-    commands with `key`, or with a newly generated key.
+    This needs no reconfiguration. With `is_reader`, the client may read blocks and proofs, which expose the data of all
+    clients. The client signs its commands with `key`, or with a newly generated key.
 
     Raises:
         ConfigurationError: The name already has an unrevoked certificate, or the directory exists or cannot be written.
@@ -129,7 +135,10 @@ def certificates_of(name: str, authority: Path, files: Sequence[Path] = ()) -> l
     certificates = [*map(_described, files)] or _issued(authority, name)
     for file, each in zip(files, certificates, strict=False):
         if each.name != name or each.role == "node":
-            raise ConfigurationError(f"{file} is for the {each.role} {each.name}, not for the client {name}")
+            raise ConfigurationError(
+                f"{file} is for the {each.role} {each.name}, not for the client {name}: check the name and "
+                f"--certificate"
+            )
     if not certificates:
         raise ConfigurationError(
             f"{authority} has no certificate of {name} on record: `bftkit clients list` shows the names. Specify "
@@ -149,7 +158,11 @@ def require_other_certificate(cluster: Path, revoked: Sequence[IssuedCertificate
 
 
 def with_revoked(config: EpochConfig, certificates: Sequence[IssuedCertificate]) -> EpochConfig:
-    """Return the next configuration with these certificates revoked. Raise AlreadyDone if all are already revoked."""
+    """Return the next configuration with `certificates` revoked.
+
+    Raises:
+        AlreadyDone: All of the certificates are already revoked.
+    """
     known, epoch = {each.certificate.hex() for each in config.revoked}, config.epoch + 1
     names = {each.certificate: each.name for each in certificates if each.certificate not in known}
     if not names:

@@ -39,17 +39,24 @@ from bftkit.plugins import load_engines
 from bftkit.protocol.wire.auth import SigningKey
 
 FIRST_EPHEMERAL_PORT = 32_768
-"""Start of Linux's ephemeral port range. An outgoing connection may take such a port before the node starts."""
+"""The start of Linux's ephemeral port range.
+
+Nodes avoid this range because an outgoing connection could take a port before the node starts.
+"""
 
 
 class ClusterDirectory:
     """A cluster directory with the layout that `testnet new` creates."""
 
     def __init__(self, where: Path) -> None:
-        """Read the client configuration and the genesis. Raise ConfigurationError if they are missing."""
+        """Read the client configuration and the genesis.
+
+        Raises:
+            ConfigurationError: Either file is missing or invalid.
+        """
         self.where = where
         self._keys: dict[str, SigningKey] = {}
-        """Keys of new members by name; they may not be written yet."""
+        """The signing keys of new members by name, including keys not yet written to disk."""
         self.planned: dict[str, tuple[str, str]] = {}
         """The peer address and client address of each new member."""
         self.domains: dict[str, str] = {}
@@ -61,7 +68,7 @@ class ClusterDirectory:
         self._client_dir = client.parent
         self._genesis_file = client.parent / self._client.genesis
         self.genesis: GenesisConfig = load_genesis(self._genesis_file, load_engines())
-        """The cluster as it was in its first epoch."""
+        """The cluster's configuration in its first epoch."""
 
     # -- members ----------------------------------------------------------------------------------
 
@@ -86,7 +93,7 @@ class ClusterDirectory:
         """
         member = Member(name, public_key or self._public_key_of(name))
         if member in config.members and self.node_dir(name) is not None:
-            raise Rejected(f"{name} is already a member or a learner")
+            raise Rejected(f"{name} is already a member or a learner: choose another name")
         here = self._addresses_here(config)
         if name in here and member in config.learners:
             _require_same_addresses(self.where / name, here[name], (address, client_address))
@@ -127,7 +134,7 @@ class ClusterDirectory:
         return public_key or self._public_key_of(name)
 
     def _addresses_here(self, config: EpochConfig) -> dict[str, tuple[str, str]]:
-        """Return the configured addresses of learners with a local directory, which may not have started yet."""
+        """Return the addresses configured in the local directories of learners."""
         return {
             each.name: _addresses_in(directory) for each in config.learners if (directory := self.node_dir(each.name))
         }
@@ -147,12 +154,16 @@ class ClusterDirectory:
     # -- directories of nodes -------------------------------------------------------------------------
 
     def node_dir(self, name: str) -> Path | None:
-        """Return a node's local directory, or None if it is missing or incomplete."""
+        """Return the local directory of the node `name`, or None if the directory is missing or incomplete."""
         directory = self.where / name
         return directory if (directory / NODE_FILE).is_file() else None
 
     def keys_of(self, name: str) -> Path:
-        """Return a node's key directory. Raise ConfigurationError if the node is on another machine."""
+        """Return the key directory of the node `name`.
+
+        Raises:
+            ConfigurationError: The node has no local directory.
+        """
         directory = self.node_dir(name)
         if directory is None:
             raise ConfigurationError(
@@ -182,9 +193,12 @@ class ClusterDirectory:
         return self._write_files(name, CHAIN_FILE)
 
     def write_machine(self, name: str, failure_domain: str) -> Path:
-        """Create and return the directory of a new machine in a sharded cluster. It initially hosts no groups."""
+        """Create and return the directory for a new machine in a sharded cluster.
+
+        The machine initially hosts no groups.
+        """
         if failure_domain and (problem := name_problem(failure_domain)):
-            raise Rejected(f"invalid failure domain: {problem}")
+            raise Rejected(f"invalid failure domain {failure_domain!r}: {problem}")
         if (self.where / name / RETIRED_FILE).is_file():
             raise ConfigurationError(f"{self.where / name} belongs to a removed machine: choose another name")
         self.prepare(name)
@@ -213,7 +227,7 @@ class ClusterDirectory:
     # -- after a change ---------------------------------------------------------------------------
 
     def update(self, operator: Operator) -> None:
-        """Write the epoch chain for the client of this directory, and retire the nodes of removed members.
+        """Save the epoch chain in the client directory, and retire the directories of removed members.
 
         Without the chain, the client would look for the members of the first epoch, which may all be gone.
         """
@@ -247,14 +261,16 @@ def _addresses_in(directory: Path) -> tuple[str, str]:
 
 
 def check_addresses(name: str, address: str, client_address: str, taken: Collection[str]) -> None:
-    """Raise Rejected if an address of a new member is malformed, or another member has it."""
+    """Raise Rejected if a new member's peer or client address is malformed or already in use."""
     for each in (address, client_address):
         if (problem := address_rule(each) or reachable_address_rule(each)) is not None:
-            raise Rejected(f"{each!r}: {problem}")
+            raise Rejected(f"invalid address {each!r}: {problem}")
         if address_key(each) in map(address_key, taken):
-            raise Rejected(f"another member has the address {each}")
+            raise Rejected(f"another member has the address {each}: choose another host or port")
     if address_key(address) == address_key(client_address):
-        raise Rejected(f"other members and clients cannot both reach {name} at {address}")
+        raise Rejected(
+            f"other members and clients cannot both reach {name} at {address}: pass a different --client-address"
+        )
 
 
 def _require_same_addresses(directory: Path, known: tuple[str, str], requested: tuple[str, str]) -> None:
@@ -267,11 +283,14 @@ def _require_same_addresses(directory: Path, known: tuple[str, str], requested: 
 
 
 def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
-    """Find `count` consecutive free local ports, preferably after those in use, and return the first two addresses."""
+    """Find `count` consecutive free local ports, and return the addresses of the first two.
+
+    The ports directly after the highest port in `taken` are preferred.
+    """
     places = [split_address(address) for address in taken]
     elsewhere = next((host for host, _ in places if host_key(host) not in (HOST, "localhost")), None)
     if elsewhere is not None:
-        raise Rejected(f"other members are at {elsewhere}: pass --peer-address for the new one")
+        raise Rejected(f"other members are at {elsewhere}: pass --peer-address for the new member")
     start = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1
     is_usable = start + count <= FIRST_EPHEMERAL_PORT and are_free(*range(start, start + count))
     ports = (start, start + 1) if is_usable else choose_ports(0, count)
@@ -279,7 +298,11 @@ def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
 
 
 def write_trust_anchor(where: Path, operator: Operator) -> Path:
-    """Write all epochs into the client's directory, and return the path of the file. Raises ConfigurationError."""
+    """Write the epoch chain to the client directory, and return the file's path.
+
+    Raises:
+        ConfigurationError: The client directory cannot be read or written.
+    """
     genesis = group_genesis(cluster_of(where), operator.first.config.group)
     path = group_dir(find_client_file(where).parent, genesis) / CHAIN_FILE
     advance_chain(path, ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses()))

@@ -30,7 +30,7 @@ _REFUSED = "members with different settings refuse each other"
 
 
 class _Certificates(NamedTuple):
-    """The certificate of a member or client, and the authorities that it trusts."""
+    """A member's or client's own certificate and trusted CA certificates."""
 
     files: CredentialFiles
     own: x509.Certificate
@@ -118,7 +118,7 @@ class _Comparison:
             self._certificates[name] = _read_certificates(checked_credentials(node))
 
     def _compare_own_files(self) -> None:
-        """Compare the keys of `bftkit.toml` that must be equal."""
+        """Compare the `bftkit.toml` settings that must be identical on all members."""
         self._insecure = {name: str(node.runtime.insecure).lower() for name, node in self._members.items()}
         skipped = {name: f'"{node.node.skipped_text()}"' for name, node in self._members.items()}
         for place, values in ((("runtime", "insecure"), self._insecure), (("node", "skip"), skipped)):
@@ -149,14 +149,21 @@ class _Comparison:
 
 
 def _read_certificates(files: CredentialFiles) -> _Certificates:
-    """Load credentials through a TLS context. Raise ConfigurationError if they are invalid or do not match."""
+    """Load certificates, using a TLS context to validate them.
+
+    Raises:
+        ConfigurationError: A credential file is invalid, or the key does not match the certificate.
+    """
     trusted = client_context(files).get_ca_certs(binary_form=True)
     own = x509.load_pem_x509_certificate(files.certificate.read_bytes())
     return _Certificates(files, own, [x509.load_der_x509_certificate(der) for der in trusted])
 
 
 def _distrust(parties: dict[str, _Certificates]) -> Iterator[Problem]:
-    """Yield a problem for each party whose certificate or CA is incompatible with the others, worst first."""
+    """Yield a problem for each member or client whose certificate or CA is incompatible with the rest of the cluster.
+
+    The party with the most conflicts is reported first.
+    """
     failures = [
         (owner, judge)
         for owner in parties

@@ -15,18 +15,24 @@ from bftkit.node.from_files import is_placed
 from bftkit.node.safety.first_start import FirstStart
 
 CONCURRENT_GROUPS = 64
-"""Maximum number of concurrent groups. Each needs a connection per member, and the open file limit is often 1,024."""
+"""Maximum number of groups to process concurrently.
+
+A limit is needed because each group uses one connection per member, and often only 1,024 files may be open.
+"""
 
 T = TypeVar("T")
 
 
 def groups_in(where: Path) -> range:
-    """Return the group numbers for a cluster or client directory. The range is empty without sharding."""
+    """Return the group numbers for a cluster or client directory, or an empty range if the cluster is not sharded."""
     return range(len(cluster_of(where).groups))
 
 
 def hosted_groups(machine: NodeConfig) -> dict[int, NodeConfig]:
-    """Return a machine's configuration for each group that it hosts. The result is empty without sharding."""
+    """Return the configuration for each group that `machine` hosts.
+
+    The result is empty if the cluster is not sharded.
+    """
     configs = {group: group_config(machine, group) for group in range(len(machine.genesis.groups))}
     return {group: config for group, config in configs.items() if is_placed(config)}
 
@@ -58,10 +64,10 @@ async def in_each_group(groups: Sequence[int], work: Callable[[int], Awaitable[T
 async def through_machine(
     address: str, groups: Sequence[int], work: Callable[[int, str], Awaitable[T]]
 ) -> dict[int, T | BftkitError]:
-    """Like `in_each_group`, but also pass `work` an address for `Client.open`, which may be empty.
+    """Run `work` for all groups concurrently, connecting through the machine at `address`.
 
-    A machine need not host every group. If it responds for some groups, the rest are retried at their configured
-    addresses.
+    The machine may not host every group. If only some groups respond, the others are retried with an empty address,
+    which makes `Client.open` use the configured addresses.
     """
     results = await in_each_group(groups, lambda group: work(group, address))
     elsewhere = [group for group, result in results.items() if isinstance(result, NotReady)]
@@ -71,7 +77,10 @@ async def through_machine(
 
 
 def all_results(results: Mapping[int, T | BftkitError]) -> dict[int, T]:
-    """Return the results of `in_each_group`; raise the first error, with its group in a note."""
+    """Unwrap the results of `in_each_group`.
+
+    If any group failed, raise the first error with a note that names the group.
+    """
     found = {}
     for group, result in results.items():
         if isinstance(result, BftkitError):
@@ -82,7 +91,10 @@ def all_results(results: Mapping[int, T | BftkitError]) -> dict[int, T]:
 
 
 def by_groups(texts: Iterable[tuple[int, str]]) -> list[str]:
-    """Return each distinct message once, prefixed with its groups. One failed machine often affects many groups."""
+    """Return each distinct message once, prefixed with the affected groups.
+
+    Messages are merged because one failed machine often causes the same error in many groups.
+    """
     groups: dict[str, list[int]] = {}
     for group, text in dict.fromkeys(texts):
         groups.setdefault(text, []).append(group)

@@ -51,7 +51,10 @@ SECRET_BYTES = 1 << 20
 
 _HELM = Path(__file__).parent / "deploy" / "helm"
 _NAME = "[a-z](?:[a-z0-9-]{0,23}[a-z0-9])?"
-"""Pattern for cluster and node names. A StatefulSet name joins both, and is limited to 52 characters."""
+"""The pattern for cluster names and node names.
+
+The names must be short because a StatefulSet name combines both and is limited to 52 characters.
+"""
 _NAMESPACE = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 
 
@@ -66,11 +69,17 @@ class _Deployment(NamedTuple):
         return f"{self.cluster}-{name}-0.{self.cluster}.{self.namespace}.svc:{port}"
 
     def stateful_set(self, name: str, address: str, port: int) -> str:
-        """Return the name of the StatefulSet for a node's address. Raise ConfigurationError if no pod can have it."""
+        """Return the name of the StatefulSet for a node's address.
+
+        Raises:
+            ConfigurationError: The node's name or address is not valid for a pod of this cluster.
+        """
         _check_names([name])
         found = re.match(rf"{re.escape(self.cluster)}-({_NAME})-0\.", address)
         if found is None or address != self.address(found[1], port):
-            raise ConfigurationError(f"no pod has {address}: give {name} the address {self.address(name, port)}")
+            raise ConfigurationError(
+                f"no pod has the address {address}: give {name} the address {self.address(name, port)}"
+            )
         return f"{self.cluster}-{found[1]}"
 
     def secret(self, name: str, files: Iterable[Path], texts: Mapping[str, str]) -> dict[str, Any]:
@@ -98,12 +107,17 @@ def _check_names(names: Iterable[str]) -> None:
 
 
 def new_on_kubernetes(directory: Path, cluster: NewCluster, names: Sequence[str], namespace: str) -> GenesisConfig:
-    """Create a cluster for Kubernetes, like `write_testnet`. Without `names`, it has `cluster.replicas` members."""
+    """Create the directory for a new cluster on Kubernetes, like `write_testnet`.
+
+    If `names` is empty, the cluster gets `cluster.replicas` members with default names.
+    """
     if cluster.groups > 1:
         raise ConfigurationError("the Helm chart does not run sharded clusters: leave out --groups or --kubernetes")
     _check_names([cluster.cluster_id, *names])
     if not re.fullmatch(_NAMESPACE, namespace):
-        raise ConfigurationError(f"{namespace}: a namespace has up to 63 characters of a-z, 0-9 and inner hyphens")
+        raise ConfigurationError(
+            f"invalid namespace {namespace!r}: a namespace has up to 63 characters of a-z, 0-9 and inner hyphens"
+        )
     place = _Deployment(cluster.cluster_id, namespace)
     machines = parse_members(f"{name}={place.address(name)}" for name in names or member_names(cluster.replicas))
     genesis = write_testnet(directory, msgspec.structs.replace(cluster, machines=machines))
@@ -136,21 +150,26 @@ def _place_of(directory: Path) -> _Deployment:
     genesis = cluster_of(directory)
     found = re.search(rf"\.({_NAMESPACE})\.svc:", genesis.members[0].peer_address)
     if found is None or genesis.groups:
-        raise ConfigurationError(f"{directory} was not made by `bftkit cluster new --kubernetes`")
+        raise ConfigurationError(
+            f"{directory} was not made by `bftkit cluster new --kubernetes`: pass a directory created by that command"
+        )
     return _Deployment(genesis.cluster.id, found[1])
 
 
 def tolerated_disruptions(fault_model: FaultModel, members: int) -> int:
-    """Return how many members may be evicted simultaneously: f under the strictest fault model the group can use.
+    """Return how many members may be evicted simultaneously.
 
-    A schedule or the application can swap the engine without updating the disruption budget.
+    The result is f under the strictest fault model that the group can use, because a schedule or the application can
+    swap the engine without updating the disruption budget.
     """
     return Quorum.of(FaultModel.BYZANTINE, members).faults or Quorum.of(fault_model, members).faults
 
 
 @reading_files()
 def write_chart_files(directory: Path) -> dict[str, Any]:
-    """Write the chart, values and secrets into a cluster directory. Return the values without the alert rules.
+    """Write the chart, values and secrets into a cluster directory.
+
+    Return the values without the alert rules.
 
     Raises:
         ConfigurationError: A member's directory is missing or unsuitable for a pod. Nothing is written.
@@ -168,7 +187,9 @@ def write_chart_files(directory: Path) -> dict[str, Any]:
         own = load_observer_file(path).observer
         stateful_set = place.stateful_set(own.name, own.address, DEFAULT_BASE_PORT + 1)
         if other := (members | observers).get(stateful_set):
-            raise ConfigurationError(f"{own.name} and {other} cannot both run in the pod {stateful_set}-0")
+            raise ConfigurationError(
+                f"{own.name} and {other} cannot both run in the pod {stateful_set}-0: give them different addresses"
+            )
         observers[stateful_set] = own.name
         files = [path / OBSERVER_FILE, Path(own.genesis), Path(own.signing_key), *Path(own.certificates).iterdir()]
         secrets.append(place.secret(f"node-{own.name}", files, {}))
@@ -189,17 +210,26 @@ def write_chart_files(directory: Path) -> dict[str, Any]:
 
 
 def _member_pods(directory: Path, place: _Deployment, epoch: EpochConfig) -> dict[str, str]:
-    """Return the member of each StatefulSet. A learner with the address of a member is replacing it in its pod."""
+    """Map each StatefulSet name to the member that runs in its pod.
+
+    If a learner has the same address as a member, the learner is that member's replacement and takes over the pod.
+    """
     found: dict[str, str] = {}
     for member in epoch.members + epoch.learners:
         if not (path := directory / member.name).is_dir():
-            raise ConfigurationError(f"{path} is missing, and the chart would remove that member's pod")
+            raise ConfigurationError(
+                f"{path} is missing, and the chart would remove that member's pod: restore the directory first"
+            )
         if not (key := path / KEYS_DIR / CONSENSUS_KEY_FILE).is_file():
-            raise ConfigurationError(f"{key} is missing: the chart gives each pod its key, and runs no signer")
+            raise ConfigurationError(
+                f"{key} is missing: the chart runs no signer, so each node directory must contain its key"
+            )
         config = load_node_config(path, load_engines())
         name = place.stateful_set(member.name, own_addresses(config.node, config.genesis).address, DEFAULT_BASE_PORT)
         if name in found and member not in epoch.learners:
-            raise ConfigurationError(f"{member.name} and {found[name]} cannot both run in the pod {name}-0")
+            raise ConfigurationError(
+                f"{member.name} and {found[name]} cannot both run in the pod {name}-0: give them different addresses"
+            )
         found[name] = member.name
     return dict(sorted(found.items()))
 

@@ -1,4 +1,4 @@
-"""Add, remove and replace members, and rotate their keys: build the next configuration and write the node files.
+"""Add, remove and replace members, and rotate their keys.
 
 `bftkit.protocol.reconfig.change` checks that a configuration is safe. This module also rejects obvious operator
 mistakes. A new member's key is written before the reconfiguration and its remaining files afterwards, so an interrupted
@@ -26,39 +26,49 @@ from bftkit.protocol.wire.auth import SigningKey
 
 KEY_TRIES = 20
 KEY_RETRY_S = 0.25
-"""Delay between checks for a member's new key. An idle node hears from its signer only once a second."""
+"""Delay between checks that a member has its new key.
+
+Retries are needed because an idle node hears from its signer only once a second.
+"""
 
 MAX_NAMED = 12
 """Maximum number of members listed in an error message."""
 
 LEARNING = ChangeConditions(allow_missing=True)
-"""Conditions for adding a learner: no vote changes, so the group need not wait for members that are down."""
+"""The change conditions for adding a learner.
+
+Because the voters stay the same, the group need not wait for members that are down.
+"""
 
 LEARNER_LASTS = 10_000_000
-"""Lifetime of a learner's promotion request, in heights. The learner may have a large state to fetch."""
+"""Lifetime of a learner's promotion request, in blocks.
+
+The lifetime is long because the learner may have a large state to fetch.
+"""
 
 
 # -- the next configuration ----------------------------------------------------------------------
 
 
 def with_learner(config: EpochConfig, member: Member) -> EpochConfig:
-    """Return the next configuration with one more learner, which fetches the state and has no vote."""
+    """Return the next configuration with `member` added as a non-voting learner."""
     if config.membership().index(member.name) is not None:
-        raise Rejected(f"{member.name} is already a member or a learner")
+        raise Rejected(f"{member.name} is already a member or a learner: choose another name")
     return msgspec.structs.replace(_next(config, config.members), learners=(*config.learners, member))
 
 
 def with_member(config: EpochConfig, member: Member) -> EpochConfig:
-    """Return the next configuration with one more member, which may have been a learner."""
+    """Return the next configuration with `member` added as a voter or promoted from learner."""
     if config.membership().voter(member.name) is not None:
-        raise Rejected(f"{member.name} is already a member")
+        raise Rejected(f"{member.name} is already a member: choose another name")
     return _next(config, (*config.members, member))
 
 
 def without_member(config: EpochConfig, name: str, min_faults: int = 0) -> EpochConfig:
-    """Return the next configuration without a member or learner.
+    """Return the next configuration without the member or learner `name`.
 
-    Raises Rejected if the rest would tolerate fewer than `min_faults` faults.
+    Raises:
+        Rejected: The remaining members would tolerate fewer than `min_faults` faults.
     """
     if any(learner.name == name for learner in config.learners):
         learners = tuple(learner for learner in config.learners if learner.name != name)
@@ -74,35 +84,46 @@ def without_member(config: EpochConfig, name: str, min_faults: int = 0) -> Epoch
 
 
 def with_member_for(config: EpochConfig, old: str, member: Member) -> EpochConfig:
-    """Return the next configuration with a new member in place of an old one."""
+    """Return the next configuration with `member` replacing the member named `old`."""
     if config.membership().voter(member.name) is not None:
-        raise Rejected(f"{member.name} is already a member: the replacement of {old} needs a name of its own")
+        raise Rejected(f"{member.name} is already a member: the replacement for {old} needs a name of its own")
     if len(config.members) == 1:
         raise Rejected(f"{old} is the only member that clients know: add {member.name} first, and then remove {old}")
     return _next(config, (*_others(config, old), member))
 
 
 def with_key(config: EpochConfig, name: str, public_key: bytes) -> EpochConfig:
-    """Return the next configuration with a new key for a member."""
+    """Return the next configuration with a new public key for the member `name`."""
     member = msgspec.structs.replace(member_of(config, name), public_key=public_key)
     return _next(config, (*_others(config, name), member))
 
 
 def with_weight(config: EpochConfig, name: str, weight: int) -> EpochConfig:
-    """Return the next configuration with a new weight for a member. Raise Rejected if it is out of range."""
+    """Return the next configuration with a new weight for the member `name`.
+
+    Raises:
+        Rejected: The weight is out of range, or there is no such member.
+    """
     if not 1 <= weight <= MAX_WEIGHT:
         raise Rejected(f"a member's weight must be from 1 to {MAX_WEIGHT}, not {weight}")
     return _next(config, (*_others(config, name), msgspec.structs.replace(member_of(config, name), weight=weight)))
 
 
 def with_operators(config: EpochConfig, keys: Sequence[bytes], threshold: int = 0) -> EpochConfig:
-    """Return the next configuration with exactly these operators. A threshold of 0 requires all of them to sign."""
+    """Return the next configuration with the operator keys replaced by `keys`.
+
+    If `threshold` is 0, every operator must sign future changes.
+    """
     operators = Operators(tuple(keys), threshold or len(keys))
     return msgspec.structs.replace(_next(config, config.members), operators=operators)
 
 
 def member_of(config: EpochConfig, name: str) -> Member:
-    """Return a member by its name. Raises Rejected if there is none."""
+    """Return the voting member called `name`.
+
+    Raises:
+        Rejected: The configuration has no such member.
+    """
     membership = config.membership()
     index = membership.voter(name)
     if index is None:
@@ -133,7 +154,10 @@ def _next(config: EpochConfig, members: tuple[Member, ...]) -> EpochConfig:
 
 
 def learning(member: Member, old: str = "") -> NextConfig:
-    """Return the change that adds a future member as a learner; it is refused if the member could not join later."""
+    """Return a reconfiguration that adds `member` as a learner.
+
+    The reconfiguration is rejected if the learner could not be promoted later.
+    """
 
     def next_config(config: EpochConfig) -> EpochConfig:
         learner = with_learner(config, member)
@@ -145,12 +169,12 @@ def learning(member: Member, old: str = "") -> NextConfig:
 
 
 def joining(member: Member, old: str = "") -> NextConfig:
-    """Return the change that adds a member, replacing `old` if given."""
+    """Return a reconfiguration that adds `member` as a voter, replacing `old` if given."""
     return partial(with_member_for, old=old, member=member) if old else partial(with_member, member=member)
 
 
 def leaving(directory: ClusterDirectory, name: str) -> NextConfig:
-    """Return the change that removes a member."""
+    """Return a reconfiguration that removes the member `name`."""
     return partial(without_member, name=name, min_faults=directory.genesis.cluster.min_faults or 0)
 
 
@@ -162,9 +186,9 @@ async def join(
     conditions: ChangeConditions,
     timeout: float,
 ) -> EpochRecord:
-    """Add a learner, and request its promotion to member once it has caught up.
+    """Add `member` as a learner, and request a promotion that takes effect once the learner has caught up.
 
-    Returns the epoch with the learner, and does not wait for the next one. See `Operator.change` for exceptions.
+    Return the epoch that includes the learner, without waiting for the promotion. See `Operator.change` for exceptions.
     """
     record = await learn(operator, directory, member, old, timeout)
     # An earlier call may have been interrupted after the member had joined.
@@ -176,7 +200,7 @@ async def join(
 async def learn(
     operator: Operator, directory: ClusterDirectory, member: Member, old: str, timeout: float
 ) -> EpochRecord:
-    """Add a future member as a learner unless it is already in the group, and return an epoch that includes it.
+    """Add `member` to the group as a learner if necessary, and return an epoch that includes `member`.
 
     If the member's key is held locally, its node can be started afterwards. See `Operator.change` for exceptions.
     """
@@ -197,7 +221,10 @@ async def learn(
 
 
 def _complete(operator: Operator, directory: ClusterDirectory, member: Member) -> None:
-    """Write a member's remaining files if its key is held locally. The member must already be in the group."""
+    """Write the remaining node files for `member`, if its private key is held locally.
+
+    The member must already be in the group.
+    """
     directory.update(operator)
     if directory.has_key_of(member) and directory.node_dir(member.name) is None:
         directory.write_node(member.name, operator)
@@ -227,9 +254,13 @@ def prepare_joining(operator: Operator, directory: ClusterDirectory, member: Mem
 async def draft_joining(
     operator: Operator, directory: ClusterDirectory, member: Member, old: str, conditions: ChangeConditions
 ) -> RequestFile:
-    """Return the next request for a joining member: first to add it as a learner, then to promote it.
+    """Return the next change request needed for `member` to join.
 
-    The member's directory is completed once it is a learner. Raises Rejected if the change is invalid.
+    The first request adds a learner, and the second promotes the learner. The member's directory is completed before
+    the second request is drafted.
+
+    Raises:
+        Rejected: The change is invalid.
     """
     config, is_here = operator.genesis.config, directory.has_key_of(member)
     if member not in config.members + config.learners:
@@ -244,7 +275,10 @@ async def draft_joining(
 async def leave(
     operator: Operator, directory: ClusterDirectory, name: str, conditions: ChangeConditions, timeout: float
 ) -> EpochRecord:
-    """Remove a member and update the cluster directory. See `Operator.change` for exceptions."""
+    """Remove the member `name` and update the cluster directory.
+
+    See `Operator.change` for exceptions.
+    """
     record = await operator.change(leaving(directory, name), conditions, timeout=timeout)
     directory.update_if_possible(operator)
     return record
@@ -254,9 +288,12 @@ async def leave(
 
 
 async def require_key(operator: Operator, name: str, public_key: bytes, conditions: ChangeConditions) -> None:
-    """Raise Rejected if a member reports that it lacks its new key, because it could not enter the next epoch.
+    """Check that the member `name` has the private key that it needs for the next epoch.
 
     An unreachable member passes the check, so that a stolen key can be rotated while the member is down.
+
+    Raises:
+        Rejected: The member reports that the key is missing.
     """
     change = await operator.plan(partial(with_key, name=name, public_key=public_key), conditions)
     for _ in range(KEY_TRIES):
@@ -277,7 +314,7 @@ async def rotate(
     conditions: ChangeConditions,
     timeout: float,
 ) -> EpochRecord:
-    """Rotate a member's key.
+    """Rotate the consensus key of the member `name`.
 
     If `public_key` is given, the node must already have the private key. Otherwise a new key is generated in the
     member's local directory. See `Operator.change` for exceptions.
@@ -307,7 +344,7 @@ async def rotate(
 async def draft_key(
     operator: Operator, directory: ClusterDirectory, name: str, public_key: bytes, conditions: ChangeConditions
 ) -> RequestFile:
-    """Like `rotate`, but return the request instead of submitting it."""
+    """Prepare a key rotation like `rotate`, but return the request instead of submitting it."""
     if public_key:
         await require_key(operator, name, public_key, conditions)
     key = SigningKey.generate()

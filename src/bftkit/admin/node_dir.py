@@ -44,11 +44,18 @@ from bftkit.protocol.wire.auth import SigningKey
 
 KEYS_DIR = "keys"
 CONSENSUS_KEY_FILE = "consensus.key"
-"""The first key that a node signs its votes with; see `bftkit.node.reconfig.rotated_keys` for later ones."""
+"""The file that holds a node's initial key for signing votes.
+
+See `bftkit.node.reconfig.rotated_keys` for the keys added by rotation.
+"""
 
 
 def read_node_file(directory: Path) -> NodeFile:
-    """Parse a node's configuration without checking the files it refers to. Raise ConfigurationError if invalid."""
+    """Parse a node's configuration without checking the files it refers to.
+
+    Raises:
+        ConfigurationError: The configuration file is unreadable or invalid.
+    """
     path = directory / NODE_FILE
     try:
         content = tomllib.loads(path.read_text(encoding="utf-8"))
@@ -69,7 +76,11 @@ def data_dir(directory: Path) -> Path:
 
 
 def keys_dir(directory: Path) -> Path:
-    """Return the key directory of a node or signer. Raise ConfigurationError if it does not hold its own keys."""
+    """Return the key directory of a node or signer.
+
+    Raises:
+        ConfigurationError: The node's keys are held by a remote signer.
+    """
     if (directory / SIGNER_FILE).is_file():
         return (directory / FIRST_KEY_FILE).parent
     config = load_node_config(directory / NODE_FILE, load_engines())
@@ -88,12 +99,18 @@ def consensus_key(directory: Path) -> SigningKey:
 
 
 def has_run(directory: Path) -> bool:
-    """Return whether a node has been started before. If so, it must never start again with an empty log."""
+    """Return whether a node has been started before.
+
+    A node that has already run must never start again with an empty log.
+    """
     return not FirstStart(data_dir(directory)).is_allowed()
 
 
 def write_identity(directory: Path, name: str, key: SigningKey, authority: Authority) -> None:
-    """Write the keys and the certificate of a new node; an interrupted attempt is completed."""
+    """Write the keys and the certificate for a new node.
+
+    If an earlier call was interrupted, this call completes its work.
+    """
     keys = directory / KEYS_DIR
     keys.mkdir(mode=0o700, parents=True, exist_ok=True)
     # `write_credentials` writes this file last. Without it, the others may be from an interrupted attempt.
@@ -106,9 +123,10 @@ def write_identity(directory: Path, name: str, key: SigningKey, authority: Autho
 
 
 def listen_for(address: str) -> str:
-    """Return a new node's `listen` setting: all interfaces, unless its address is a loopback address.
+    """Return the `listen` setting for a new node.
 
-    The advertised address may belong to a router or container host, and may change.
+    The node listens on all interfaces unless `address` is a loopback address. The advertised address may belong to a
+    router or container host, and may change.
     """
     host, port = split_address(address)
     if is_loopback(host):

@@ -1,4 +1,7 @@
-"""Create an observer directory. This needs no reconfiguration: members admit any valid observer certificate."""
+"""Create the directory for a new observer.
+
+No reconfiguration is needed, because members accept any valid observer certificate.
+"""
 
 import shutil
 from collections.abc import Sequence
@@ -77,12 +80,12 @@ def new_observer(
 
 def _check_addresses(seeds: Sequence[str], address: str, metrics: str) -> None:
     if not seeds:
-        raise ConfigurationError("an observer needs a seed: the address of a member or of another observer")
+        raise ConfigurationError("an observer needs a seed: pass the address of a member or of another observer")
     for each in (*seeds, *filter(None, [address])):
         if problem := dialled_address_rule(each):
-            raise ConfigurationError(f"{each!r}: {problem}")
+            raise ConfigurationError(f"invalid address {each!r}: {problem}")
     if problem := optional_address_rule(metrics):
-        raise ConfigurationError(f"{metrics!r}: {problem}")
+        raise ConfigurationError(f"invalid metrics address {metrics!r}: {problem}")
 
 
 def _check_name(name: str, cluster: Path, authority: Path) -> None:

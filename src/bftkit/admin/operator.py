@@ -77,7 +77,7 @@ POLL_S = 0.02
 ANSWER_S = 2.0
 """How long to wait for replicas that do not answer."""
 SCHEDULED_S = 3.0
-"""How long to wait for a change that lacks only its scheduled height or time, before reporting it as scheduled."""
+"""How long to wait for a change to reach its scheduled height or time before reporting the change as scheduled."""
 UNREADY_S = 1.5
 """How long a replica may report that it cannot join the next epoch before the change is cancelled."""
 CANCEL_TIMEOUT_S = 5.0
@@ -103,7 +103,9 @@ class Operator:
         keys: Sequence[PrivateKey] = (),
         book: AddressBook | None = None,
     ) -> None:
-        """Create an operator from an existing connection. Most callers use `open` instead.
+        """Create an operator from an existing connection.
+
+        Most callers use `open` instead.
 
         Args:
             replicas: The admin interface of a connected client.
@@ -121,16 +123,18 @@ class Operator:
         """The known member addresses."""
         self._keys = tuple(keys)
         self.requested: EpochConfig | None = None
-        """The most recently requested configuration. It may still be waiting for a learner, a height or a time."""
+        """The most recently requested configuration, which may not have taken effect yet."""
         self._pauses: dict[int, dict[str, tuple[int, int]]] = {}
-        """Measured pauses by epoch and replica."""
+        """The pause and handover times of epoch transitions in milliseconds, by epoch and replica."""
 
     @classmethod
     @asynccontextmanager
     async def open(
         cls, where: Path | str, *, address: str = "", timeout: float = 10.0, group: int | None = None
     ) -> AsyncIterator[Self]:
-        """Connect to a cluster, and load any operator keys in its directory. This does not require a quorum.
+        """Connect to a cluster, and load any operator keys in its directory.
+
+        This does not require a quorum.
 
         Args:
             where: A cluster directory, as created by `testnet new`.
@@ -217,21 +221,27 @@ class Operator:
         return epoch_records(self.first, self.links, {epoch: own.values() for epoch, own in self._pauses.items()})
 
     def _confirmed(self, reported: Sequence[int]) -> int:
-        """Return the greatest number that at least one correct replica has reached; 0 for too few reports."""
+        """Return the highest reported value that at least one correct replica has reached.
+
+        Return 0 if there are too few reports to include a correct replica.
+        """
         weak = self.genesis.config.quorum.weak
         # At least one of the `weak` (f + 1) greatest reports is from a correct replica, and the least of them is not
         # above it.
         return sorted(reported)[-weak] if len(reported) >= weak else 0
 
     def _pending(self, histories: Collection[EpochHistory]) -> bytes:
-        """Return the digest of the pending change, if a correct replica of the newest epoch reports one; else empty."""
+        """Return the digest of the pending change.
+
+        The result is empty unless a correct replica in the newest epoch reports the change.
+        """
         epoch = self.genesis.config.epoch
         reports = Counter(history.change for history in histories if history.change and history.epoch == epoch)
         change, count = reports.most_common(1)[0] if reports else (b"", 0)
         return change if count >= self.genesis.config.quorum.weak else b""
 
     async def _is_over(self, change: bytes) -> bool:
-        """Return whether a correct replica reports that the change with this digest cannot begin any more."""
+        """Return whether a correct replica reports that the change with the given digest can no longer take effect."""
         answers = await self._replicas.ask(IsChangeClosed(change), timeout=ANSWER_S, by_all=False)
         reports = [read_answer(answer, bool)[0] for answer in answers.values()]
         return reports.count(True) >= self.genesis.config.quorum.weak
@@ -252,11 +262,13 @@ class Operator:
         return bool(self._pending(reports)) if cancellable else self._is_in_progress(reports)
 
     def _is_in_progress(self, reports: Collection[EpochHistory]) -> bool:
-        """Return whether a correct member of the newest epoch is in any phase of a change."""
+        """Return whether a correct member of the newest epoch reports a reconfiguration in progress."""
         return bool(self._confirmed([bool(each.phase) for each in reports if each.epoch == self.genesis.config.epoch]))
 
     async def status(self) -> list[NodeStatus | SilentNode]:
-        """Query the status of every replica. See `ClientAdmin.status`.
+        """Query the status of every replica.
+
+        See `ClientAdmin.status`.
 
         Returns:
             One entry per replica, with `SilentNode` for those that do not respond.
@@ -339,7 +351,10 @@ class Operator:
         return change
 
     async def _next_schema(self, upgrade: Change) -> bytes:
-        """Return the new schema that most replicas run. Each member compares it with its own before it gets ready."""
+        """Return the upgraded schema that the most replicas report, or empty bytes if too few agree.
+
+        Each member checks the result against its own schema before declaring itself ready.
+        """
         offers: dict[bytes, list[bytes]] = {}
         for answer in (await self._replicas.ask(TryChange(upgrade), timeout=ANSWER_S)).values():
             if (result := read_answer(answer, DryRun)[0]) is not None and result.schema:
@@ -366,7 +381,7 @@ class Operator:
         }
 
     async def lacks_key(self, name: str, change: Change) -> bool:
-        """Ask a member whether it lacks the key that a change assigns to it.
+        """Ask the member `name` whether it lacks the private key that `change` requires.
 
         Args:
             name: The member's name.
@@ -485,7 +500,9 @@ class Operator:
     async def request_change(
         self, next_config: NextConfig, conditions: ChangeConditions, *, timeout: float = 30.0
     ) -> None:
-        """Submit a change and return once it is pending. The current epoch continues until the members are ready.
+        """Submit a change, and return as soon as the change is pending.
+
+        The current epoch continues until the members are ready.
 
         Args:
             next_config: Maps the current configuration to the next one.
@@ -506,12 +523,18 @@ class Operator:
                 if self._pending((await self.refresh()).values()) == change.digest():
                     return
                 if await self._is_over(change.digest()):
-                    raise Rejected("another change was ordered first, or this one was cancelled")
+                    raise Rejected(
+                        "another change was ordered first, or this one was cancelled: check `bftkit engine history`, "
+                        "then repeat the request"
+                    )
                 await anyio.sleep(POLL_S)
             # The epoch has ended already. This raises `Rejected` if another change has ended it.
             self._live_record(change)
             return
-        raise ChangePending("the change was not ordered in time; it may still take effect")
+        raise ChangePending(
+            "the change was not ordered in time; it may still take effect, so check `bftkit cluster status` before "
+            "retrying"
+        )
 
     async def wait_until_idle(self, timeout: float) -> None:
         """Wait until no reconfiguration is in progress.
@@ -531,11 +554,14 @@ class Operator:
     def _require_idle(self, change: Change, histories: Collection[EpochHistory]) -> None:
         """Raise Rejected if another change is pending.
 
-        In that case the signed request must not leave this process. A Byzantine member could keep the request and
-        submit it later, when the operator no longer expects it.
+        In that case the signed request must not be sent, because a Byzantine member could keep the request and submit
+        it when the operator no longer expects it.
         """
         if self._pending(histories) not in (b"", change.digest()):
-            raise Rejected("another change is in progress, so this one was not submitted")
+            raise Rejected(
+                "another change is in progress, so this one was not submitted: wait for the pending change, or run "
+                "`bftkit engine cancel`"
+            )
 
     async def carry_out(
         self, command: ProposeChange, *, timeout: float = 30.0, before: Callable[[], None] | None = None
@@ -559,7 +585,7 @@ class Operator:
         if self.genesis.config.epoch > command.epoch:
             return self._live_record(change)  # this request was sent before, or another one was
         if self._confirmed([history.height for history in histories.values()]) >= change.expires:
-            raise Rejected(f"the request expired at height {change.expires}")
+            raise Rejected(f"the request expired at height {change.expires}: create and sign a new request")
         self._require_idle(change, histories.values())
         if before is not None:
             before()
@@ -568,7 +594,7 @@ class Operator:
         if isinstance(outcome, EpochRecord):
             return outcome
         if outcome is None:
-            raise Rejected("the change was cancelled, or has expired")
+            raise Rejected("the change was cancelled, or has expired: submit a new request")
         try:
             await self._order(cancel(self.genesis, change.digest(), self._signing_keys()))
         except Rejected as refusal:
@@ -598,7 +624,7 @@ class Operator:
         epoch, change = self.genesis.config.epoch, self._pending(histories)
         if command is None:
             if not change:
-                raise Rejected("no change is in progress")
+                raise Rejected("no change is in progress, so there is nothing to cancel")
             command = cancel(self.genesis, change, self._signing_keys())
         await self._order(command)
         with anyio.move_on_after(CANCEL_TIMEOUT_S):
@@ -607,7 +633,10 @@ class Operator:
                 if self._pending((await self.refresh()).values()) != command.change and is_over:
                     return
                 await anyio.sleep(POLL_S)
-        raise Rejected("the cancellation was not confirmed: the epoch ended first, or too few replicas answer")
+        raise Rejected(
+            "the cancellation was not confirmed: the epoch ended first, or too few replicas answer; check `bftkit "
+            "cluster status`"
+        )
 
     async def _outcome(self, change: Change, timeout: float, *, is_cancelled: bool = False) -> EpochRecord | str | None:
         """Wait until a change is live or scheduled.
@@ -668,11 +697,18 @@ class Operator:
         return [ALLOW_MISSING] if helps else []
 
     def _live_record(self, change: Change) -> EpochRecord:
-        """Return the epoch that a change led to. Raises Rejected if another change did."""
+        """Return the record of the epoch that `change` started.
+
+        Raises:
+            Rejected: A different change started that epoch.
+        """
         epoch = change.config.epoch
         # The first epoch has no transition, so the one that led to epoch N has index N - 1.
         if self.links[epoch - 1].config != change.config:
-            raise Rejected(f"another change came first: to {self.links[epoch - 1].config.engine}")
+            raise Rejected(
+                f"another change came first and started epoch {epoch} with the engine "
+                f"{self.links[epoch - 1].config.engine}: repeat the request if it is still needed"
+            )
         return self.history()[epoch]
 
     async def with_pause(self, record: EpochRecord) -> EpochRecord:

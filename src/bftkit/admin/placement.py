@@ -1,7 +1,7 @@
-"""Choose the machines and the leader of each group in a sharded cluster. All functions are pure.
+"""Choose the machines and the leader of each group in a sharded cluster.
 
-The goals, in priority order, are to spread each group over as many failure domains as possible, to balance the number
-of groups per machine, and to minimise moves. See decision 0082.
+All functions are pure. The goals, in priority order, are to spread each group over as many failure domains as possible,
+to balance the number of groups per machine, and to minimise moves. See decision 0082.
 """
 
 from collections import Counter
@@ -12,7 +12,10 @@ from itertools import zip_longest
 import msgspec
 
 Domains = Mapping[str, str]
-"""The failure domain of each available machine. An empty string means that the machine is its own domain."""
+"""The failure domain of each available machine.
+
+An empty string means that the machine is its own domain.
+"""
 
 
 class Placement(msgspec.Struct, frozen=True):
@@ -22,26 +25,29 @@ class Placement(msgspec.Struct, frozen=True):
     """The target number of members."""
     members: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
-    """Machines that the group is moving to. They take precedence over current members."""
+    """The machines that the group is moving to.
+
+    Placement keeps these machines in preference to the current members.
+    """
 
 
 class GroupMove(msgspec.Struct, frozen=True):
-    """One membership change of a group."""
+    """A single membership change in a group."""
 
     group: int
     old: str
-    """The machine that leaves; empty if the group grows."""
+    """The machine that leaves the group, or an empty string if the group grows."""
     new: str
-    """The machine that joins; empty if the group shrinks."""
+    """The machine that joins the group, or an empty string if the group shrinks."""
 
 
 def place_groups(
     groups: Sequence[Placement], domains: Domains, only: int | None = None, down: Collection[str] = ()
 ) -> list[tuple[str, ...]]:
-    """Return the target members of each group. With `only`, place that group and leave the others unchanged.
+    """Return the target members of each group.
 
-    No group may be larger than the number of machines. A machine in `down` gets an additional group only as a last
-    resort.
+    If `only` is given, all other groups remain unchanged. No group may be larger than the number of machines. A machine
+    in `down` gets an additional group only as a last resort.
     """
     domain = {name: given or f"/{name}" for name, given in domains.items()}
     before = [each.members + each.learners for each in groups]
@@ -63,7 +69,7 @@ def place_groups(
 def _complete(
     names: list[str], seats: Placement, placed: Sequence[list[str]], domain: Domains, down: Collection[str]
 ) -> None:
-    """Bring one group to its size, and spread it over the failure domains."""
+    """Grow or shrink one group to its target size, and spread its members over the failure domains."""
     load = Counter(name for group in placed for name in group)
     while True:
         crowd = Counter(domain[name] for name in names)
@@ -132,7 +138,7 @@ def _augmenting_path(
 
 
 def moves_to(group: int, seats: Placement, members: Collection[str], domains: Domains) -> list[GroupMove]:
-    """Return the moves that give a group these members, and no learners."""
+    """Return the moves that leave a group with exactly `members` and no learners."""
     moves = [GroupMove(group, name, "") for name in seats.learners if name not in members]
     # A machine that leaves the cluster goes first: it may be down.
     going = sorted((name for name in seats.members if name not in members), key=lambda name: name in domains)

@@ -1,4 +1,7 @@
-"""Read, write and verify proof files for commands and rows. Verification needs only a trust anchor."""
+"""Read, write and verify proof files for commands and rows.
+
+Verification needs only a trust anchor.
+"""
 
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -26,49 +29,64 @@ class ProofFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ProofVerdict(msgspec.Struct, frozen=True):
-    """The result of verifying a command proof. If `ok` is False, the other fields are unverified claims."""
+    """The result of verifying a command proof.
+
+    If `ok` is False, the other fields are unverified claims.
+    """
 
     ok: bool
     problem: str | None
     """The first error, or None."""
     height: int
     place: int | None
-    """Index of the command in its batch, from 0."""
+    """The zero-based index of the command in its batch."""
     client: str
     """Public key of the client that signed the command, in hex."""
     session: tuple[int, int]
     sequence: int
     command_hex: str
     weakest_link: str
-    """The weakest fault model in the epoch chain: "crash" if the members of some epoch trusted each other."""
+    """The weakest fault model in the epoch chain.
+
+    The value is "crash" if any epoch tolerated only crash faults.
+    """
     genesis: str
     """Digest of the first genesis."""
     anchored: bool
-    """Whether `genesis` was checked against a trust anchor. If not, the caller must check it."""
+    """Whether `genesis` was checked against a trust anchor.
+
+    If false, the caller must verify the genesis digest.
+    """
     anchor_epoch: int
-    """Epoch of the trust anchor. The keys of this epoch and of all later ones are trusted."""
+    """The epoch of the trust anchor.
+
+    Verification trusts the member keys of this epoch and all later epochs.
+    """
     group: int | msgspec.UnsetType = msgspec.UNSET
     """The group that executed the command, in a sharded cluster."""
 
 
 class RowVerdict(msgspec.Struct, frozen=True):
-    """The result of verifying a row proof. If `ok` is False, the table, key and height are unverified claims."""
+    """The result of verifying a row proof.
+
+    If `ok` is False, the table, key and height are unverified claims.
+    """
 
     ok: bool
     problem: str | None
     table: str
     key: Any
     key_in_python: str
-    """The key's `repr`. Strings, bytes and UUIDs are different keys, but look alike in JSON."""
+    """The `repr` of the row's key, which distinguishes strings, bytes and UUIDs that look alike in JSON."""
     height: int
     exists: bool | None
-    """Whether the key has a row; None if that is not proved."""
+    """Whether a row with the key exists, or None if verification failed."""
     row: Any
     weakest_link: str
     genesis: str
     anchored: bool
     anchor_epoch: int
-    """Epoch of the trust anchor. See `ProofVerdict` for this field and the previous three."""
+    """The epoch of the trust anchor, as in `ProofVerdict`."""
 
 
 def write_proof(path: Path, proof: CommandProof) -> None:
@@ -81,13 +99,17 @@ def write_proof(path: Path, proof: CommandProof) -> None:
 
 
 def read_proof(path: Path) -> CommandProof:
-    """Read a command proof. Raise ConfigurationError if the file is not a valid proof file."""
+    """Read a command proof.
+
+    Raises:
+        ConfigurationError: The file is not a valid proof file.
+    """
     with decoding_file(path, "proof of a command"):
         return msgspec.json.decode(read_json_file(path, PROOF_FORMAT), type=ProofFile).proof
 
 
 def judge_proof(proof: CommandProof, anchor_path: Path | None) -> ProofVerdict:
-    """Verify every part of a proof, against the trust anchor in a file or directory, if given."""
+    """Verify a command proof, using the trust anchor at `anchor_path` if given."""
     anchor, problem = read_anchor(anchor_path, proof.genesis) if anchor_path else (None, None)
     place = None
     if problem is None:
@@ -115,7 +137,11 @@ def judge_proof(proof: CommandProof, anchor_path: Path | None) -> ProofVerdict:
 def judge_row_proof(
     evidence: RowEvidence, anchor_path: Path | None, table: StateField | None, group: int | None = None
 ) -> RowVerdict:
-    """Verify a row proof like `judge_proof`. `table` supplies the row type, and `group` is the expected group."""
+    """Verify a row proof, using the trust anchor at `anchor_path` if given.
+
+    If `table` is given, the row is decoded with the table's row type. If `group` is given, the proof must come from
+    that group.
+    """
     proof: RowProof[Any] = RowProof(evidence, table)
     problem, row, exists = None, None, None
     try:

@@ -1,4 +1,7 @@
-"""Public names of `bftkit.admin` that lower layers define. `lazy_loader` can only import from submodules."""
+"""Re-export the public names of `bftkit.admin` that are defined in lower layers.
+
+This module exists because `lazy_loader` can only import from submodules.
+"""
 
 from bftkit.app.execution.command_proof import CommandProof, NotProved
 from bftkit.client.admin import ClientAdmin

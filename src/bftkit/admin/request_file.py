@@ -57,7 +57,11 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return max(0, self.genesis.config.operators.threshold - len(self.signatures))
 
     def signed(self, keys: Sequence[PrivateKey]) -> "RequestFile":
-        """Return a copy with signatures from `keys` added. Raise Rejected if a key is not an operator key."""
+        """Return a copy with signatures from `keys` added.
+
+        Raises:
+            Rejected: A key is not an operator key.
+        """
         added = operator_signatures(self.genesis, self.statement(), keys)
         signatures = self.signatures | {public_key.hex(): signature for public_key, signature in added.items()}
         return msgspec.structs.replace(self, signatures=signatures)
@@ -67,11 +71,19 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return cancel_statement(self.change.digest()) if self.cancels else self.change.statement()
 
     def command(self) -> ProposeChange:
-        """Return the command that proposes the change. Raise Rejected if signatures are missing."""
+        """Return the command that proposes the change.
+
+        Raises:
+            Rejected: Signatures are missing.
+        """
         return ProposeChange(self.genesis.config.epoch, ChangeRequest(self.change, self._authority()))
 
     def cancellation(self) -> CancelChange:
-        """Return the command that cancels the change. Raise Rejected if signatures are missing."""
+        """Return the command that cancels the change.
+
+        Raises:
+            Rejected: Signatures are missing.
+        """
         return CancelChange(self.genesis.config.epoch, self.change.digest(), self._authority())
 
     def _authority(self) -> QuorumCertificate:
@@ -82,13 +94,13 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             others = ", ".join(key.hex()[:16] for key in operators.keys if key.hex() not in self.signatures)
             raise Rejected(
                 f"{operators.threshold} operators must sign this change, and {len(self.signatures)} did: "
-                f"{self.missing} more of {others}. `--out FILE` and `engine sign FILE` collect them"
+                f"{self.missing} more of {others}. Collect the signatures with `--out FILE` and `engine sign FILE`"
             )
         signatures = {bytes.fromhex(key): signature for key, signature in self.signatures.items()}
         return certificate_of(self.genesis, self.statement(), signatures)
 
     def problem(self) -> str | None:
-        """Return why the group would refuse this request, or None."""
+        """Return the reason why the group would refuse this request, or None if the request is valid."""
         keys = [key.hex() for key in self.genesis.config.operators.keys]
         content = statement_bytes(self.genesis.domain(), self.statement())
         for key, signature in self.signatures.items():
@@ -100,7 +112,11 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read_request(path: Path) -> RequestFile:
-    """Read a request file. Raises ConfigurationError if it is not valid, or the group would refuse the request."""
+    """Read and validate a change request file.
+
+    Raises:
+        ConfigurationError: The file is malformed, or the group would refuse the request.
+    """
     with decoding_file(path, "change request"):
         request = msgspec.json.decode(read_json_file(path, REQUEST_FORMAT), type=RequestFile)
         problem = request.problem()
@@ -124,11 +140,15 @@ def keys_of_operators(genesis: Genesis, found: Sequence[PrivateKey]) -> Sequence
 
 
 def merged(requests: Sequence[RequestFile]) -> RequestFile:
-    """Return one request with the signatures of several copies. Raises Rejected if they differ in anything else."""
+    """Merge the signatures from several copies of the same request.
+
+    Raises:
+        Rejected: The copies differ in more than their signatures.
+    """
     first = requests[0]
     # Signatures for one change must not be added to a request for another one.
     if any(msgspec.structs.replace(request, signatures=first.signatures) != first for request in requests):
-        raise Rejected("the files do not request the same change")
+        raise Rejected("the files do not request the same change: pass only copies of one request")
     signatures = {key: signature for request in requests for key, signature in request.signatures.items()}
     return msgspec.structs.replace(first, signatures=signatures)
 

@@ -29,7 +29,10 @@ def removed_dirs(directory: Path, epochs: Sequence[EpochConfig]) -> list[Path]:
 
 
 def _has_left(directory: Path, epochs: Sequence[dict[str, bytes]]) -> bool:
-    """Return whether a directory's member was removed. Also compare keys, because a new member may reuse a name."""
+    """Return whether the member in `directory` has been removed from the group.
+
+    Keys are compared as well as names, because a new member may reuse a name.
+    """
     try:
         config = load_node_config(directory, load_engines())
         key = own_keys(config).first.public_key
@@ -45,7 +48,11 @@ def _has_left(directory: Path, epochs: Sequence[dict[str, bytes]]) -> bool:
 
 
 def retire(directory: Path) -> None:
-    """Prevent a node from starting again. Raise ConfigurationError if its directory cannot be modified."""
+    """Prevent a node from starting again by renaming its configuration file.
+
+    Raises:
+        ConfigurationError: The node directory cannot be modified.
+    """
     try:
         (directory / NODE_FILE).rename(directory / RETIRED_FILE)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Move a node's keys to a new signer, and issue the certificates for the connection between them."""
+"""Move a node's keys to a new signer, and issue the certificates for the node-to-signer connection."""
 
 import os
 import shutil
@@ -54,10 +54,10 @@ _PAIR = "signer-link"
 
 @reading_files()
 def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> str:
-    """Move a stopped node's keys into a new signer directory, and initialise the guard with the node's past votes.
+    """Move a stopped node's keys into a new signer directory.
 
-    An interrupted call can be repeated: the node's keys are deleted last, and a node that still has its keys does not
-    use a signer.
+    The signer's double-signing guard is initialised with the node's past votes. An interrupted call can be repeated:
+    the node's keys are deleted last, and a node that still has its keys does not use a signer.
 
     Returns:
         The signer address written to the node's configuration.
@@ -70,15 +70,17 @@ def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> s
     config = msgspec.structs.replace(load_node_config(node, load_engines()), signer=SignerSection())
     first, dialled, name = Path(config.keys.consensus), signer_address_in(directory, address), config.node.name
     if problem := dialled_signer_rule(address or UNIX):
-        raise ConfigurationError(f"{address}: {problem}")
+        raise ConfigurationError(f"invalid signer address {address}: {problem}")
     if address.startswith(UNIX) and len(dialled.removeprefix(UNIX).encode()) > _LONGEST_SOCKET_PATH:
         raise ConfigurationError(f"{dialled} is too long for a socket: pass another --address")
     if not first.is_file():
-        raise ConfigurationError(f"{name} already has a signer")
+        raise ConfigurationError(f"{name} already has a signer, or its key file {first} is missing")
     if directory.exists() and any(directory.iterdir()):
-        raise ConfigurationError(f"{directory} exists and is not empty")
+        raise ConfigurationError(f"{directory} exists and is not empty: choose a new or empty directory")
     if not os.access(first.parent, os.W_OK):
-        raise ConfigurationError(f"the keys cannot be removed from {first.parent}: it is read-only")
+        raise ConfigurationError(
+            f"the keys cannot be removed from {first.parent}: it is read-only; make the directory writable first"
+        )
     section = SignerSection(address=dialled, public_key=read_private_key(first).public_key.hex())
     settings = with_table(Path(config.path).read_text(encoding="utf-8"), "signer", section)
     config = msgspec.structs.replace(config, genesis=checked_machine(config))
@@ -108,9 +110,10 @@ def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> s
 
 @reading_files()
 def write_certificates(directory: Path, out: Path) -> None:
-    """Create a CA for a signer link. Write the signer's credentials to `directory` and the node's to `out`.
+    """Issue the certificates for a node-to-signer connection from a new CA.
 
-    The CA key is discarded, so no third certificate can ever be issued.
+    The signer's credentials are written to `directory`, and the node's credentials to `out`. The CA key is discarded,
+    so no third certificate can ever be issued.
 
     Raises:
         ConfigurationError: `out` contains unrelated files, or a file cannot be written.
@@ -131,7 +134,10 @@ def write_certificates(directory: Path, out: Path) -> None:
 
 
 def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> SignerRecord:
-    """Return the guard record for a node's newest epoch. The node cannot start until `locks` is closed."""
+    """Build the double-signing guard's record from a node's votes in its newest epoch.
+
+    The node's log stays locked until `locks` is closed, so the node cannot start in the meantime.
+    """
     data, chain = Path(config.node.data), GroupPlacement(config).chain
     links = list(chain.links)
     if config.node.chain and is_placed(config):
@@ -163,5 +169,8 @@ def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> Signer
                     links.append(msgspec.msgpack.decode(record.payload, type=EpochTransition))
     genesis = max([genesis, *(link.genesis() for link in links)], key=lambda each: each.config.epoch)
     if max(steps, default=0) > genesis.config.epoch:
-        raise CorruptLog(f"{data} has votes of epoch {max(steps)}, but no transition to it")
+        raise CorruptLog(
+            f"{data} has votes of epoch {max(steps)}, but no transition to that epoch: check the log with `bftkit wal "
+            f"inspect`"
+        )
     return first_record(genesis, steps.get(genesis.config.epoch, ()))

@@ -63,12 +63,18 @@ from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SigningKey
 
 DEFAULT_BASE_PORT = 27100
-"""First port of a testnet. Node i uses this port + 2 * i for peers, and the next port for clients."""
+"""First port of a testnet.
+
+Node i uses this port + 2 * i for peers, and the next port for clients.
+"""
 
 _NON_EPHEMERAL_PORTS = range(16_384, 32_768)
 """Ports below the ephemeral port ranges of Linux, macOS and Windows."""
 _BLOCK = 16
-"""Number of ports per reservation block. `_NON_EPHEMERAL_PORTS` starts at a multiple of this number."""
+"""Number of ports per reservation block.
+
+`_NON_EPHEMERAL_PORTS` starts at a multiple of this number.
+"""
 _reserved_ends: list[int] = []
 """The exclusive end of each port range that this process has reserved."""
 _RESERVED = re.compile(r"clients?|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
@@ -90,42 +96,58 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """The description of a new cluster."""
 
     replicas: int = 4
-    """Number of members on this machine; ignored with `machines`."""
+    """The number of members to create on this machine if `machines` is empty."""
     machines: dict[str, str] = {}
-    """Each member's peer address as "host:port", by name. Clients use the next port."""
+    """Each member's peer address as "host:port", by name.
+
+    Clients use the next port.
+    """
     groups: int = 1
-    """Number of groups. With more than one, the cluster is sharded. Machines need two consecutive ports per group."""
+    """The number of consensus groups.
+
+    A cluster with several groups is sharded, and each machine needs two consecutive ports per group.
+    """
     replication: int = 0
     """Number of members per group, or 0 to use all machines."""
     failure_domains: dict[str, str] = {}
-    """The rack or zone of each machine, by name. Each group is spread over as many domains as possible."""
+    """The rack or zone of each machine, by name.
+
+    Each group is spread over as many domains as possible.
+    """
     engine: str = "pbft"
     base_port: int = DEFAULT_BASE_PORT
     """The first port, or 0 to choose free ports."""
     application: str = ""
-    """The application as "package.module:Class". If empty, any application may run; see `ClusterSection`."""
+    """The application class as "package.module:Class".
+
+    If empty, the nodes may run any application. See `ClusterSection`.
+    """
     genesis_arguments: dict[str, Any] = {}
     """Keyword arguments for the application's `@genesis` method, as TOML values."""
     application_governs: bool = False
     """Whether the application may change the members and the engine."""
     cluster_id: str = "testnet"
     options: dict[str, Any] = {}
-    """Options of the engine that differ from their defaults."""
+    """The engine options that differ from their defaults."""
     limits: LimitsSection = LimitsSection()
     insecure: bool = False
-    """Whether to disable TLS. Use this only for tests."""
+    """Whether to disable TLS.
+
+    Use this only for tests.
+    """
     operators: int = 1
     threshold: int = 0
     """Number of operators that must sign a change, or 0 to require all."""
 
 
 def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
-    """Write a new cluster into a directory that does not exist or is empty; return its genesis.
+    """Write the files for a new cluster, and return the cluster's genesis.
 
-    Raises ConfigurationError if the directory is in use, or the cluster could not run.
+    Raises:
+        ConfigurationError: The directory exists and is not empty, or the cluster description is invalid.
     """
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
-        raise ConfigurationError(f"{directory} exists and is not empty")
+        raise ConfigurationError(f"{directory} exists and is not empty: choose a new or empty directory")
     spec = load_engine(cluster.engine)
     problem = _shape_problem(cluster, spec)
     if problem is not None:
@@ -183,17 +205,24 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
 
 
 def with_port(address: str, port: int = DEFAULT_BASE_PORT) -> str:
-    """Append `port` to an address that has no port. An empty address is returned unchanged."""
+    """Append `port` to an address that has no port.
+
+    An empty address is returned unchanged.
+    """
     return f"{address}:{port}" if address and (address.endswith("]") or ":" not in address) else address
 
 
 def parse_members(texts: Iterable[str]) -> dict[str, str]:
-    """Parse NAME=HOST[:PORT] strings into `NewCluster.machines`. Raise ConfigurationError for invalid input."""
+    """Parse NAME=HOST[:PORT] strings into the format of `NewCluster.machines`.
+
+    Raises:
+        ConfigurationError: A string is malformed, or a name is reserved or repeated.
+    """
     machines: dict[str, str] = {}
     for text in texts:
         name, _, address = text.partition("=")
         if not address:
-            raise ConfigurationError(f"{text}: a member is written as NAME=HOST[:PORT]")
+            raise ConfigurationError(f"invalid member {text!r}: a member is written as NAME=HOST[:PORT]")
         address = with_port(address)
         problem = name_problem(name) or reachable_address_rule(address)
         if name in machines:
@@ -203,7 +232,7 @@ def parse_members(texts: Iterable[str]) -> dict[str, str]:
         elif problem is None and split_address(address)[1] == 65_535:
             problem = "the port must be below 65535, because clients use the next port"
         if problem is not None:
-            raise ConfigurationError(f"{text}: {problem}")
+            raise ConfigurationError(f"invalid member {text}: {problem}")
         machines[name] = address
     return machines
 
@@ -217,13 +246,16 @@ def _on_loopback(cluster: NewCluster) -> dict[str, str]:
 def _groups(cluster: NewCluster, machines: list[str]) -> tuple[GroupSection, ...]:
     for name, domain in cluster.failure_domains.items():
         if problem := name_problem(domain) if name in machines else f"the machines are {', '.join(machines)}":
-            raise ConfigurationError(f"the failure domain {name}={domain}: {problem}")
+            raise ConfigurationError(f"cannot set the failure domain {name}={domain}: {problem}")
     if cluster.groups == 1:
         return ()
     domains = {name: cluster.failure_domains.get(name, "") for name in machines}
     placed = place_groups([Placement(cluster.replication or len(machines))] * cluster.groups, domains)
     if idle := [name for name in machines if not any(name in members for members in placed)]:
-        raise ConfigurationError(f"with these failure domains, no group would be on {', '.join(idle)}: choose more")
+        raise ConfigurationError(
+            f"with these failure domains, no group would be on {', '.join(idle)}: choose more groups or a higher "
+            f"--replication"
+        )
     return tuple(
         GroupSection(members=(leader, *(name for name in members if name != leader)))
         for members, leader in zip(placed, choose_leaders(placed), strict=True)
@@ -249,7 +281,11 @@ def size_problem(spec: EngineSpec, replicas: int) -> str | None:
 
 
 def _write_genesis(directory: Path, text: str, engines: Mapping[str, EngineSpec]) -> GenesisConfig:
-    """Write the genesis, and load it as the nodes will; if it is not valid, remove it and raise."""
+    """Write the genesis file, and validate it by loading it as a node would.
+
+    Raises:
+        ConfigurationError: The genesis is invalid. The file is removed in that case.
+    """
     was_there = directory.exists()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = directory / GENESIS_FILE
@@ -264,7 +300,7 @@ def _write_genesis(directory: Path, text: str, engines: Mapping[str, EngineSpec]
 
 
 def member_names(replicas: int) -> list[str]:
-    """Return names that sort like their numbers: n0, n1, or n00, n01 for more than ten replicas."""
+    """Return the default member names n0, n1 and so on, zero-padded so that they sort numerically."""
     width = len(str(max(0, replicas - 1)))
     return [f"n{index:0{width}}" for index in range(replicas)]
 
@@ -275,7 +311,7 @@ def usual_base_port(replicas: int) -> int:
 
 
 def are_free(*ports: int) -> bool:
-    """Return whether all these loopback ports can be bound."""
+    """Return whether all of `ports` can be bound on the loopback interface."""
     for port in ports:
         with socket.socket() as probe:
             # Without this option, a port counts as used for a while after its last connection has ended (TIME_WAIT).
@@ -288,9 +324,10 @@ def are_free(*ports: int) -> bool:
 
 
 def choose_ports(base_port: int, count: int) -> range:
-    """Return `count` consecutive ports starting at `base_port`. If `base_port` is 0, find and reserve free ports.
+    """Return `count` consecutive ports starting at `base_port`.
 
-    Reserved ports are outside the ephemeral range, so outgoing connections cannot take them while a node restarts.
+    If `base_port` is 0, find and reserve free ports. Reserved ports are outside the ephemeral range, so outgoing
+    connections cannot take them while a node restarts.
     """
     if base_port:
         if base_port + count > 65536:
@@ -306,13 +343,17 @@ def choose_ports(base_port: int, count: int) -> range:
         if start in starts and _reserve(range(start, start + length)):
             _reserved_ends.append(start + length)
             return range(start, start + count)
-    raise ConfigurationError(f"no {count} consecutive ports are free from {starts.start} to {_NON_EPHEMERAL_PORTS[-1]}")
+    raise ConfigurationError(
+        f"no {count} consecutive ports are free from {starts.start} to {_NON_EPHEMERAL_PORTS[-1]}: stop other local "
+        f"clusters or use fewer nodes"
+    )
 
 
 def _reserve(ports: range) -> bool:
-    """Reserve whole blocks of ports until this process ends; return False if one of them is used or reserved.
+    """Try to reserve whole blocks of ports until this process exits.
 
-    The nodes will listen there by TCP, so the reservation is a UDP socket at the first port of each block.
+    Return False if any port is in use or already reserved. Because the nodes need the TCP ports, a block is reserved by
+    binding a UDP socket to its first port.
     """
     with ExitStack() as stack:
         try:
@@ -336,7 +377,7 @@ def _directory(path: Path) -> Path:
 
 
 def record_issued(authority: Path, name: str, credentials: Credentials) -> None:
-    """Keep a copy of a client's certificate in the authority's directory, so that it can be revoked."""
+    """Save a copy of an issued certificate in the CA directory for later revocation."""
     directory = authority / ISSUED_DIR / name
     try:
         for each in (directory.parent, directory):
@@ -357,7 +398,10 @@ def write_client(
     peers: Mapping[str, str] | None = None,
     key: SigningKey | None = None,
 ) -> None:
-    """Write a client directory, by default with a new signing key; `genesis` is the text of the genesis file."""
+    """Write a client directory, using `genesis` as the content of the genesis file.
+
+    A new signing key is generated unless `key` is given.
+    """
     keys = _directory(_directory(directory) / "keys")
     write_signing_key(keys / "signing.key", key or SigningKey.generate())
     write_credentials(credentials, keys)

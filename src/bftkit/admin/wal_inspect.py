@@ -47,7 +47,7 @@ class Damage(msgspec.Struct, frozen=True):
     file: str
     offset: int
     index: int
-    """The first affected record."""
+    """The index of the first damaged record."""
     fault: str
     severity: Severity
     meaning: str
@@ -60,7 +60,7 @@ class SegmentSummary(msgspec.Struct, frozen=True):
     file: str
     first_index: int
     last_index: int
-    """Last readable record; below `first_index` if there is none."""
+    """The index of the last readable record, or `first_index - 1` if no record is readable."""
     bytes: int
 
 
@@ -79,16 +79,22 @@ class LogReport(msgspec.Struct):
     segments: list[SegmentSummary] = []
     records: list[RecordCount] = []
     first_position: int | None = None
-    """First decided position in the log, or None."""
+    """The first decided position in the log, or None if the log contains no decisions."""
     last_position: int | None = None
     needed_from: int = 1
-    """Low-water mark: earlier records may be trimmed."""
+    """The index of the first record that must be kept when the log is trimmed."""
     durable_index: int = 0
-    """Records up to here were durable when the mark was written; later ones may be durable, too."""
+    """The highest record index known to be durable according to the log's durable mark.
+
+    Later records may also be durable.
+    """
     damaged_marks: int = 0
-    """Number of damaged copies of the durable mark, out of two."""
+    """The number of damaged copies of the log's durable mark, which is stored twice."""
     damage: list[Damage] = []
-    """The damage found, in log order. The scan of a segment stops at its first fatal record."""
+    """The damage found, in log order.
+
+    The scan of a segment stops at its first fatal record.
+    """
 
     @property
     def ok(self) -> bool:
@@ -104,7 +110,8 @@ class LogReport(msgspec.Struct):
 def find_log_directory(path: Path) -> Path:
     """Return the log directory, given a node directory, a data directory or the log directory itself.
 
-    Raises ConfigurationError if there is no log.
+    Raises:
+        ConfigurationError: No log was found.
     """
     if any(path.glob(f"{MARK_NAME}.*")):
         return path
@@ -118,9 +125,11 @@ def find_log_directory(path: Path) -> Path:
 
 
 def inspect_dir(path: Path) -> LogReport:
-    """Inspect the log at a path, see `find_log_directory`.
+    """Inspect the log in a node directory, data directory or log directory.
 
-    Raises StorageError if it cannot be read, UnsupportedFormat if another version wrote it.
+    Raises:
+        StorageError: The log cannot be read.
+        UnsupportedFormat: An incompatible version wrote the log.
     """
     place = find_log_directory(path)
     report = inspect_log(FileStorage(place))
@@ -129,7 +138,10 @@ def inspect_dir(path: Path) -> LogReport:
 
 
 def inspect_log(storage: Storage, directory: str = "") -> LogReport:
-    """Inspect a log in `storage`. See `inspect_dir` for exceptions."""
+    """Inspect a log in `storage`.
+
+    See `inspect_dir` for exceptions.
+    """
     for _ in range(_ATTEMPTS - 1):
         before = list_segments(storage, directory)
         try:
@@ -142,7 +154,7 @@ def inspect_log(storage: Storage, directory: str = "") -> LogReport:
 
 
 class _Inspection:
-    """One pass through a log."""
+    """A single scan of a write-ahead log that builds a `LogReport`."""
 
     def __init__(self, storage: Storage, directory: str) -> None:
         self._storage = storage
@@ -165,7 +177,7 @@ class _Inspection:
         ]
 
     def _find_identity(self, present: list[int]) -> bytes:
-        """Return the identity that owns the log, from the first intact header."""
+        """Return the identity of the log's owner, taken from the first intact segment header."""
         for first in present:
             try:
                 return read_segment_header(self._storage, self._path(first), None).identity
@@ -185,7 +197,10 @@ class _Inspection:
         return read_mark(slot) or Mark()
 
     def _segment(self, first: int, before: SegmentReader | None, *, last: bool) -> SegmentReader | None:
-        """Read a segment; return it if the next one must continue its hash chain."""
+        """Scan one log segment and add the findings to the report.
+
+        Return the segment's reader for checking the next segment's hash chain, or None if damage cut the scan short.
+        """
         path = self._path(first)
         try:
             reader = SegmentReader(self._storage, self._directory, first, self._identity)

@@ -1,4 +1,4 @@
-"""The demo: put a cluster under load, kill and restart its leader, hot-swap the engine, and check the outcome."""
+"""Run the demo, which kills and restarts the leader of a cluster under load and then hot-swaps the engine."""
 
 import tempfile
 from collections.abc import Callable, Sequence
@@ -33,7 +33,10 @@ DOWN_AT_MOST_S = 8.0
 SWAP_AT_S = 4.0
 """Earliest time for the hot swap, which also waits for the killed replica to catch up."""
 SWAP_WITHOUT_VICTIM_AT_S = 10.0
-"""The hot swap stops waiting for the killed replica at this time or at the planned end, whichever is later."""
+"""The time at which the hot swap stops waiting for the killed replica to catch up.
+
+If the demo's planned end is later, the swap waits until then.
+"""
 LATE_S = 30.0
 """Maximum time by which the demo may overrun its planned duration to complete its steps."""
 HOLD_S = 32.0
@@ -41,31 +44,34 @@ HOLD_S = 32.0
 BEFORE_AND_AFTER_S = 2.5
 """Estimated total time for startup, draining the last replies and checking the state."""
 MIN_LOGGED_PAUSE_MS = 300
-"""After the failover, only commit pauses of at least this length are logged."""
+"""The shortest commit pause that is logged after the failover."""
 CAUGHT_UP_WITHIN = 64
-"""Maximum lag, in heights, at which a replica counts as caught up. Under load there is always some lag."""
+"""The maximum lag, in blocks, at which a replica counts as caught up.
+
+A tolerance is needed because replicas always lag slightly under load.
+"""
 
 Log = Callable[[float, str], None]
-"""Receives the elapsed seconds and a line of narration."""
+"""A callback that receives the elapsed seconds and a line of narration."""
 Show = Callable[[float, Sequence[dict[str, Any]], float], None]
-"""Receives the elapsed seconds, the latest status of all replicas, and the throughput in commands per second."""
+"""A callback that receives the elapsed seconds, the replica statuses, and the throughput in commands per second."""
 
 
 class DemoPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of the demo."""
+    """Settings for the demo."""
 
     engine: str = "pbft"
     replicas: int = 4
     seconds: float = 12.0
     kill: bool = True
     swap: str | None = ""
-    """The engine to swap to. An empty string selects one automatically; None disables the swap."""
+    """The engine to swap to, an empty string to choose automatically, or None to skip the swap."""
     payload_bytes: int = 128
     outstanding: int = 6400
 
 
 class Demo(ProcessFaults):
-    """The demo's faults (kill, restart, hot swap), the condition that each one waits for, and the narration."""
+    """Schedules and narrates the demo's leader kill, restart and hot swap."""
 
     def __init__(self, plan: DemoPlan, cluster: LocalCluster, log: Log, show: Show) -> None:
         self._plan, self._log, self._show = plan, log, show
@@ -89,7 +95,7 @@ class Demo(ProcessFaults):
         """The `resumed` event after the kill, held back until the new leader is known."""
         self._others_commit = self._caught_up_under_load = False
         self._caught_up: int | None = None
-        """Number of batches that the restarted replica had to catch up on; None until it has caught up."""
+        """The number of batches that the restarted replica caught up on, or None until it has caught up."""
 
     def advance(self) -> bool:
         """Inject the next fault if it is due, and return whether the demo is complete or out of time."""
@@ -163,7 +169,7 @@ class Demo(ProcessFaults):
         self._show(event["at"] - self._origin, self._status, self._rate or 0.0)
 
     def _check_new_leader(self, asked_at: float) -> None:
-        """Log that commits have resumed, once a status requested after that moment identifies the leader."""
+        """Log that commits have resumed, as soon as a subsequent status report identifies the new leader."""
         resumed, (view, leader) = self._resumed, newest_view(self._status)
         if resumed is None or asked_at < resumed["at"] or leader is None:
             return
@@ -268,7 +274,7 @@ def chosen_successor(plan: DemoPlan) -> tuple[str, str | None]:
 
 
 def newest_view(status: Sequence[dict[str, Any]]) -> tuple[int, str | None]:
-    """Return the highest view of any replica and its leader; (0, None) if no replica replied."""
+    """Return the highest reported view and that view's leader, or `(0, None)` if no replica reports a leader."""
     views = [(replica["view"], replica["leader"]) for replica in status if replica.get("leader")]
     return max(views, default=(0, None))
 

@@ -30,7 +30,10 @@ BETWEEN_S = 1.7
 Together with the time that a request takes, this keeps the next swap outside the 2 s window of `commit_gap_ms`.
 """
 FALL_BACK_S = 60.0
-"""Time without a commit after which the cluster reverts to the old engine. Benchmarks should never reach it."""
+"""How long a new engine may go without a commit before the cluster reverts to the old engine.
+
+The value is high so that benchmarks never trigger a fallback.
+"""
 AFTER_SWAP_S = 2.0
 """How long the load continues after the last swap."""
 TIMEOUT_S = 60.0
@@ -69,7 +72,7 @@ def through_all_pairs(replicas: int) -> list[str]:
 
 
 class SwapPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of a hot swap benchmark."""
+    """Settings for a hot swap benchmark."""
 
     route: Sequence[str]
     """The engines to cycle through, starting with the cluster's initial engine."""
@@ -80,7 +83,10 @@ class SwapPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _SwapSeries(ProcessFaults):
-    """The faults of `bench swap`: each hot swap waits for the previous one, and a failed swap aborts the run."""
+    """Performs the hot swaps for `bench swap` one after another.
+
+    A failed swap aborts the benchmark.
+    """
 
     def __init__(self, plan: SwapPlan, cluster: LocalCluster, on_swap: Callable[[Swap], None]) -> None:
         engines = islice(cycle(plan.route), 1, plan.count + 1)
@@ -169,14 +175,14 @@ def _figures(plan: SwapPlan, swaps: Sequence[Swap], events: dict[str, dict[str, 
 
 
 def quantile(ordered: Sequence[int], share: float) -> int:
-    """Return the nearest-rank quantile of sorted values; `share` is between 0 and 1."""
+    """Return the nearest-rank quantile of sorted values for a `share` between 0 and 1."""
     return ordered[max(0, -(-round(share * 100) * len(ordered) // 100) - 1)]
 
 
 def commit_gap_ms(replies_ms: Sequence[int], event_ms: int) -> int:
-    """Return the longest interval between replies from 1 s before an event to 2 s after it.
+    """Return the longest interval between replies in the window from 1 s before an event to 2 s after the event.
 
-    `replies_ms` is sorted. Both ends of that window count as replies, so a pause that outlasts it is returned as 3 s.
+    `replies_ms` must be sorted. Both ends of the window count as replies, so the result is at most 3 s.
     """
     begin, end = event_ms - MILLISECONDS, event_ms + 2 * MILLISECONDS
     marks = [begin, *replies_ms[bisect_left(replies_ms, begin) : bisect_right(replies_ms, end)], end]

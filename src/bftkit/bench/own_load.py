@@ -40,11 +40,11 @@ class UserLoad(msgspec.Struct, frozen=True):
 
     @property
     def payload_bytes(self) -> int:
-        """The mean length of a command."""
+        """The mean command size in bytes."""
         return round(sum(map(len, self.commands)) / len(self.commands))
 
     def owners(self, commands: Sequence[bytes], groups: int) -> list[int | None]:
-        """Return the group of each command's key; None for a command without a key."""
+        """Return the group that owns each command's shard key, or None for commands without a shard key."""
         machine = load_application(self.application)
         return [group_of_call(machine, command, groups) for command in commands]
 
@@ -105,7 +105,10 @@ def fillers(application: str, keys: int, payload_bytes: int) -> UserLoad:
 
 
 class _SmallNumbers(Random):
-    """Draws integers from 1 to 20. The extreme values used in tests would be rejected or would overflow a sum."""
+    """A random generator that only draws integers from 1 to 20.
+
+    The range is small because the extreme values used in tests would be rejected or would overflow a sum.
+    """
 
     def randint(self, a: int, b: int) -> int:
         return super().randint(max(a, 1), min(b, 20))

@@ -30,7 +30,10 @@ class Sample(msgspec.Struct, frozen=True):
     """Throughput and latency during one interval of a timeline."""
 
     t_s: float
-    """End of the interval, relative to the start of the measurement. Intervals are contiguous and start at 0."""
+    """The end of the interval, in seconds since the start of the measurement.
+
+    Intervals are contiguous, and the first interval starts at 0.
+    """
     throughput_tx_s: float
     p50_ms: float | None
     p99_ms: float | None
@@ -53,9 +56,9 @@ class Traffic(msgspec.Struct, frozen=True):
     """Total number of messages or bytes exchanged between members per decision, by purpose."""
 
     ordering: float
-    """Consensus messages of the engine."""
+    """The traffic caused by the engine's consensus messages."""
     spreading: float
-    """Dissemination of command batches."""
+    """The traffic caused by disseminating command batches."""
     other: float
 
 
@@ -63,7 +66,10 @@ class Interval(msgspec.Struct, frozen=True):
     """Median and confidence interval of one metric across repeated runs."""
 
     median: float
-    """Always a measured value: with an even number of runs, the lower of the two middle values."""
+    """The median of the measured values.
+
+    With an even number of runs, this is the lower of the two middle values.
+    """
     low: float
     high: float
     values: list[float]
@@ -75,17 +81,20 @@ class Spread(msgspec.Struct, frozen=True):
 
     repeats: int
     confidence: float
-    """The probability that an interval contains the true median; 0 after a single run."""
+    """The probability that an interval contains the true median, which is 0 for a single run."""
     figures: dict[str, Interval | None]
     """The interval for each metric key, or None if any run lacks that metric."""
     timelines: list[list[Sample]] = []
-    """The timeline of each run; empty if there was only one run."""
+    """The timeline of each repeated run, or an empty list if there was only one run."""
     events: list[list[RunEvent]] = []
-    """The events of each run, which may affect different members; empty if there was only one run."""
+    """The events in each repeated run, or an empty list if there was only one run."""
 
 
 class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """Outcome of the safety check after a run (see `load.verdict.Verdict`). None means undetermined."""
+    """The outcome of the safety check after a benchmark run.
+
+    See `load.verdict.Verdict` for the fields. A field is None if its value could not be determined.
+    """
 
     lost: int | None
     duplicated: int | None
@@ -94,7 +103,10 @@ class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_safe(self) -> bool:
-        """Whether no violation was found. Commands with an unknown outcome were never acknowledged and do not count."""
+        """Whether the check found no safety violation.
+
+        Commands with an unknown outcome are not violations, because they were never acknowledged.
+        """
         return not self.lost and not self.duplicated and self.equal_state is not False
 
 
@@ -145,7 +157,10 @@ class Run(Observed, frozen=True, kw_only=True):
     engine_options: dict[str, Any] = {}
     """Engine options set by the benchmark, such as timeouts adapted to the network."""
     link_ms: float | None = None
-    """The one-way delay if all links are equal. Like `sync_ms` and `seed`, it is set only for simulated runs."""
+    """The one-way network delay, if all links are equal.
+
+    Like `sync_ms` and `seed`, this field is set only for simulated runs.
+    """
     sync_ms: float | None = None
     seed: int | None = None
 
@@ -168,7 +183,10 @@ class Run(Observed, frozen=True, kw_only=True):
     within_limit: bool | None = None
     """Whether this `bench saturation` trial met the latency limit."""
     refused: int | None = None
-    """Number of commands that were refused or failed in a user's application; `refusal` is the top reason."""
+    """The number of commands that were refused or failed in a user's application.
+
+    The most common reason is stored in `refusal`.
+    """
     refused_share: float | None = None
     refusal: str | None = None
     changed_state: bool | None = None
@@ -179,7 +197,10 @@ class Run(Observed, frozen=True, kw_only=True):
 
     @property
     def all_events(self) -> list[list[RunEvent]]:
-        """The events of every repeated run, whereas `events` covers only the median run."""
+        """The events from every repeated run.
+
+        In contrast, `events` covers only the median run.
+        """
         return (self.spread.events if self.spread else []) or [self.events]
 
     @property
@@ -210,7 +231,7 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
     notes: list[str] = []
     """Caveats that are printed below the table and included in the HTML report."""
     environment: dict[str, Any] = {}
-    """The machine and its software, see `load.environment`."""
+    """A description of the machine and its software (see `load.environment`)."""
     command: str = ""
     """The command line that repeats the measurement."""
 
@@ -230,7 +251,10 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
 
 
 class Saturation(Runs, frozen=True, kw_only=True, tag="saturation"):
-    """The result of `bench saturation`; `runs` contains the closed-loop run followed by the trials."""
+    """The result of `bench saturation`.
+
+    `runs` contains the closed-loop run followed by the fixed-rate trials.
+    """
 
     rate_tx_s: float | None
     exceeded_at_tx_s: float | None
@@ -240,7 +264,7 @@ class Saturation(Runs, frozen=True, kw_only=True, tag="saturation"):
 
 
 class SwapFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """Measurements of one hot swap."""
+    """The measurements for one hot swap."""
 
     before: str = msgspec.field(name="from")
     to: str

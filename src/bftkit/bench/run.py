@@ -1,4 +1,4 @@
-"""Measure one configuration: start a temporary cluster, apply a load, and collect the results."""
+"""Benchmark one configuration on a temporary cluster."""
 
 import tempfile
 from collections.abc import Callable, Sequence
@@ -31,7 +31,7 @@ SHARED_TIMEOUT_S = 30.0
 
 
 class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of one benchmark run.
+    """Settings for one benchmark run.
 
     Raises:
         ConfigurationError: If the network or the faults are incompatible with the other settings.
@@ -49,9 +49,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     callers: int | None = None
     """Number of independent clients that share the in-flight commands, or None for a single client."""
     groups: int = 1
-    """Number of groups. Each group has `replicas` members and an equal share of `outstanding`."""
+    """The number of groups, each with `replicas` members and an equal share of `outstanding`."""
     processes: int = 0
-    """Number of processes that host the nodes, or 0 to derive it from the number of cores."""
+    """The number of processes that host the nodes, or 0 to choose based on the core count."""
     load: UserLoad | None = None
     """A user's application and commands, or None for the built-in `Tally` workload."""
     network: Topology | None = None
@@ -79,7 +79,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def genesis_arguments(self) -> dict[str, Any]:
-        """The arguments of the application's `@genesis`."""
+        """The arguments for the application's `@genesis` method."""
         return {} if self.load is None else self.load.genesis_arguments
 
     def settings(self) -> dict[str, Any]:
@@ -92,7 +92,10 @@ PLAN_SETTINGS: tuple[str, ...] = tuple(name for name in RunPlan.__struct_fields_
 
 
 class ClusterSetup:
-    """Creates and starts a benchmark cluster as in production. Subclasses customize either step."""
+    """Creates and starts a benchmark cluster as in production.
+
+    Subclasses customize either step.
+    """
 
     def write(self, net: Path, cluster: NewCluster, plan: RunPlan) -> None:
         """Write the cluster's files to the new directory `net`."""
@@ -104,7 +107,10 @@ class ClusterSetup:
 
 
 class CountingSetup(ClusterSetup):
-    """Starts nodes that count their outgoing traffic by purpose. Sharded clusters are not supported."""
+    """Starts nodes that count their outgoing traffic by purpose.
+
+    Sharded clusters are not supported.
+    """
 
     def host(self, directories: Sequence[Path]) -> NodeProcess:
         """Return a process that will host the nodes in the given directories."""

@@ -15,7 +15,7 @@ from bftkit.bench.results import Run, Saturation
 from bftkit.bench.run import RunPlan, run_once
 
 KEEPS_UP = 0.97
-"""Minimum fraction of the offered commands that must complete. Below this, the backlog grows without bound."""
+"""The minimum fraction of offered commands that must complete for the cluster to count as keeping up."""
 
 
 class Limit(msgspec.Struct, frozen=True):
@@ -23,10 +23,10 @@ class Limit(msgspec.Struct, frozen=True):
 
     milliseconds: float
     quantile: str = "p99"
-    """Name of a field of `Latency`."""
+    """The latency quantile that the limit applies to, given as a `Latency` field name."""
 
     def latency_of(self, run: Run) -> float:
-        """Return the limited latency quantile of a run, or infinity if there were no replies."""
+        """Return the latency of `run` at this limit's quantile, or infinity if there were no replies."""
         latency = getattr(run.latency_ms, self.quantile)
         return inf if latency is None else float(latency)
 
@@ -39,9 +39,9 @@ class Limit(msgspec.Struct, frozen=True):
 
 
 def next_rate(most: float, trials: Sequence[tuple[float, bool]]) -> float:
-    """Return the next rate to try: the middle of the undecided interval below `most`.
+    """Return the next rate for the binary search between 0 and `most`.
 
-    `trials` are the rates tried so far, each with whether the limit held.
+    `trials` lists each rate tried so far and whether that rate met the latency limit.
     """
     too_much = min((rate for rate, held in trials if not held), default=most)
     enough = max((rate for rate, held in trials if held and rate < too_much), default=0.0)

@@ -33,7 +33,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
     """Parent directory for node data, or None for the system's temporary directory."""
 
     def environment(self) -> dict[str, Any]:
-        """Return the fingerprint of this machine."""
+        """Return a description of this machine's hardware and software."""
         isolation = "processes" if self.cluster is None else "running cluster"
         return {**environment(self.directory or Path(tempfile.gettempdir())), "isolation": isolation}
 
@@ -65,7 +65,7 @@ def measure_on_worker(how: tuple[Measurement, Mapping[str, Any]], plan: RunPlan)
 
 
 def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") -> dict[str, Any]:
-    """Return the fingerprint that all machines of a Dask cluster share.
+    """Return the hardware and software description shared by all machines in a Dask cluster.
 
     Raises:
         ConfigurationError: If the machines differ, which makes their results incomparable, or if a machine has several

@@ -1,1 +1,4 @@
-"""The command-line interface. Start with `main.py`. `bftkit X` is implemented in `X.py` or the package `X`."""
+"""The command-line interface.
+
+Start with `main.py`. The command `bftkit X` is implemented in `X.py` or in the package `X`.
+"""

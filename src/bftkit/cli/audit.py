@@ -91,7 +91,10 @@ def verify(
 
 
 def _logs(paths: Sequence[Path], group: int | None) -> dict[Path, int | None]:
-    """Map each log under `paths` to its group, optionally keeping only one group. The paths may overlap."""
+    """Map each audit log under `paths` to its group.
+
+    If `group` is given, the logs of other groups are omitted. A log under several overlapping paths appears only once.
+    """
     from bftkit.node.audit.reader import audit_logs
 
     found = {log: _group_of(log) for path in paths for log in audit_logs(path)}
@@ -101,7 +104,10 @@ def _logs(paths: Sequence[Path], group: int | None) -> dict[Path, int | None]:
 
 
 def _group_of(log: Path) -> int | None:
-    """Determine a log's group from its directory or, if the log was copied elsewhere, its first valid entry."""
+    """Determine which group an audit log belongs to.
+
+    The group is taken from the directory name or, for a log that was copied elsewhere, from the first valid entry.
+    """
     from bftkit.host.config.groups import group_of_dir
     from bftkit.node.audit.entry import BrokenLine, decode_line
     from bftkit.node.audit.reader import read_log
@@ -154,7 +160,10 @@ def _verdict_text(verdict: "LogVerdict") -> str:
 @group_option
 @json_option
 def show(paths: tuple[Path, ...], actions: tuple[str, ...], group: int | None, as_json: bool) -> int:
-    """Print the entries of the audit logs in PATHS, sorted by time. Invalid lines are skipped and counted."""
+    """Print the entries of the audit logs in PATHS, sorted by time.
+
+    Invalid lines are skipped and counted.
+    """
     import msgspec
 
     from bftkit.node.audit.entry import BrokenLine, decode_line
@@ -193,7 +202,7 @@ def _entry_text(entry: "AuditEntry") -> str:
 
 
 def _difference_lines(differences: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield a summary line for each difference between two epochs. `--json` contains the full values."""
+    """Yield a summary line for each difference between two epochs."""
     has_engine = any(each["object"] == "engine" for each in differences)
     for name, before, after in ((each["object"], each["before"], each["after"]) for each in differences):
         if name.startswith("option ") and has_engine:

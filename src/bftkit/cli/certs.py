@@ -1,4 +1,4 @@
-"""`bftkit certs`: the TLS certificates of nodes and clients."""
+"""`bftkit certs`: renew the TLS certificates of nodes and clients."""
 
 from pathlib import Path
 from typing import Literal

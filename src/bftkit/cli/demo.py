@@ -1,4 +1,4 @@
-"""`bftkit demo`: a cluster under load that loses its leader and swaps its engine, with a verdict at the end."""
+"""`bftkit demo`: demonstrate a leader failover and an engine hot swap under load."""
 
 import sys
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bftkit.bench.demo import DemoPlan
 
 CODES = {"ok": FINE, "incomplete": CHECK_FAILED, "violated": UNSAFE}
-"""The exit code of each verdict."""
+"""The exit code for each demo verdict."""
 REFRESHES_PER_S = 8
 ROOT_DIGITS = 12
 """How many digits of a state root are shown."""
@@ -82,7 +82,7 @@ def _in_a_browser(plan: "DemoPlan", port: int) -> int:
 
 
 class PlainScreen:
-    """Prints lines only, for pipes and files."""
+    """Prints the demo's narration as plain lines, for output to pipes and files."""
 
     def __init__(self, stream: Any) -> None:
         self._stream = stream
@@ -103,7 +103,10 @@ class PlainScreen:
 
 
 class LiveScreen:
-    """Prints lines above a table that is updated in place. It fits into 80 columns and 24 lines."""
+    """Prints the demo's narration above a status table that is updated in place.
+
+    The display fits in 80 columns and 24 lines.
+    """
 
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Console()
@@ -116,11 +119,11 @@ class LiveScreen:
         self._live.stop()
 
     def log(self, at: float, text: str) -> None:
-        """Print a line above the table."""
+        """Print a line of narration above the status table."""
         self._live.console.print(Text(f" t={at:4.1f}s  {text}" if at else text))
 
     def show(self, at: float, status: Sequence[dict[str, Any]], rate: float) -> None:
-        """Update the table."""
+        """Redraw the status table with the latest replica statuses and throughput."""
         # This starts a thread, and a process with several threads cannot fork. So it must not happen in __enter__, but
         # with the first status, when all processes have been started.
         self._live.start()

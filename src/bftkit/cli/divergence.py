@@ -1,4 +1,4 @@
-"""`bftkit divergence`: find out why the state of a frozen node differs from that of the others."""
+"""`bftkit divergence`: find out why a frozen node's state differs from the certified state."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,7 +19,7 @@ KEYS_SHOWN = 10
 
 @click.group(cls=CommandGroup)
 def divergence() -> None:
-    """Examine nodes that froze because their state differs from the one that a quorum certified."""
+    """Examine nodes that froze because their state differs from the certified state."""
 
 
 @divergence.command("compare")

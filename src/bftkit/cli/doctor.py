@@ -37,10 +37,10 @@ _MARGIN = 23
 )
 @json_option
 def doctor(directory: Path | None, cluster: ClusterLocation | None, timeout: float, as_json: bool) -> int:
-    """Diagnose this machine and the node or cluster in DIRECTORY. Exits with 1 if a check fails.
+    """Diagnose this machine and the node or cluster in DIRECTORY.
 
-    Nothing is modified. Without DIRECTORY or --cluster, it checks the node in the current directory if there is one,
-    otherwise ./net, otherwise the current directory.
+    The exit code is 1 if a check fails. Nothing is modified. Without DIRECTORY or --cluster, it checks the node in the
+    current directory if there is one, otherwise ./net, otherwise the current directory.
     """
     from bftkit.admin.doctor.examination import CHECK_TIMEOUT_S, CHECKS, examine
     from bftkit.admin.doctor.site import Site

@@ -1,4 +1,4 @@
-"""`bftkit keys`: the keys that members sign their votes with."""
+"""`bftkit keys`: manage the keys that members use to sign votes."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -99,16 +99,22 @@ def to_token(file: Path, uri: str, as_json: bool) -> int:
 
 
 class _Rotation(EpochChange):
-    """Rotates a member's key. If no public key is given, generates a key in the node directory."""
+    """A reconfiguration that rotates a member's key.
+
+    If no public key is given, a new key is generated in the node directory.
+    """
 
     def __init__(self, name: str, public_key: bytes) -> None:
         super().__init__(f"new key of {name}", self._with_any_key)
         self.name = self.member = name
         self.public_key = public_key
-        """The new public key. In a sharded cluster, all groups reuse the key generated for the first group."""
+        """The new public key.
+
+        In a sharded cluster, all groups reuse the key generated for the first group.
+        """
 
     def _with_any_key(self, config: "EpochConfig") -> "EpochConfig":
-        """Return the next configuration for a dry run, which writes no key."""
+        """Return the next configuration for a dry run, using a throwaway key if no public key was given."""
         from bftkit.admin.member_changes import with_key
         from bftkit.protocol.wire.auth import SigningKey
 

@@ -1,4 +1,4 @@
-"""The `bftkit` command: import a subcommand, run it, and convert its result to an exit code."""
+"""The `bftkit` entry point, which runs a subcommand and converts the result to an exit code."""
 
 import errno
 import json
@@ -31,15 +31,18 @@ from bftkit.host.platform import require_posix, use_utf8_streams
 
 FINE = 0
 CHECK_FAILED = 1
-"""A check failed, or a request was rejected."""
+"""The exit code for a failed check or a rejected request."""
 USAGE = 2
-"""The command line or a configuration file is invalid."""
+"""The exit code for an invalid command line or configuration file."""
 UNREACHABLE = 3
-"""The cluster did not reply, or not in time."""
+"""The exit code for a cluster that did not reply in time."""
 UNSAFE = 4
-"""Commands were lost or executed twice, or replicas have different states."""
+"""The exit code for a safety violation, such as lost commands, duplicated commands or diverged replicas."""
 SIGNALLED = 128
-"""Base exit code for a command interrupted by a signal. The signal number is added, as in a shell."""
+"""Base exit code for a command interrupted by a signal.
+
+The signal number is added, as in a shell.
+"""
 
 _CODES: tuple[tuple[type[BftkitError], int], ...] = (
     (StateDiverged, UNSAFE),
@@ -54,12 +57,18 @@ _CODES: tuple[tuple[type[BftkitError], int], ...] = (
 )
 
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
-"""Disk error numbers. These errors carry no file name if the file was already open."""
+"""The `errno` values that indicate a disk problem.
+
+These errors are recognised by number because they carry no file name if the file was already open.
+"""
 _POSIX_ONLY = {
     *(f"bftkit {name}" for name in ("demo", "up", "down", "doctor", "wal", "divergence", "check-app", "node run")),
     *(f"bftkit {name}" for name in ("signer", "gateway", "snapshot restore", "bench swap", "bench saturation")),
 }
-"""Commands that fail on Windows before they do any work. The library guards the remaining uses of POSIX."""
+"""The commands that are refused on Windows before they start any work.
+
+Other uses of POSIX features are checked in the library.
+"""
 _LITERAL_HINT = "Write -- before arguments that begin with a hyphen."
 
 
@@ -74,7 +83,7 @@ class CommandGroup(click.RichGroup):
         return super().parse_args(ctx, args)
 
     def resolve_command(self, ctx: click.Context, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Find the command that the arguments begin with."""
+        """Resolve the subcommand named by the first argument, suggesting similar names if it is unknown."""
         word = args[0]
         if ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
@@ -115,14 +124,14 @@ def _checked_arguments(context: click.Context, arguments: Sequence[str]) -> list
             value = values.get(parameter.name or "")
             paths = value if isinstance(value, list | tuple) else [value]
             if "" in paths:  # Path("") is the current directory
-                raise click.BadParameter("the path is empty", context, parameter)
+                raise click.BadParameter("the path is empty: specify a file or directory", context, parameter)
             if "-" in paths:
                 raise click.BadParameter("- for a standard stream is not supported: specify a file", context, parameter)
     return ordered
 
 
 def _split(context: click.Context, arguments: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the options, each joined to its value by `=`, and the operands."""
+    """Split arguments into options and operands, normalising options with values to `--name=value`."""
     known = {
         name: parameter
         for parameter in context.command.get_params(context)
@@ -174,11 +183,11 @@ class LazyGroup(CommandGroup):
     """Import path of each subcommand, as "module:attribute"."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """List the names in the order of `verbs`."""
+        """Return the subcommand names in declaration order."""
         return list(self.verbs)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import one command."""
+        """Import and return the subcommand `cmd_name`, or return None if there is no such subcommand."""
         place = self.verbs.get(cmd_name)
         if place is None:
             return None
@@ -248,7 +257,7 @@ def cli() -> None:
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one command line; return the exit code."""
+    """Run a `bftkit` command line and return the exit code."""
     return run_command(cli, "bftkit", arguments)
 
 
@@ -318,7 +327,7 @@ def _emit_error(text: str, error: BaseException, *, as_json: bool) -> None:
 
 
 def main() -> None:
-    """Run the command line of this process and exit."""
+    """Run the command given in `sys.argv` and exit."""
     if sys.flags.optimize:
         sys.stderr.write("bftkit: python -O removes checks that keep replicas safe: run Python without it\n")
         sys.exit(USAGE)

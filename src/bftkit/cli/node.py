@@ -18,7 +18,10 @@ def node() -> None:
 @click.argument("directory", type=click.Path(path_type=Path, exists=True))
 @click.option("--log-format", type=click.Choice(["auto", "console", "json"]), default="auto", show_default=True)
 def run(directory: Path, log_format: str) -> int:
-    """Run the node whose configuration is in DIRECTORY until SIGTERM or Ctrl-C; SIGHUP reloads it."""
+    """Run the node in DIRECTORY until SIGTERM or Ctrl-C.
+
+    Send SIGHUP to reload the node's configuration.
+    """
     from bftkit.host.log_lines import READABLE, JsonLines, log_to_stderr
 
     readable = log_format == "console" or (log_format == "auto" and sys.stderr.isatty())

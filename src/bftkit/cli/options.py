@@ -1,4 +1,4 @@
-"""Options and output that the commands share."""
+"""Options and output helpers shared by all commands."""
 
 import json
 import math
@@ -37,27 +37,33 @@ DEFAULT_CLUSTER = "net"
 PLAIN_WIDTH = 80
 """The width of tables that are not printed to a terminal."""
 MIN_WIDTH = 40
-"""Minimum output width. Narrower terminals wrap lines themselves."""
+"""Minimum output width.
+
+Narrower terminals wrap lines themselves.
+"""
 PROGRESS_EVERY_S = 2.0
 """How often progress is printed if standard error is not a terminal."""
 LARGEST = 1_000_000_000
 """Upper bound for durations in seconds, and for the size of a seed range."""
 LARGEST_INTEGER = 2**63 - 1
-"""Maximum seed, height or weight. Files and messages store 64-bit integers."""
+"""The maximum seed, height or weight, limited by the 64-bit integers in files and messages."""
 MAX_EXPANDED_COMMANDS = 1_000_000
 """Maximum number of commands that lines containing {n} may expand to."""
 
 _GAP = 2
-"""Spaces between two columns."""
+"""The number of spaces between table columns."""
 _NUMBER = re.compile(r"[-+]?\d[\d.,]*\D{0,2}|-|")
-"""Matches a cell of a numeric column: a number with an optional suffix such as %, a dash, or nothing."""
+"""The pattern for cells in a numeric table column.
+
+A cell may be empty, a dash, or a number with an optional suffix such as %.
+"""
 
 
 # --- Options --------------------------------------------------------------------------------------------------------
 
 
 class Decorator(Protocol):
-    """An option or argument that several commands share."""
+    """A decorator that adds a shared option or argument to a command."""
 
     def __call__(self, function: F, /) -> F:
         """Add the parameter to a command function."""
@@ -65,7 +71,10 @@ class Decorator(Protocol):
 
 
 def _genesis_arguments(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
-    """Parse NAME=VALUE pairs. Each value is read as TOML if possible, and as a string otherwise."""
+    """Parse NAME=VALUE pairs.
+
+    Each value is read as TOML if possible, and as a string otherwise.
+    """
     import tomllib
 
     arguments: dict[str, Any] = {}
@@ -103,7 +112,10 @@ def add_options(function: F, options: Sequence[Decorator]) -> F:
 
 
 class Number(click.FloatRange):
-    """A float range that also rejects NaN and values above `LARGEST`. The help omits this bound."""
+    """A float range that also rejects NaN and values above `LARGEST`.
+
+    This extra bound is not shown in the help text.
+    """
 
     name: str = "number"
 
@@ -116,7 +128,10 @@ class Number(click.FloatRange):
 
 
 class Integer(click.IntRange):
-    """An integer range that also rejects values above `LARGEST_INTEGER`. The help omits this bound."""
+    """An integer range that also rejects values above `LARGEST_INTEGER`.
+
+    This extra bound is not shown in the help text.
+    """
 
     name: str = "integer"
 
@@ -139,7 +154,7 @@ class WordsCommand(click.RichCommand):
 
 
 def json_option(function: F) -> F:
-    """Add `--json`."""
+    """Add the `--json` option to a command."""
     return click.option("--json", "as_json", is_flag=True, help="Print one JSON document and nothing else.")(function)
 
 
@@ -150,7 +165,10 @@ def group_option(function: F) -> F:
 
 
 def html_option(function: F) -> F:
-    """Add `--html`. The report's directory is checked before the measurement starts."""
+    """Add the `--html` option to a command.
+
+    The report's directory is checked before the measurement starts.
+    """
     return click.option(
         "--html",
         type=click.Path(path_type=Path, dir_okay=False, writable=True),
@@ -160,14 +178,14 @@ def html_option(function: F) -> F:
 
 
 def timeout_option(function: F) -> F:
-    """Add `--timeout`."""
+    """Add the `--timeout` option to a command."""
     return click.option(
         "--timeout", default=10.0, show_default=True, type=SECONDS, help="Seconds to wait for a reply."
     )(function)
 
 
 def whole_numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[int]:
-    """Parse integers separated by commas; a callback for click."""
+    """Parse an option value that consists of comma-separated integers."""
     try:
         return [] if value is None else [int(part) for part in value.split(",")]
     except ValueError:
@@ -175,17 +193,17 @@ def whole_numbers(_: click.Context, __: click.Parameter, value: str | None) -> l
 
 
 def named_values(_: click.Context, __: click.Parameter, values: Sequence[str]) -> Pairs:
-    """Parse NAME=VALUE; a callback for click."""
+    """Parse the values of a repeatable NAME=VALUE option."""
     pairs = [value.partition("=") for value in values]
     if not all(name and equals for name, equals, _ in pairs):
-        raise click.BadParameter("expected NAME=VALUE")
+        raise click.BadParameter(f"expected NAME=VALUE, got {', '.join(map(repr, values))}")
     if len({name for name, _, _ in pairs}) < len(pairs):
-        raise click.BadParameter("each name may appear only once")
+        raise click.BadParameter(f"each name may appear only once, got {', '.join(name for name, _, _ in pairs)}")
     return tuple((name, value) for name, _, value in pairs)
 
 
 def in_a_dir(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
-    """Reject a file whose directory is missing or read-only; a callback for click."""
+    """Reject an output path whose parent directory is missing or read-only."""
     if path is not None and not path.absolute().parent.is_dir():
         raise click.BadParameter(f"the directory {path.parent} does not exist: create it first")
     if path is not None and not path.exists() and not os.access(path.absolute().parent, os.W_OK | os.X_OK):
@@ -201,7 +219,7 @@ def for_plots(context: click.Context, parameter: click.Parameter, path: Path | N
 
 
 def new_file(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
-    """Reject a file that exists already, or whose directory is missing or read-only; a callback for click."""
+    """Reject an output path that already exists, or whose parent directory is missing or read-only."""
     if path is not None and (path.is_file() or path.is_dir()):
         raise click.BadParameter(f"{path} already exists: choose another name, or move it away")
     return in_a_dir(context, parameter, path)
@@ -211,7 +229,7 @@ def new_file(context: click.Context, parameter: click.Parameter, path: Path | No
 
 
 def emit(document: Any, text: str, *, as_json: bool) -> None:
-    """Print a result to standard output: the document as JSON, or the text."""
+    """Print `document` as JSON if `as_json` is true, and print `text` otherwise."""
     click.echo(json.dumps(document, default=_as_text) if as_json else text)
 
 
@@ -221,7 +239,10 @@ def print_progress(text: str) -> None:
 
 
 def wrapped(lines: Iterable[str], indent: int = 2) -> list[str]:
-    """Wrap lines to the output width with a hanging indent. Long words, such as paths, are not split."""
+    """Wrap lines to the output width with a hanging indent.
+
+    Long words, such as paths, are not split.
+    """
     wrapper = textwrap.TextWrapper(
         _width(), subsequent_indent=" " * indent, break_long_words=False, break_on_hyphens=False
     )
@@ -259,7 +280,10 @@ def _table_width(widths: Iterable[int]) -> int:
 
 
 def _column_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
-    """Narrow the columns until they fit: first wrap headings, then cells, and finally split words."""
+    """Return column widths that fit the table into `width`.
+
+    Space is saved by wrapping headings first, then wrapping cells, and finally splitting words.
+    """
     from rich.cells import cell_len
 
     widths = [max(1, *map(cell_len, column)) for column in columns]
@@ -298,7 +322,10 @@ ShowProgress = Callable[[int, int, str], None]
 
 @contextmanager
 def progress_of(units: str) -> Iterator[ShowProgress]:
-    """Yield a callback that shows progress on standard error: a bar in a terminal, or periodic lines otherwise."""
+    """Yield a callback that shows progress on standard error.
+
+    Progress appears as a bar in a terminal, and as periodic lines otherwise.
+    """
     if not sys.stderr.isatty():
         last = time.monotonic()
 
@@ -356,12 +383,16 @@ def _to_bytes(application: Any, method: str, words: Sequence[str]) -> bytes:
     except Exception as error:
         raise Rejected(f"{type(application).__name__}.{method} raised {error!r}") from error
     if not isinstance(data, bytes):
-        raise ConfigurationError(f"{type(application).__name__}.{method} must return bytes")
+        raise ConfigurationError(f"{type(application).__name__}.{method} must return bytes, not {type(data).__name__}")
     return data
 
 
 def lines_of(file: Path) -> list[tuple[str, str]]:
-    """Return (location, line) for each non-empty line. Raise ConfigurationError if the file is not UTF-8."""
+    """Return (location, line) for each non-empty line.
+
+    Raises:
+        ConfigurationError: The file is not UTF-8.
+    """
     try:
         lines = file.read_text(encoding="utf-8").split("\n")
     except UnicodeDecodeError as error:
@@ -372,13 +403,16 @@ def lines_of(file: Path) -> list[tuple[str, str]]:
 def encode_lines(application: Any, lines: Sequence[tuple[str, str]], numbers: int) -> list[bytes]:
     """Encode the output of `lines_of` as commands, splitting each line as a shell would.
 
-    If any line contains {n}, all lines are repeated `numbers` times with a counter substituted for it. Raises
-    ConfigurationError for an invalid line.
+    If any line contains {n}, all lines are repeated `numbers` times with a counter in place of {n}.
+
+    Raises:
+        ConfigurationError: A line is invalid, or the lines expand to too many commands.
     """
     rounds = numbers if any("{n}" in line for _, line in lines) else 1
     if rounds > 1 and rounds * len(lines) > MAX_EXPANDED_COMMANDS:
         raise ConfigurationError(
-            f"{len(lines):,} lines with {rounds:,} numbers expand to more than {MAX_EXPANDED_COMMANDS:,} commands"
+            f"{len(lines):,} lines with {rounds:,} numbers expand to more than {MAX_EXPANDED_COMMANDS:,} commands: use "
+            f"fewer lines"
         )
     commands = []
     for number, (place, line) in product(range(rounds), lines):
@@ -404,7 +438,7 @@ def value_as_text(value: Any) -> str:
 
 
 def to_text(application: Any, data: bytes, call: bytes = b"") -> str:
-    """Format a result for display. `call` is the encoded command or query."""
+    """Format the result of the encoded command or query `call` for display."""
     if isinstance(application, TypedMachine):
         procedure = application.interface.procedure_in(call)
         if procedure is not None and procedure.result is NoneType:
@@ -417,7 +451,7 @@ def to_text(application: Any, data: bytes, call: bytes = b"") -> str:
 
 
 def refuse_options(names: Sequence[str], reason: str) -> None:
-    """Raise UsageError if any of these options was given on the command line."""
+    """Raise UsageError if any option in `names` was given on the command line."""
     if name := _first_typed(names):
         raise click.UsageError(f"{name} {reason}")
 
@@ -432,7 +466,10 @@ def _first_typed(names: Sequence[str]) -> str | None:
 
 
 def web_options(*, default_port: int) -> Decorator:
-    """Return a decorator that adds `--web` and `--port`, which the function passes to `web_port`."""
+    """Return a decorator that adds the `--web` and `--port` options.
+
+    The decorated command should pass both values to `web_port`.
+    """
     web = click.option("--web", is_flag=True, help="Serve the live page, with controls, until Ctrl-C.")
     text = "Loopback port for the live page. 0 picks a free port."
     port = click.option("--port", default=default_port, show_default=True, type=click.IntRange(0, 65_535), help=text)
@@ -440,10 +477,11 @@ def web_options(*, default_port: int) -> Decorator:
 
 
 def web_port(web: bool, port: int, *, excludes: Sequence[str]) -> int | None:
-    """Return the port of the live page, or None without `--web`.
+    """Return the port for the live page, or None if `--web` was not given.
 
-    Raises UsageError if `--web` is combined with an option in `excludes`, and ConfigurationError if the `web` extra is
-    missing.
+    Raises:
+        UsageError: `--web` is combined with an option in `excludes`, or `--port` is used without `--web`.
+        ConfigurationError: The `web` extra is not installed.
     """
     if not web:
         refuse_options(("--port",), "needs --web")

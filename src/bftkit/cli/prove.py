@@ -1,4 +1,4 @@
-"""`bftkit prove`: export a proof that a command is in the log, or a row in the state."""
+"""`bftkit prove`: export a proof that a command is in the log or that a row is in the state."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
@@ -90,7 +90,9 @@ def _write_row_proof(
 
     application = cluster.application()
     if not isinstance(application, TypedMachine):
-        raise ConfigurationError("the cluster's application is not a typed class, so it has no tables")
+        raise ConfigurationError(
+            "the cluster's application is not a typed class, so it has no tables: omit --row to prove a command instead"
+        )
     field = application.interface.table(table)
     typed_key, groups = key_from_words(get_args(field.annotation)[0], key), cluster.each_group()
     named = "" if cluster.group is None else f" --group {cluster.group}"

@@ -45,7 +45,10 @@ def print_answers(
     stale_ok: bool = False,
     as_json: bool,
 ) -> None:
-    """Query all selected groups and print the answers. `shown` formats one answer as JSON and as text."""
+    """Query all selected groups and print the answers.
+
+    The `shown` callback formats one answer as JSON and as text.
+    """
     from bftkit.app.typed.routing import in_all
 
     async def read() -> list["QueryResult"]:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 Printed = tuple[dict[str, Any], str]
-"""An outcome as a JSON document, and as text."""
+"""A command's outcome in both JSON and text form."""
 
 
 @dataclass(frozen=True)
@@ -50,25 +50,25 @@ class EpochChange:
     """
 
     where: Path
-    """The cluster's directory, or a client's; set before any method is called."""
+    """The cluster or client directory, which is set before any method is called."""
     conditions: Mapping[str, Any] = {}
     """Additional `ChangeConditions` fields, beyond those set by the shared options."""
     member = ""
-    """If set, only the groups that contain this member are reconfigured."""
+    """The member whose groups are reconfigured, or an empty string for all groups."""
     keep_going = False
     """Whether to continue with the remaining groups after one fails."""
     second_step: "NextConfig | None" = None
-    """A second reconfiguration that follows the first, if any. Set by `plan`."""
+    """An optional follow-up reconfiguration, set by `plan`."""
 
     def __init__(self, what: str, next_config: "NextConfig", **conditions: Any) -> None:
-        """`what` is the name of the change in the output."""
+        """Create a reconfiguration that is labelled `what` in the output."""
         self.what = what
         self.next_config = next_config
         self.conditions = conditions
 
     @cached_property
     def directory(self) -> "ClusterDirectory":
-        """The files of the cluster."""
+        """The cluster directory at `where`, opened on first use."""
         from bftkit.admin.cluster_dir import ClusterDirectory
 
         return ClusterDirectory(self.where)
@@ -99,7 +99,11 @@ class EpochChange:
         return await with_tolerance(operator, self.where, report, self.words(report))
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":
-        """Return the change for a dry run. Raise Rejected if it is invalid for this cluster."""
+        """Return the change to test in a dry run.
+
+        Raises:
+            Rejected: The change is invalid for this cluster.
+        """
         return await operator.plan(self.next_config, conditions)
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
@@ -107,7 +111,7 @@ class EpochChange:
         return await operator.draft(self.next_config, conditions)
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
-        """Change the cluster; return the outcome as a JSON document."""
+        """Apply the reconfiguration and return the outcome as a JSON document."""
         return await reported(operator, await operator.change(self.next_config, conditions, timeout=timeout))
 
     def words(self, report: dict[str, Any]) -> str:
@@ -182,7 +186,10 @@ def selects_all_groups(cluster: ClusterLocation) -> bool:
 
 
 def file_of_group(file: Path, cluster: ClusterLocation, operator: "Operator") -> Path:
-    """Return the output path for an operator's group. With several groups, this is NAME.group-N.json."""
+    """Return the output path for the group that `operator` is connected to.
+
+    If all groups of a sharded cluster are selected, NAME.json becomes NAME.group-N.json.
+    """
     return file.with_stem(f"{file.stem}.group-{operator.first.config.group}") if selects_all_groups(cluster) else file
 
 
@@ -194,7 +201,10 @@ def for_each_group(
     open_timeout: float = 10.0,
     **turns: Any,
 ) -> dict[str, Any]:
-    """Run `work` in each selected group, then print and return the outcome. `turns` go to `GroupTurns.each`."""
+    """Run `work` in each selected group, and then print and return the outcome.
+
+    Additional keyword arguments are passed to `GroupTurns.each`.
+    """
 
     async def alone() -> Printed:
         async with cluster.operator(open_timeout) as operator:
@@ -222,7 +232,7 @@ def for_each_group(
 
 
 async def reported(operator: "Operator", record: "EpochRecord") -> dict[str, Any]:
-    """Return the record of an epoch that has just begun, and the status of its replicas, as a JSON document."""
+    """Return a JSON document with a new epoch's record and the current replica statuses."""
     import msgspec
 
     report: dict[str, Any] = msgspec.to_builtins(await operator.with_pause(record))
@@ -230,7 +240,7 @@ async def reported(operator: "Operator", record: "EpochRecord") -> dict[str, Any
 
 
 async def with_tolerance(operator: "Operator", where: Path, report: dict[str, Any], text: str) -> Printed:
-    """Add the group's new fault tolerance to a report, and write the trust anchor if one is needed."""
+    """Add the group's new fault tolerance to a report, and write a trust anchor if necessary."""
     import msgspec
 
     from bftkit.admin.cluster_dir import write_trust_anchor
@@ -315,13 +325,13 @@ def swap_text(report: dict[str, Any]) -> str:
 
 
 def write_draft(file: Path, request: "RequestFile", *, as_json: bool) -> int:
-    """Write a request to its file, and print its signers and the next step."""
+    """Write a change request to `file`, and print the signing status and the next step."""
     emit(*saved_draft(file, request), as_json=as_json)
     return FINE
 
 
 def saved_draft(file: Path, request: "RequestFile") -> Printed:
-    """Write a request to its file; return its signers and the next step."""
+    """Write a change request to `file`, and return a report with the signing status and the next step."""
     from bftkit.admin.request_file import describe_request
     from bftkit.host.storage.plain_file import write_json
 

@@ -1,4 +1,4 @@
-"""Handle Ctrl-C and SIGTERM: clean up, and print what may still happen."""
+"""Clean up after Ctrl-C or SIGTERM, and warn about requests that may still take effect."""
 
 import signal
 from collections.abc import Awaitable, Callable, Iterator
@@ -13,7 +13,7 @@ CHANGE_INTERRUPTED = "the cluster may still make the requested change; `bftkit e
 
 
 class Interrupted(BftkitError):
-    """The user stopped this process after it had sent a request, which may still take effect."""
+    """The user interrupted a command after a request was sent, so the request may still take effect."""
 
 
 @contextmanager
@@ -27,7 +27,10 @@ def explain_interruption(outcome: str) -> Iterator[None]:
 
 @contextmanager
 def ends_on_signals() -> Iterator[None]:
-    """Raise `KeyboardInterrupt` on the first termination signal. Ignore later signals so that cleanup finishes."""
+    """Raise `KeyboardInterrupt` on the first termination signal.
+
+    Later signals are ignored so that cleanup can finish.
+    """
     before = {number: signal.signal(number, _interrupt) for number in _handled_signals()}
     try:
         yield
@@ -43,15 +46,16 @@ def _handled_signals() -> list[signal.Signals]:
 
 @contextmanager
 def until_signal() -> Iterator[None]:
-    """Like `ends_on_signals`, but treat the signal as a normal exit. For commands that run indefinitely."""
+    """Treat a termination signal as the normal end of a command that runs indefinitely."""
     with ends_on_signals(), suppress(KeyboardInterrupt):
         yield
 
 
 def run_until_signal(function: Callable[[], Awaitable[None]]) -> None:
-    """Run an async function inside `ends_on_signals`. A signal cancels it and then raises `KeyboardInterrupt`.
+    """Run an async function until it returns or a termination signal arrives.
 
-    Raising the exception inside one task would prevent the other tasks from cleaning up.
+    Call this inside `ends_on_signals`. On a signal, the function is cancelled before `KeyboardInterrupt` is raised,
+    because raising inside one task would prevent the other tasks from cleaning up.
     """
     import anyio  # imported here so that `bftkit --help` does not load an event loop
 

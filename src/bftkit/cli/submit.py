@@ -45,7 +45,10 @@ def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, a
 
 
 async def submit_once(cluster: ClusterLocation, command: bytes, timeout: float) -> "Receipt":
-    """Submit a command through a temporary client. Raises the same exceptions as `Client.submit`."""
+    """Submit a command through a temporary client.
+
+    Exceptions from `Client.submit` propagate.
+    """
     async with cluster.group_client(open_timeout_s=timeout) as client:
         await cluster.require_schema(client, command, timeout)
         try:

@@ -1,4 +1,4 @@
-"""`bftkit testnet`: create the files of a new cluster on this machine."""
+"""`bftkit testnet`: create the files for a new cluster on this machine."""
 
 from pathlib import Path
 from typing import Any
@@ -11,7 +11,7 @@ from bftkit.cli.main import CommandGroup
 
 @click.group(cls=CommandGroup)
 def testnet() -> None:
-    """Create the files of a new cluster on this machine."""
+    """Create the files for a new cluster on this machine."""
 
 
 @testnet.command("new")
@@ -25,7 +25,7 @@ def testnet() -> None:
 @click.option("--id", "cluster_id", default="testnet", show_default=True, help="Name of the cluster.")
 @new_cluster_options
 def new(directory: Path, base_port: int | None, as_json: bool, **settings: Any) -> None:
-    """Write the keys, certificates and configuration files of a new cluster on loopback into DIRECTORY."""
+    """Write the keys, certificates and configuration files for a new local cluster into DIRECTORY."""
     from bftkit.admin.testnet import NewCluster, usual_base_port, write_testnet
 
     cluster = NewCluster(

@@ -1,4 +1,4 @@
-"""`bftkit up` and `bftkit down`: start and stop all nodes of a directory on this machine."""
+"""`bftkit up` and `bftkit down`: start and stop all nodes in a local directory."""
 
 import sys
 from collections.abc import Awaitable, Callable, Collection
@@ -73,7 +73,11 @@ def _cluster_around(directory: Path) -> Path:
 
 
 def _require_client(directory: Path, directories: list[Path]) -> None:
-    """Raise ConfigurationError if there are no client files. `up` needs them to check that nodes have joined."""
+    """Require the client files that `up` uses to check whether nodes have joined.
+
+    Raises:
+        ConfigurationError: The client files are missing or invalid.
+    """
     from bftkit.admin.each_group import groups_in
     from bftkit.client.config import client_parts, find_client_file
     from bftkit.errors import ConfigurationError
@@ -122,7 +126,10 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
 async def _watch(
     directory: Path, nodes: "list[NodeProcess]", genesis_file: "RequestedEngines", killed: Collection[str] = ()
 ) -> None:
-    """Watch the genesis file until a node fails or all exit. Ignore nodes `killed` from the live page."""
+    """Watch the genesis file for engine changes until a node fails or all nodes exit.
+
+    Nodes in `killed` do not count as failed, because they were stopped from the live page.
+    """
     from bftkit.admin.each_group import groups_in
 
     groups = groups_in(_cluster_around(directory))
@@ -147,9 +154,10 @@ async def _serve(
 
 
 def _ended(nodes: "list[NodeProcess]", killed: Collection[str]) -> "list[NodeProcess]":
-    """Remove and report nodes that exited. Return those that failed, or all of them if no node remains.
+    """Report the nodes that have exited, and remove them from `nodes`.
 
-    A member that was removed from the cluster exits cleanly, and the others keep running.
+    Return the nodes that failed, or all exited nodes if no running node remains. A member that was removed from the
+    cluster exits cleanly, and the others keep running.
     """
     from bftkit.node.health.exit_codes import REMOVED
 
@@ -179,9 +187,9 @@ async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> 
 
 
 def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool) -> bool:
-    """Wait for the nodes, and print which have joined; return whether all have.
+    """Wait for the nodes to join, print the outcome, and return whether all nodes joined.
 
-    Nodes that are no longer members are stopped and removed from the list.
+    Nodes that are no longer members are stopped and removed from `nodes`.
     """
     from bftkit.admin.processes.cluster import stop_nodes
     from bftkit.admin.processes.joining import wait_until_joined

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from bftkit.admin.wal_inspect import LogReport
 
 SHOWN = 10
-"""Maximum number of damaged records in text output. `--json` contains all of them."""
+"""Maximum number of damaged records shown in text output."""
 
 
 @click.group(cls=CommandGroup)
@@ -26,10 +26,10 @@ def wal() -> None:
 @group_option
 @json_option
 def inspect(directory: Path, group: int | None, as_json: bool) -> int:
-    """Report the contents of a write-ahead log, and any damage. DIRECTORY is a node, data or log directory.
+    """Report the contents of a write-ahead log, and any damage.
 
-    Nothing is modified. If the node is running, its latest records may be missing. The exit code is 1 if a durable
-    record is damaged. In a sharded cluster, a machine has one log per group.
+    DIRECTORY is a node, data or log directory. Nothing is modified. If the node is running, its latest records may be
+    missing. The exit code is 1 if a durable record is damaged. In a sharded cluster, a machine has one log per group.
     """
     from bftkit.admin.each_group import stored_groups
 

@@ -1,4 +1,4 @@
-"""`bftkit watch`: follow the answer to a query."""
+"""`bftkit watch`: print the answer to a query whenever the answer changes."""
 
 from contextlib import aclosing
 from functools import partial
@@ -23,7 +23,7 @@ from bftkit.client.internals import ClientInternals
 def watch(
     *, words: tuple[str, ...], cluster: ClusterLocation, seconds: float | None, events: int | None, as_json: bool
 ) -> int:
-    """Print the answer to a query whenever it changes, such as: get colour.
+    """Print the answer to a query, such as `get colour`, whenever the answer changes.
 
     Runs until Ctrl-C, unless you pass --seconds or --events.
     """

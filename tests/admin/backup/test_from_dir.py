@@ -55,7 +55,7 @@ async def test_a_node_without_a_snapshot_has_its_log(tmp_path):
         save_from_dir(net.directory / "n0", tmp_path / "backup")
     async with running(net):
         last = await count(net, 10)
-    with pytest.raises(Rejected, match="--replay executes its log"):
+    with pytest.raises(Rejected, match="use --replay to rebuild"):
         save_from_dir(net.directory / "n0", tmp_path / "backup")
     with pytest.raises(ConfigurationError, match="this cluster runs KeyValue"):
         replay_dir(net.directory / "n0", tmp_path / "backup", "bftkit.batteries.counter:Counter")

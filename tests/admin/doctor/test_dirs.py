@@ -76,7 +76,7 @@ def test_config(node):
     expect("config", node, "PASS")
     edit(node / "bftkit.toml", 'max_log_bytes = "auto"', "max_log_bytes = 5")
     expect("config", node, "FAIL", "at least 16777216 bytes")
-    expect("disk-space", node, "SKIP", "see config")
+    expect("disk-space", node, "SKIP", "see the config check")
 
 
 def test_file_modes(net):

@@ -1,4 +1,4 @@
-"""The backup of a sharded cluster: a directory with one backup file per group, and an index.
+"""The backup format for sharded clusters, which is a directory with an index and one file per group.
 
 Each group's backup is consistent by itself. The groups do not share a log, so the set as a whole is not a point-in-time
 snapshot.
@@ -27,16 +27,19 @@ LIST_FORMAT: Final = "bftkit backups 1"
 
 
 class _SavedGroups(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of `LIST_FILE`."""
+    """The index of a backup set, as stored in `LIST_FILE`."""
 
     groups: GroupDigests
-    """`Genesis.groups` of the cluster."""
+    """The digests that identify the cluster's groups, copied from `Genesis.groups`."""
     saved: Annotated[dict[Number, SavedBackup], Meta(max_length=MAX_GROUPS)]
     format: Literal["bftkit backups 1"] = LIST_FORMAT
 
 
 class BackupSet:
-    """A directory with one backup per group. Only one process at a time may add to it."""
+    """A directory with one backup file per group.
+
+    Only one process at a time may add backups.
+    """
 
     @reading_files()
     def __init__(self, directory: Path, first: Genesis | None = None) -> None:
@@ -83,7 +86,11 @@ class BackupSet:
         return self.directory / f"group-{group}.backup"
 
     def add(self, group: int, saved: SavedBackup) -> None:
-        """Record a group's backup in the index. Raise ConfigurationError if the index cannot be written."""
+        """Record a group's backup in the index.
+
+        Raises:
+            ConfigurationError: The index cannot be written.
+        """
         self._list.saved[group] = saved
         write_json(self.directory / LIST_FILE, self._list)
 
@@ -105,12 +112,18 @@ class BackupSet:
                 f"{len(self._list.groups)}"
             )
         if self.missing:
-            raise ConfigurationError(f"{self.directory} is incomplete: it lacks {named_groups(self.missing)}")
+            raise ConfigurationError(
+                f"{self.directory} is incomplete: it lacks {named_groups(self.missing)}; save each missing group with "
+                f"`snapshot save --group`"
+            )
         backups = [BackupFile(self.file(group)) for group in range(len(self._list.groups))]
         for group, backup in enumerate(backups):
             first, listed = backup.manifest.first, self._list.saved.get(group)
             if (first.groups, first.config.group) != (self._list.groups, group):
-                raise ConfigurationError(f"{backup.path} is a backup of another group or cluster")
+                raise ConfigurationError(
+                    f"{backup.path} is a backup of another group or cluster: replace it with this cluster's backup of "
+                    f"group {group}"
+                )
             found = backup.manifest.saved_at, backup.manifest.checkpoint.height
             if not allow_mixed and (listed is None or (listed.at, listed.height) != found):
                 raise ConfigurationError(

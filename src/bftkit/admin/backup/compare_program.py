@@ -1,4 +1,4 @@
-"""Compare a program with the schema of a backup or of a running cluster, before any node runs it."""
+"""Check an application's schema against a backup or a running cluster before deployment."""
 
 from pathlib import Path
 
@@ -43,7 +43,9 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
         NotReady: The cluster does not answer.
     """
     if not isinstance(machine, TypedMachine):
-        raise ConfigurationError("only a Replicated class has a schema to compare")
+        raise ConfigurationError(
+            f"only a Replicated class has a schema to compare: omit --cluster and --backup for {type(machine).__name__}"
+        )
     states = [] if cluster is None else anyio.run(_read_cluster, cluster)
     if backup is not None:
         for file in BackupSet(backup).verified(None, allow_mixed=True) if backup.is_dir() else [BackupFile(backup)]:
@@ -51,7 +53,10 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
     program, found, changed = machine.interface.program, list[str](), list[str]()
     for name, is_sharded, schema in states:
         if schema is None:
-            raise ConfigurationError("the state has no schema, because its application is not a Replicated class")
+            raise ConfigurationError(
+                "the state has no schema, because its application is not a Replicated class: omit --cluster and "
+                "--backup"
+            )
         if name not in ("", program.name):
             found.append(f"the application is named {name}, not {program.name}")
         found += differences(schema, program.schema, is_sharded=is_sharded)

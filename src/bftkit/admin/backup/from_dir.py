@@ -1,4 +1,7 @@
-"""Save a backup from a single node's directory, offline and without a quorum. The directory is not modified."""
+"""Save a backup from a single node's directory, offline and without a quorum.
+
+The directory is not modified.
+"""
 
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -53,7 +56,7 @@ from bftkit.replication.replica.settings import ReplicaSettings
 
 
 class _NodeData(NamedTuple):
-    """The on-disk data of the node that is being backed up."""
+    """The on-disk data of the node being backed up."""
 
     storage: Storage
     data: Path
@@ -90,7 +93,7 @@ def save_from_dir(
                 return _save_snapshot(node, name, path, application or node.application, str(directory)), node.first
             except UnusableSnapshot as error:
                 problems.append(f"{name}: {error}")
-    reason = "; ".join(problems) or "the node has not made one yet; --replay executes its log"
+    reason = "; ".join(problems) or "the node has not made one yet; use --replay to rebuild the state from the log"
     raise Rejected(f"{directory} holds no usable snapshot: {reason}")
 
 
@@ -103,7 +106,7 @@ def _save_snapshot(node: _NodeData, name: str, path: Path, application: str, sou
     try:
         stored = msgspec.msgpack.decode(info.manifest, type=SnapshotManifest)
     except DECODE_ERRORS as error:
-        raise UnusableSnapshot(f"its manifest cannot be read: {error}") from error
+        raise UnusableSnapshot(f"the snapshot's manifest cannot be read: {error}") from error
     with ExitStack() as opened:
         if stored.database:
             head, stream = opened.enter_context(_version_in_database(node.data, stored))
@@ -122,16 +125,20 @@ def _save_snapshot(node: _NodeData, name: str, path: Path, application: str, sou
 
 @contextmanager
 def _version_in_database(data: Path, snapshot: SnapshotManifest) -> Iterator[tuple[MerkleRoot, Iterator[bytes]]]:
-    """Yield the Merkle root and byte stream of a snapshot's typed state, or raise UnusableSnapshot."""
+    """Yield the Merkle root and the byte stream of a snapshot's typed state.
+
+    Raises:
+        UnusableSnapshot: The database is unreadable or no longer contains the state.
+    """
     if snapshot.database not in DATABASES:
-        raise UnusableSnapshot("the snapshot refers to an unknown database")
+        raise UnusableSnapshot(f"the snapshot refers to an unknown database {snapshot.database[:100]!r}")
     try:
         file = data.absolute() / STATE_DIRECTORY / snapshot.database
         with closing(SqliteDatabase(str(file), read_only=True)) as database:
             checkpoint = snapshot.certificate.checkpoint
             trees = next((each.trees for each in stored_versions(database) if each.trees.are_of(checkpoint)), None)
             if trees is None:
-                raise UnusableSnapshot("its state is no longer in the database")
+                raise UnusableSnapshot(f"the snapshot's state is no longer in the database {file}")
             yield trees.head(CHUNK_BYTES), whole_stream(NodeStore(database), trees)
     except StorageError as error:
         raise UnusableSnapshot(str(error)) from error
@@ -170,7 +177,9 @@ def replay_dir(
             )
             position = _execute_log(replica, executor, log, state)
         if not executor.height:
-            raise Rejected(f"{directory} holds neither a snapshot nor a command that can be executed")
+            raise Rejected(
+                f"{directory} holds neither a snapshot nor a command that can be executed: back up another member"
+            )
         end = CheckpointCertificate(Checkpoint(position, executor.height, ZERO_DIGEST, *executor.roots()), None)
         head, stream = _current_state(executor, state)
         manifest = BackupManifest(node.first, replica.transitions, end, head, SystemClock().wall_time(), False)
@@ -188,9 +197,12 @@ def _current_state(executor: Executor, state: StateKeeper) -> tuple[MerkleRoot, 
 
 
 def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKeeper) -> int:
-    """Execute the decided batches up to the first missing one; return the last position.
+    """Execute the decided batches in order, and return the last executed log position.
 
-    Raises Rejected if the state differs from the newest checkpoint that a quorum has certified.
+    Execution stops at the first missing batch.
+
+    Raises:
+        Rejected: The resulting state differs from the newest certified checkpoint.
     """
     bodies, stable = BodyCache(log), replica.checkpoints.stable.checkpoint
     for digest, index in replica.bodies.indices():
@@ -202,7 +214,9 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
     while jobs:
         result = loop.work(jobs)
         if result.is_full:
-            raise ConfigurationError("the backup disk has no room for a copy of the state: free some space")
+            raise ConfigurationError(
+                "the backup disk has no room for a copy of the state: free some space or choose another destination"
+            )
         jobs = result.undone
         roots = {event.position: event.state_root for event in result.events if isinstance(event, Executed)}
         if roots.get(stable.position) not in (None, stable.state_root):
@@ -214,7 +228,11 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
 
 
 def first_genesis_in(directory: Path, group: int | None) -> Genesis:
-    """Return the first genesis stored in a node or data directory, or raise ConfigurationError."""
+    """Return the first genesis stored in a node directory or data directory.
+
+    Raises:
+        ConfigurationError: The directory does not contain a node's data and genesis.
+    """
     return _node_data(directory, _config_in(directory, group), group).first
 
 
@@ -230,7 +248,10 @@ def _node_data(directory: Path, config: NodeConfig | None, group: int | None) ->
         data = group_dirs(directory).get(group, directory)
     storage = open_existing(data)
     if storage is None:
-        raise ConfigurationError(f"{directory} is neither the directory nor the data directory of a node that has run")
+        raise ConfigurationError(
+            f"{directory} is neither the directory nor the data directory of a node that has run: check the --from-dir "
+            f"path"
+        )
     if config is not None and config.node.chain:
         chain = own_chain(config)
         links = links_until_joined(chain, config)
@@ -253,7 +274,10 @@ def _node_data(directory: Path, config: NodeConfig | None, group: int | None) ->
 
 
 def _copy(source: Storage, target: Storage) -> Storage:
-    """Copy a node's data, and return the target: opening a log repairs it, and the original must not change."""
+    """Copy a node's log, snapshots and state to `target`, and return `target`.
+
+    Replay needs a copy because opening a log may repair it, and the original must not change.
+    """
     for directory in filter(source.exists, (LOG_DIRECTORY, SNAPSHOT_DIRECTORY, STATE_DIRECTORY)):
         make_durable_directory(target, directory)
         for name in source.list(directory):

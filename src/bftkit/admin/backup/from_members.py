@@ -47,15 +47,21 @@ from bftkit.protocol.wire.sanitize import printable
 POLL_S = 0.05
 """Polling interval while the members write their snapshots."""
 BARRIERS_PER_POLL = 32
-"""Maximum number of barriers between two polls."""
+"""Maximum number of log barriers submitted between two polls for snapshots."""
 AGREEMENT_S = 2.0
 """How long to wait for matching offers after a quorum has responded, before requesting new snapshots."""
 ATTEMPTS = 3
-"""Maximum number of snapshot requests. Under load, members may take their snapshots at different checkpoints."""
+"""Maximum number of times the members are asked for a snapshot.
+
+Retries are needed because members under load may take their snapshots at different checkpoints.
+"""
 CONCURRENT_CHUNKS = 8
 """Number of chunks that are requested concurrently and held in memory."""
 INITIAL_CHUNK_TIMEOUT_S = 1.0
-"""Initial timeout for a batch of chunks before the next member is tried. Doubles when every member has timed out."""
+"""Initial timeout for downloading a batch of chunks from one member.
+
+The timeout doubles once every member has timed out.
+"""
 
 OLD_SIGNERS = "the signers of its snapshot may all be hostile by now: save from its data directory if you trust it"
 UNCONFIRMED = "fewer than f + 1 members offer these bytes, and no checkpoint certifies them"
@@ -65,9 +71,12 @@ class BackupOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options for fetching a backup from a running cluster."""
 
     application: str = ""
-    """The "package.module:Class" that verifies an unconfirmed snapshot. Defaults to the class in the genesis file."""
+    """The "package.module:Class" that verifies an unconfirmed snapshot.
+
+    Defaults to the class in the genesis file.
+    """
     address: str = ""
-    """Address of a member through which to discover the others, as in `Client.open`."""
+    """The address of a seed member for discovering the cluster, as in `Client.open`."""
     group: int | None = None
     """The group to back up, in a sharded cluster."""
     timeout_s: float = 10.0
@@ -112,9 +121,13 @@ async def save_backup(where: Path, path: Path, options: BackupOptions | None = N
 
 
 async def save_from_member(where: Path, path: Path, member: str, options: BackupOptions | None = None) -> SavedBackup:
-    """Save one member's newest certified snapshot. This needs no quorum, but omits all later commands.
+    """Save the newest certified snapshot held by `member`.
 
-    Raises the same exceptions as `save_backup`, and Rejected if the member has no usable snapshot.
+    This works without a quorum, but the backup omits all commands executed after the snapshot. The exceptions of
+    `save_backup` also apply.
+
+    Raises:
+        Rejected: The member has no usable snapshot.
     """
     async with _connected(where, path, options or BackupOptions()) as members:
         return await members.save_newest_of(member)
@@ -180,7 +193,10 @@ class _Members:
         raise NotReady(f"no member has delivered a certified state: {self._described_problems()}")
 
     async def _save_from_height(self, height: int) -> SavedBackup | None:
-        """Save a snapshot at or above `height`. Return None if the offers disagree, or f + 1 members fail."""
+        """Save a snapshot taken at or above `height`.
+
+        Return None if the members offer different snapshots, or if downloads from f + 1 members fail.
+        """
         deadline, unconfirmed_from = anyio.current_time() + self._options.wait_s, float("inf")
         tried, failed = set[_OfferKey](), set[str]()
         while anyio.current_time() < deadline:
@@ -217,9 +233,9 @@ class _Members:
         )
 
     async def _try_until_confirmed(self, offer: _Offer, height: int, tried: Container[_OfferKey]) -> SavedBackup | None:
-        """Download an unconfirmed offer, but abandon it as soon as enough members confirm an untried offer.
+        """Download an unconfirmed snapshot, giving up if enough members confirm an offer that is not in `tried`.
 
-        A Byzantine member can be the first to offer, and then deliver slowly.
+        Otherwise a Byzantine member could delay the backup by making the first offer and then sending slowly.
         """
         saved, failure = None, None
 
@@ -245,7 +261,10 @@ class _Members:
         return saved
 
     async def _advance_log(self, lists: dict[str, SnapshotList]) -> None:
-        """Submit barriers while a correct member is waiting for its next checkpoint. Otherwise sleep briefly."""
+        """Advance the log towards the next checkpoint by submitting barriers.
+
+        If no correct member is known to be waiting for a checkpoint, sleep briefly instead.
+        """
         needed = self._admin.equal_answers_needed
         missing = sorted([0] * needed + [each.positions_missing for each in lists.values()])[-needed]
         for _ in range(min(missing, BARRIERS_PER_POLL)):
@@ -265,14 +284,19 @@ class _Members:
             if saved := await self._try(offer, is_confirmed=trusts_one_member(offer.manifest)):
                 return saved
         raise Rejected(
-            self._described_problems() or f"{member} has no snapshot yet: --from-dir with --replay executes its log"
+            self._described_problems()
+            or f"{member} has no snapshot yet: use --from-dir with --replay to rebuild the state from its log"
         )
 
     def _request_for(self, height: int, chunk: int | None = None) -> GetSnapshot:
         return msgspec.structs.replace(self._request, height=height, chunk=chunk)
 
     async def _lists(self, height: int) -> dict[str, SnapshotList]:
-        """Request a snapshot at or above `height` and return each member's list. Raise Rejected for a refused key."""
+        """Request a snapshot at or above `height`, and return each member's list of snapshots.
+
+        Raises:
+            Rejected: The members refuse the request, for example because they do not accept the operator key.
+        """
         answers = await self._admin.ask(self._request_for(height), timeout=self._options.timeout_s, by_all=False)
         lists = {name: held for name, answer in answers.items() if (held := self._list_in(name, answer)) is not None}
         refusals = sum(answer.refusal is not None and answer.is_final for answer in answers.values())
@@ -288,7 +312,7 @@ class _Members:
             return None
 
     async def _offers(self, lists: dict[str, SnapshotList], height: int) -> list[_Offer]:
-        """Return the snapshots of at least this height whose checkpoint is certified."""
+        """Return the offered snapshots that have a certified checkpoint at or above `height`."""
         claims = [
             (member, certificate, head)
             for member, held in lists.items()
@@ -313,7 +337,10 @@ class _Members:
         return list(offers.values())
 
     def _has_correct_signer(self, manifest: BackupManifest) -> bool:
-        """Return whether a transition, or a member that is correct in the newest epoch, backs the checkpoint."""
+        """Return whether the checkpoint's signers include a member that is correct in the newest epoch.
+
+        A checkpoint that is backed by an epoch transition instead of votes always qualifies.
+        """
         votes, configs = manifest.certificate.certificate, (manifest.genesis.config, self._chain.genesis.config)
         return votes is None or includes_correct_member(votes.signers, *configs)
 
@@ -326,11 +353,14 @@ class _Members:
     # -- fetching it ------------------------------------------------------------------------------
 
     async def _try(self, offer: _Offer, *, is_confirmed: bool) -> SavedBackup | None:
-        """Download a snapshot into the backup file. If it is unusable, record the reason and return None."""
+        """Download an offered snapshot into the backup file.
+
+        If the snapshot is unusable, record the reason and return None.
+        """
         manifest = offer.manifest
         try:
             if manifest.head.size > disk_usage(self._path.absolute().parent).free:
-                problem = f"the state ({manifest.head.size:,} bytes) does not fit on the disk of {self._path}"
+                problem = f"the state ({manifest.head.size:,} bytes) does not fit in {self._path}: free disk space"
                 raise ConfigurationError(problem) if is_confirmed else UnusableSnapshot(problem)
             with writing_backup(self._path, manifest) as writer:
                 sources = await self._download(offer, writer)
@@ -341,7 +371,10 @@ class _Members:
         return SavedBackup.of(self._path, manifest, ", ".join(sources), check)
 
     async def _download(self, offer: _Offer, writer: BackupWriter) -> Sequence[str]:
-        """Download all chunks, switching members on failure or timeout. Return the members that supplied chunks."""
+        """Download all chunks of a snapshot, and return the members that supplied them.
+
+        If a member fails or times out, the download continues with the next member.
+        """
         chunks, timeout_s = offer.manifest.head.chunks, self._options.timeout_s
         waiting, slow, delivered = list(offer.members), list[str](), dict[str, None]()
         number, chunk_timeout_s = 0, min(INITIAL_CHUNK_TIMEOUT_S, timeout_s)
@@ -368,7 +401,11 @@ class _Members:
     async def _chunks(
         self, member: str, manifest: BackupManifest, numbers: range, timeout: float
     ) -> list[bytes] | None:
-        """Fetch and verify chunks, or return None on timeout. Raise UnusableSnapshot for a refused or forged chunk."""
+        """Fetch and verify snapshot chunks from `member`, or return None on timeout.
+
+        Raises:
+            UnusableSnapshot: The member refuses a request or sends a forged chunk.
+        """
         answers: dict[int, AdminResponse | None] = {}
 
         async def request(number: int) -> None:
@@ -384,7 +421,10 @@ class _Members:
                 return None
             chunk = BACKUP_CHUNKS.decode(_body_of(answer))
             if not verify_chunk(manifest.checkpoint, manifest.head, number, chunk.data, chunk.path):
-                raise UnusableSnapshot(f"chunk {number} does not belong to its snapshot")
+                raise UnusableSnapshot(
+                    f"chunk {number} does not belong to its snapshot (verification failed at height "
+                    f"{manifest.checkpoint.height})"
+                )
             chunks.append(chunk.data)
         return chunks
 

@@ -1,4 +1,7 @@
-"""Restore a backup into a new cluster: record the start state in the genesis, and copy the file to each member."""
+"""Restore a backup into a new cluster.
+
+Restoring records the start state in the genesis and copies the backup file to each member.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -35,12 +38,15 @@ class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     """The start state of a restored cluster."""
 
     height: int
-    """The start height. The first command of the new cluster executes above it."""
+    """The height at which the new cluster starts, before executing any command."""
     generation: int
     backup_height: int
-    """Height of the backup in the old cluster; later blocks of that cluster are lost."""
+    """The height at which the backup was taken.
+
+    Any later blocks of the original cluster are lost.
+    """
     time_ahead_ms: int
-    """How far the agreed time of the new cluster is ahead of this machine's clock; 0 if that is within tolerance."""
+    """How far the new cluster's agreed time is ahead of the local clock, or 0 if the difference is tolerable."""
     state_root: str
     sessions: int
     """Number of client sessions."""
@@ -52,7 +58,7 @@ class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     """Digest of the original cluster's first genesis, as shown by `bftkit verify`."""
     is_certified: bool = msgspec.field(name="certified")
     has_dropped_change: bool = msgspec.field(name="dropped_change")
-    """Whether a reconfiguration was pending in the backup; it does not take place in the new cluster."""
+    """Whether the restore discarded a reconfiguration that was pending in the backup."""
 
 
 def restore_backup(
@@ -87,7 +93,8 @@ def restore_backup(
         raise ConfigurationError(f"{path} holds only one group of a sharded cluster: pass the whole backup directory")
     if genesis.groups:
         raise ConfigurationError(
-            f"{path} comes from a cluster with one group, and the new one has {len(genesis.groups)}"
+            f"{path} comes from a cluster with one group, and the new one has {len(genesis.groups)}: create the new "
+            f"cluster without --groups"
         )
     return _restore([backup], genesis, directory, allow_uncertified, generation, reset_time)[0]
 
@@ -101,7 +108,10 @@ def restore_groups(
     generation: int | None = None,
     reset_time: bool = False,
 ) -> list[RestoredBackup]:
-    """Restore all groups of a sharded cluster. See `restore_backup` and `BackupSet.verified` for exceptions."""
+    """Restore all groups of a sharded cluster.
+
+    See `restore_backup` and `BackupSet.verified` for exceptions.
+    """
     genesis = _new_cluster(directory)
     backups = BackupSet(path).verified(len(genesis.groups) or 1, allow_mixed=allow_mixed)
     return _restore(backups, genesis, directory, allow_uncertified, generation, reset_time)
@@ -154,12 +164,17 @@ def _restore(
 
 
 def new_generation(heights: Sequence[int], requested: int | None) -> int:
-    """Return the generation for backups of these heights; raise ConfigurationError if it is out of range."""
+    """Return the generation number for a cluster restored from backups taken at `heights`.
+
+    Raises:
+        ConfigurationError: The new generation is not above the generation of the backups, or exceeds the maximum.
+    """
     old = generation_of(max(heights))
     generation = old + 1 if requested is None else requested
     if not old < generation <= LAST_GENERATION:
         raise ConfigurationError(
-            f"the backup has generation {old}, so --generation must be above {old} and at most {LAST_GENERATION}"
+            f"the backup has generation {old}, so --generation must be above {old} and at most {LAST_GENERATION}, not "
+            f"{generation}"
         )
     return generation
 
@@ -170,7 +185,7 @@ def _start_block(backup: BackupFile, generation: int, reset_time: bool) -> LastB
     block = backup.start_block(height, reset_time=reset_time)
     if reset_time and _time_ahead_ms(block):
         raise ConfigurationError(
-            f"--reset-time returns to the moment at which {backup.path} was saved, and "
+            f"--reset-time would set the agreed time to when {backup.path} was saved, but "
             f"{backup.manifest.saved_at.isoformat(timespec='seconds')} is ahead of this machine's clock too: "
             "correct the clocks, and save the backup again"
         )
@@ -200,7 +215,11 @@ def _restored(backup: BackupFile, block: LastBlock, start: StartSection, genesis
 
 
 def _genesis_of_unused(directory: Path) -> Path:
-    """Return a member's genesis path. Raise ConfigurationError if the member is missing or has already run."""
+    """Return the path of the genesis file for a member that has never been started.
+
+    Raises:
+        ConfigurationError: The member's directory is missing, or the member has already run.
+    """
     if not (directory / NODE_FILE).is_file():
         raise ConfigurationError(
             f"{directory} is missing: restore before you move the node directories to their machines"
@@ -228,14 +247,17 @@ def _start_of(backup: BackupFile, block: LastBlock) -> StartSection:
 
 
 def _require_new_keys(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
-    """Reject member keys reused from the original cluster: their old progress marks would indicate a lost log."""
+    """Reject member keys that are reused from the original cluster.
+
+    Progress marks signed with a reused key would make the new member appear to have lost its log.
+    """
     configs = (backup.manifest.first.config, *(link.config for link in backup.manifest.links))
     old = {member.public_key for config in configs for member in config.members + config.learners}
     for member in genesis.members:
         if member.member().public_key in old:
             raise ConfigurationError(
                 f"{member.name} in {directory} has a key of the cluster that was backed up. A restored cluster needs "
-                "new keys: write one with `bftkit cluster new` or `testnet new`"
+                "new keys: create the cluster with `bftkit cluster new` or `testnet new`"
             )
 
 
@@ -246,7 +268,7 @@ def _require_limits(backup: BackupFile, genesis: GenesisConfig, directory: Path)
         if getattr(genesis.limits, name) < getattr(old, name):
             raise ConfigurationError(
                 f"{backup.path} holds a state with {name} = {getattr(old, name)}, and the cluster in {directory} has "
-                f"{getattr(genesis.limits, name)}: raise it in [limits] of every {GENESIS_FILE} there"
+                f"{getattr(genesis.limits, name)}: raise the limit under [limits] in every copy of {GENESIS_FILE}"
             )
 
 
@@ -255,8 +277,8 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
     new = genesis.cluster.required_application() or name_at(DEFAULT_APPLICATION)
     if old != new:
         raise ConfigurationError(
-            f"{backup.path} holds a state of {old}, and the cluster in {directory} runs {new}: write the new cluster "
-            f"with the --application of the old one. {declare_name(old)}"
+            f"{backup.path} holds a state of {old}, and the cluster in {directory} runs {new}: create the new cluster "
+            f"with the same --application as the original. {declare_name(old)}"
         )
     needed = backup.changes.application_version
     if (needed == 1 and not backup.manifest.is_typed) or not genesis.cluster.application:
@@ -270,7 +292,8 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
         machine.interface.program.require_extends(schema, is_sharded=bool(genesis.groups))
     elif (installed := supported_version(machine)) < needed:
         raise ConfigurationError(
-            f"{backup.path} holds a state of version {needed} of {old}, and {installed} is installed"
+            f"{backup.path} holds a state of version {needed} of {old}, and {installed} is installed: install version "
+            f"{needed} or later"
         )
 
 
@@ -285,11 +308,15 @@ def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
     if present == starts:
         return None
     if len(present) != len(starts):
-        raise ConfigurationError(f"{file} has {len(present)} groups, and its cluster has {len(starts)}")
+        raise ConfigurationError(
+            f"{file} has {len(present)} groups, and its cluster has {len(starts)}: replace the file with a copy of the "
+            f"cluster's genesis"
+        )
     for other in present:
         if other != StartSection():
             raise ConfigurationError(
-                f"{file} starts from another backup, generation or time, at height {other.height}: write a new cluster"
+                f"{file} starts from another backup, generation or time, at height {other.height}: restore into a "
+                f"newly created cluster"
             )
     if not genesis.groups:
         return file.read_bytes() + render_start(starts[0]).encode()
@@ -298,7 +325,10 @@ def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
 
 
 def _copy(sources: dict[Path, Path]) -> None:
-    """Copy each source to its target. On failure, remove the targets that this call created."""
+    """Copy files, given a mapping from target path to source path.
+
+    If a copy fails, all newly created targets are removed.
+    """
     new = [target for target in sources if not target.exists()]
     try:
         for target, path in sources.items():

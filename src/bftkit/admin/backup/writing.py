@@ -68,17 +68,29 @@ class SavedBackup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class UnusableSnapshot(Exception):
-    """A snapshot cannot be fetched or does not match its checkpoint. The caller may try another snapshot."""
+    """A snapshot cannot be fetched or does not match its checkpoint.
+
+    The caller may try another snapshot.
+    """
 
 
 def record_backup(where: Path, at: datetime, height: int | None, file: str) -> None:
-    """Record a backup in the cluster directory, or raise ConfigurationError. `height` is None for a sharded backup."""
+    """Record the most recent backup in the cluster directory.
+
+    For a sharded cluster, `height` is None.
+
+    Raises:
+        ConfigurationError: The record cannot be written.
+    """
     write_json(where / LAST_BACKUP_FILE, {"at": at, "height": height, "file": file})
 
 
 @contextmanager
 def scratch_dir(beside: Path) -> Iterator[Path]:
-    """Yield a temporary directory next to a backup file. The system's temporary directory may be too small."""
+    """Yield a temporary directory next to a backup file.
+
+    The system's temporary directory is avoided because it may be too small for the state.
+    """
     with TemporaryDirectory(prefix=f"{beside.name}.", suffix=".temporary", dir=beside.absolute().parent) as directory:
         yield Path(directory)
 
@@ -148,6 +160,6 @@ def trusts_one_member(manifest: BackupManifest) -> bool:
 def writing_backup(path: Path, manifest: BackupManifest) -> Iterator[BackupWriter]:
     """Yield a writer whose file durably replaces `path` if the block exits without an exception."""
     if path.exists() and not path.is_file():
-        raise ConfigurationError(f"{path} is not a regular file")
+        raise ConfigurationError(f"{path} is not a regular file: choose another path for the backup")
     with writing_private_file(path) as file:
         yield BackupWriter(path, file, manifest)

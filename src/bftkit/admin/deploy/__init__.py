@@ -1,4 +1,7 @@
-"""Deployment files: systemd units, a Containerfile, a Helm chart and instructions. Start with `page.md`."""
+"""Deployment files: systemd units, a Containerfile, a Helm chart and instructions.
+
+Start with `page.md`.
+"""
 
 from importlib.resources import files
 from pathlib import Path
@@ -11,7 +14,10 @@ from bftkit.host.storage.plain_file import replace_file
 UNIT_FILE = "bftkit@.service"
 SIGNER_UNIT_FILE = "bftkit-signer@.service"
 CONTAINER_DIR = "container"
-"""The container build context. It must not contain keys, because a build uploads all of its files."""
+"""The directory that serves as the container build context.
+
+This directory must not contain keys, because a build uploads the entire context.
+"""
 PAGE_FILE = "README.md"
 
 _GROUPS = """

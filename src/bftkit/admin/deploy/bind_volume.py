@@ -1,4 +1,4 @@
-"""The init container of a member's pod: permanently bind the member to its first volume (decision 0092).
+"""An init container that permanently binds a member to its first volume (decision 0092).
 
 The volume gets a random ID. A single request stores the ID in a ConfigMap and makes the ConfigMap immutable. The API
 server then accepts the same ID again, for example after a crash, but rejects any other ID.
@@ -22,11 +22,17 @@ from bftkit.host.storage.plain_file import replace_file
 from bftkit.node.safety.data_dir import prepare_data_dir
 
 BOUND_FILE = "volume"
-"""Marker file in a bound data directory. Without it, the chart does not let a member create a log."""
+"""The marker file that identifies a data directory as bound to its member.
+
+The Helm chart lets a member create a log only if this file exists.
+"""
 
 
 def bind_volume(data: Path, record: Callable[[str], bool]) -> bool:
-    """Try to bind a data directory and return whether it is bound. `record` must accept only the first ID it gets."""
+    """Try to bind a data directory to its member, and return whether the directory is bound.
+
+    The `record` callback stores the volume ID, and must return False if a different ID was stored first.
+    """
     bound, proposed = data / BOUND_FILE, data / f"{BOUND_FILE}.proposed"
     if not bound.exists():  # so a restart needs no API server
         prepare_data_dir(data)
@@ -40,7 +46,9 @@ def bind_volume(data: Path, record: Callable[[str], bool]) -> bool:
 
 
 def record_in_config_map(account: Path, path: str, identity: str) -> bool:
-    """Store a volume ID in the ConfigMap at the API path `path`. Return False if it already holds a different ID.
+    """Store a volume ID in the ConfigMap at the API path `path`.
+
+    Return False if the ConfigMap already holds a different ID.
 
     Raises:
         TemporaryProblem: The response is inconclusive.
@@ -63,7 +71,10 @@ def record_in_config_map(account: Path, path: str, identity: str) -> bool:
 
 
 def main(data: str, account: str, path: str) -> None:
-    """Bind a data directory, and fail if the outcome is unknown. The node itself rejects an unbound directory."""
+    """Try to bind a data directory, and exit with an error if the outcome is unknown.
+
+    A refused binding is not an error here, because the node itself rejects an unbound directory.
+    """
     try:
         bind_volume(Path(data), partial(record_in_config_map, Path(account), path))
     except (BftkitError, OSError, HTTPException) as error:

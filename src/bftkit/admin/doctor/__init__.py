@@ -1,1 +1,4 @@
-"""The `bftkit doctor` checks for machines, node directories and running clusters. Start with `examination.py`."""
+"""The `bftkit doctor` checks for machines, node directories and running clusters.
+
+Start with `examination.py`.
+"""

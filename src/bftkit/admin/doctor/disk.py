@@ -1,4 +1,4 @@
-"""Checks of a node's disk, log and snapshots."""
+"""Diagnostic checks for a node's disk, log and snapshots."""
 
 import os
 import statistics

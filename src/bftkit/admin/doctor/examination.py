@@ -1,4 +1,7 @@
-"""The registry and runner of all checks. Check codes are stable, because scripts depend on them."""
+"""List and run the checks of `bftkit doctor`.
+
+Check codes must remain stable, because scripts depend on them.
+"""
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -86,7 +89,10 @@ CHECKS = (
 
 
 def examine(site: Site, check: DoctorCheck, timeout_s: float = CHECK_TIMEOUT_S) -> CheckOutcome:
-    """Run one check without raising. A missing prerequisite yields SKIP, and an unexpected exception yields WARN."""
+    """Run one check and return its outcome.
+
+    This function does not raise. A missing prerequisite is reported as SKIP, and an unexpected exception as WARN.
+    """
     findings: list[Observation] = []
     if check.of_site is not None:
         for part in site.groups() if check.per_group else [site]:
@@ -114,7 +120,10 @@ def examine(site: Site, check: DoctorCheck, timeout_s: float = CHECK_TIMEOUT_S) 
 
 
 def _attempt(run: Callable[[], Iterable[Observation]], timeout_s: float, if_it_hangs: Observation) -> list[Observation]:
-    """Run a check in a daemon thread and return its findings. The thread is abandoned if a disk or resolver hangs."""
+    """Run a check in a daemon thread and return its findings.
+
+    The thread is abandoned if a disk or resolver hangs.
+    """
     findings: list[Observation] = []
 
     def collect() -> None:

@@ -1,4 +1,4 @@
-"""Checks of configuration files, the application, keys and certificates."""
+"""Diagnostic checks for configuration files, the application, keys and certificates."""
 
 import stat
 import subprocess
@@ -51,7 +51,7 @@ os._exit(0)  # the module may have started threads
 """
 
 OLD_BACKUP = timedelta(hours=26)
-"""Backup age that triggers a warning. It allows a daily backup to be two hours late."""
+"""The backup age that triggers a warning, chosen so that a daily backup may be two hours late."""
 STALE_BACKUP = timedelta(days=8)
 
 START_SIGNER = "Start the signer, or read its log. The member resumes when the signer is back."
@@ -122,7 +122,7 @@ def keys(node: LocalNode) -> Iterator[Observation]:
 
 
 def signer(node: LocalNode) -> Iterator[Observation]:
-    """Check that the node's signer is reachable and that the link's certificate is not about to expire."""
+    """Check that the node's signer is reachable and that the certificate for the connection is not about to expire."""
     own = node.config.signer
 
     async def greet() -> None:
@@ -144,7 +144,10 @@ def signer(node: LocalNode) -> Iterator[Observation]:
 
 
 def _failure(error: ConfigurationError, way_out: str) -> Observation:
-    """Return a FAIL with the given remedy, or with advice on permissions if a file was unreadable."""
+    """Return a FAIL finding for `error`, with `way_out` as the remedy.
+
+    If a permission error was the cause, the remedy is advice on file permissions instead.
+    """
     if isinstance(error.__cause__, PermissionError):
         way_out = "Let the node's user read that file, and run this check as that user."
     return Observation("FAIL", str(error), way_out)
@@ -152,7 +155,7 @@ def _failure(error: ConfigurationError, way_out: str) -> Observation:
 
 def _require_private(path: Path) -> None:
     if path.is_file() and private_file_problem(path, path.stat()):
-        raise CannotCheck("its key is not private, see file-modes")
+        raise CannotCheck("the key file is not private; see the file-modes check")
 
 
 def tls(node: LocalNode) -> Iterator[Observation]:
@@ -288,7 +291,10 @@ def application(node: LocalNode) -> Iterator[Observation]:
 
 
 def _try_import(name: str, directory: Path) -> tuple[str, str]:
-    """Import the class in a new process, which writes no bytecode; return the application's name, or the problem."""
+    """Import the application class in a subprocess, without writing bytecode.
+
+    Return `(application_name, "")` on success, or `("", error_message)` on failure.
+    """
     command = [sys.executable, "-B", "-P", "-c", _PROGRAM, name]
     done = subprocess.run(
         command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, timeout=IMPORT_S, check=False

@@ -9,7 +9,10 @@ from bftkit.host.network.certificate_watch import EXPIRY_WARNING_DAYS
 from bftkit.replication.replica.sync.log_budget import needed_bytes, wanted_log_bytes
 
 Verdict = Literal["SKIP", "PASS", "WARN", "FAIL"]
-"""Check statuses in ascending severity. A check's result is its most severe finding."""
+"""Check statuses in ascending severity.
+
+A check's result is its most severe finding.
+"""
 
 URGENT_DAYS = 7
 """A certificate with fewer days remaining than this fails its check."""
@@ -23,13 +26,16 @@ class Observation(NamedTuple):
     way_out: str = ""
     """The suggested remedy for a WARN or FAIL."""
     subject: str = ""
-    """The affected member or directory. Empty for findings about the machine or the cluster."""
+    """The affected member or directory, or an empty string for findings about the machine or the cluster."""
     group: int | None = None
     """The affected group, in a sharded cluster."""
 
 
 class CannotCheck(Exception):
-    """A prerequisite of a check is missing. The check is reported as SKIP with this message."""
+    """A prerequisite for a check is missing.
+
+    The check is reported as SKIP, with the exception's message as the reason.
+    """
 
 
 def size(count: int) -> str:

@@ -1,4 +1,4 @@
-"""Checks of this machine's clock, resource limits and network."""
+"""Diagnostic checks for this machine's clock, resource limits and network."""
 
 import errno
 import socket
@@ -45,7 +45,10 @@ def open_files(site: Site) -> Iterator[Observation]:
 
 
 def address(node: LocalNode) -> Iterator[Observation]:
-    """Check that the node's advertised addresses resolve, and not to loopback if it has remote peers."""
+    """Check that the node's advertised addresses resolve.
+
+    If the node has remote peers, its peer address must not resolve only to loopback.
+    """
     node.require_here()
     own = node.addresses
     is_spread = any(not is_loopback(split_address(peer)[0]) for peer in _peer_addresses(node).values())
@@ -93,7 +96,10 @@ def listen(node: LocalNode) -> Iterator[Observation]:
 
 
 def _bind(place: str) -> None:
-    """Bind without listening: on Linux, a node that starts at this moment still gets the port."""
+    """Test whether an address can be bound.
+
+    The probe socket does not listen, so on Linux a node that is starting concurrently can still get the port.
+    """
     host, port = split_address(place)
     family, kind, _, _, where = socket.getaddrinfo("0.0.0.0" if host == "*" else host, port, type=socket.SOCK_STREAM)[0]
     with socket.socket(family, kind) as probe:
@@ -102,7 +108,10 @@ def _bind(place: str) -> None:
 
 
 def _is_locked(data: Path) -> bool:
-    """Return whether a node holds the log lock. Call this only if its port is in use: probing could delay startup."""
+    """Return whether a running node holds the lock on the log in `data`.
+
+    Call this only if the node's port is in use, because probing the lock could delay a node that is starting.
+    """
     try:
         with (data / "log" / "lock").open("rb") as file:
             try_lock(file.fileno(), shared=True)
@@ -117,7 +126,7 @@ def peers(node: LocalNode) -> Iterator[Observation]:
     """Check that the other members accept TCP connections from this machine at their configured addresses."""
     node.require_here()
     if node.is_for_tests and not node.is_named:
-        raise CannotCheck("all members are on this machine, see members")
+        raise CannotCheck("all members are on this machine; see the members check")
     known = _peer_addresses(node)
     if node.of_group is not None:  # other machines do not serve this group
         links = own_chain(node.config).links if node.config.node.chain else ()

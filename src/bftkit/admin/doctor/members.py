@@ -1,4 +1,4 @@
-"""Checks of a running cluster, based on its members' status reports."""
+"""Diagnostic checks for a running cluster, based on its members' status reports."""
 
 import re
 from collections.abc import Iterator
@@ -28,7 +28,10 @@ _CORRECTABLE = {SKIP_SETTING, PROGRAM_SETTING, "cluster.min_faults", "engine_ver
 
 
 def members(site: Site) -> Iterator[Observation]:
-    """Check that every member responds to the client or, if the client cannot dial it, to other members."""
+    """Check that every member is responding.
+
+    A member that the client cannot dial passes if other members are receiving its messages.
+    """
     answers = site.answers
     way_out = "Start the member and read its log; or replace it: `bftkit cluster replace`."
     if not answers.answering:
@@ -83,7 +86,10 @@ def links(site: Site) -> Iterator[Observation]:
 
 
 def _after_refusal(line: str) -> str:
-    """Return the remedy for a refused connection. A restart cannot change settings fixed at the first start."""
+    """Return the remedy for a refused connection.
+
+    A restart is suggested only if the mismatch is not in settings that were fixed at the first start.
+    """
     _, differ, detail = line.partition(" differ (")
     named = set(re.findall(r"(?:^|; )([\w.]+): ", detail))
     if "another genesis" in line or (differ and "settings" in line and not (named and named <= _CORRECTABLE)):
@@ -253,7 +259,7 @@ def member_tls(site: Site) -> Iterator[Observation]:
 
 
 def member_signers(site: Site) -> Iterator[Observation]:
-    """Check that every running member with a signer receives signatures from it."""
+    """Check that every running member that uses a remote signer is receiving signatures."""
     statuses = [status for status in site.running().answering if status.signer]
     for status in statuses:
         if status.signer_problem:
@@ -265,7 +271,11 @@ def member_signers(site: Site) -> Iterator[Observation]:
 
 
 def _running(site: Site) -> list[Site]:
-    """Return the groups in which a member answers. Raises CannotCheck if there is none."""
+    """Return the groups in which at least one member responded.
+
+    Raises:
+        CannotCheck: No member of any group responded.
+    """
     if not (running := [part for part in site.groups() if part.answers.answering]):
         raise CannotCheck("no member answers")
     return running

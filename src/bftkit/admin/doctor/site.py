@@ -35,7 +35,10 @@ SECOND_LOOK_S = 1.0
 
 @dataclass
 class LocalNode:
-    """A node directory. `config` and the properties derived from it raise CannotCheck if the files are invalid."""
+    """A node directory under examination.
+
+    If the node's files are invalid, `config` and the properties derived from `config` raise CannotCheck.
+    """
 
     directory: Path
     is_named: bool
@@ -44,7 +47,11 @@ class LocalNode:
     """The group-specific configuration, if this object represents one group on a sharded machine."""
 
     def load(self) -> NodeConfig:
-        """Return the settings, without examining the key files. Raises ConfigurationError."""
+        """Load the node's configuration without checking the key files.
+
+        Raises:
+            ConfigurationError: The configuration is invalid.
+        """
         return load_node_config(self.directory, load_engines(), check_keys=False)
 
     @cached_property
@@ -53,7 +60,7 @@ class LocalNode:
         try:
             return self.of_group or self.load()
         except ConfigurationError as error:
-            raise CannotCheck("its configuration has errors, see config") from error
+            raise CannotCheck("the node's configuration has errors; see the config check") from error
 
     @cached_property
     def groups(self) -> "dict[int | None, LocalNode]":
@@ -112,7 +119,7 @@ class Answers:
     """A second status from each member, requested only if some member was waiting or lagging."""
     machines: dict[str, MachineReport] = field(default_factory=dict)
     asked_ms: tuple[float, float] = (0, 0)
-    """This machine's wall clock before and after the request for `machines`."""
+    """The local wall-clock times before and after the machine reports were requested."""
     problem: str = ""
     """The error that occurred while querying the members, if any."""
 
@@ -182,7 +189,11 @@ class Site:
         return sites or [self]
 
     def require_cluster(self) -> Path:
-        """Return the cluster's directory. Raises CannotCheck if there is none."""
+        """Return the cluster directory.
+
+        Raises:
+            CannotCheck: No cluster directory was given or found.
+        """
         if self.cluster is None:
             raise CannotCheck(
                 f"the check needs a client directory: pass {'--client' if self._address else '--cluster'}"
@@ -190,13 +201,22 @@ class Site:
         return self.cluster
 
     def client(self) -> tuple[Path, ClientFile]:
-        """Return the client's directory and its settings. Raises CannotCheck or ConfigurationError."""
+        """Return the client's directory and settings.
+
+        Raises:
+            CannotCheck: No cluster directory was given or found.
+            ConfigurationError: The client file is missing or invalid.
+        """
         file = find_client_file(self.require_cluster())
         return file.parent, read_client_file(file)
 
     @cached_property
     def answers(self) -> Answers:
-        """The members' responses, fetched once for all groups. Raises CannotCheck without a cluster directory."""
+        """The members' responses, fetched once for all groups.
+
+        Raises:
+            CannotCheck: No cluster directory was given or found.
+        """
         ask = partial(self._ask, self.require_cluster())
         if not self._answers and not self._numbers:
             try:
@@ -209,13 +229,21 @@ class Site:
         return self._answers[self.group]
 
     def running(self) -> Answers:
-        """Return the members' responses. Raise CannotCheck if no member responded."""
+        """Return the members' responses.
+
+        Raises:
+            CannotCheck: No member responded.
+        """
         if not self.answers.answering:
             raise CannotCheck("no member answers")
         return self.answers
 
     async def _ask(self, cluster: Path, group: int | None, address: str) -> Answers:
-        """Collect status and machine reports from one group. Raise NotReady if it is unreachable."""
+        """Collect status and machine reports from one group.
+
+        Raises:
+            NotReady: The group is unreachable.
+        """
         answers, timeout = Answers(), self._timeout
         try:
             async with Client.open(

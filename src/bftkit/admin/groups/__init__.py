@@ -1,1 +1,4 @@
-"""Reconfigure the groups of a sharded cluster and move them between machines. Start with `operator.py`."""
+"""Reconfigure the groups of a sharded cluster and move them between machines.
+
+Start with `operator.py`.
+"""

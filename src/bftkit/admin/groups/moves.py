@@ -45,19 +45,31 @@ _responses: Codec[AdminResponse] = Codec(AdminResponse)
 
 
 class NewMachine(msgspec.Struct, frozen=True):
-    """A destination for group moves. The name suffices if the machine hosts a group or has a local directory."""
+    """A machine that groups can be moved to.
+
+    Only `name` is required if the machine already hosts a group or has a local directory.
+    """
 
     name: str
     address: str = ""
-    """Peer address of the machine's group 0, as "host:port". If empty, free local ports are chosen."""
+    """Peer address of the machine's group 0, as "host:port".
+
+    If empty, free local ports are chosen.
+    """
     client_address: str = ""
     public_key: bytes = b""
-    """Public key of a machine whose directory is elsewhere. If empty, a directory with a new key is created locally."""
+    """The public key of a machine that has no local directory.
+
+    If empty, a local directory with a new key is created.
+    """
     failure_domain: str = ""
 
 
 class MoveReport(msgspec.Struct):
-    """The moves of one run. They are only planned after a dry run, or if `to_start` or `request` is set."""
+    """The planned or completed group moves and the resulting placement.
+
+    The moves are not complete after a dry run, or if `to_start` or `request` is set.
+    """
 
     moves: list[GroupMove]
     members: list[tuple[str, ...]]
@@ -65,13 +77,22 @@ class MoveReport(msgspec.Struct):
     leaders: list[str]
     """The initial leader of each group."""
     to_start: str | None = None
-    """A newly created machine directory. If set, nothing has moved yet: start the machine and repeat the call."""
+    """The directory that was just created for a new machine, if any.
+
+    If set, no group has moved yet. Start the machine and repeat the call.
+    """
     request: RequestFile | None = None
-    """The next change request, with `drafts`. Have it signed and submitted, and then repeat the call."""
+    """The next change request, if the call was made with `drafts`.
+
+    Repeat the call after the request has been signed and submitted.
+    """
 
 
 class Mover:
-    """Plans and executes group moves. Call `survey`, `plan` and `carry_out` in that order."""
+    """Plans and executes group moves.
+
+    Call `survey`, `plan` and `carry_out` in that order.
+    """
 
     def __init__(self, turns: GroupTurns, conditions: ChangeConditions, timeout: float) -> None:
         self._turns, self._conditions, self._timeout = turns, conditions, timeout
@@ -111,7 +132,11 @@ class Mover:
             self._domains[name] = read_node_file(directory).node.failure_domain if directory else ""
 
     async def plan(self, old: str, new: NewMachine | None, replication: int, *, dry_run: bool) -> MoveReport:
-        """Plan the moves and create a new machine's directory. Raise Rejected if the placement is impossible."""
+        """Plan the group moves, and create the new machine's directory if needed.
+
+        Raises:
+            Rejected: The requested placement is impossible.
+        """
         if old and not any(old in config.names() for chain in self._chains for config in chain):
             raise Rejected(f"{old} is not a member of any group; the machines are {', '.join(sorted(self._keys))}")
         is_unwritten = new is not None and await self._resolve_machine(new, old, dry_run=dry_run)
@@ -134,10 +159,13 @@ class Mover:
         return report
 
     async def _resolve_machine(self, new: NewMachine, old: str, *, dry_run: bool) -> bool:
-        """Determine a machine's key, addresses and failure domain. Return whether its directory must be created."""
+        """Determine the key, addresses and failure domain of the machine `new`.
+
+        Return True if a directory must be created for the machine.
+        """
         name, directory = new.name, self._directory
         if name == old:
-            raise Rejected(f"the replacement of {old} needs a name of its own")
+            raise Rejected(f"the replacement for {old} needs a name of its own")
         if any(name in keys_of(chain[-1].members) for chain in self._chains):
             return False
         # A replacement may run on the same host.
@@ -156,7 +184,9 @@ class Mover:
             async with self._turns.operator(group) as operator:
                 self._domains[name] = await self._offer(operator, name, self._timeout)
         if new.failure_domain not in ("", self._domains[name]):
-            raise Rejected(f"{name} is not in {new.failure_domain}: set `failure_domain` in its bftkit.toml")
+            raise Rejected(
+                f"{name} is not in the failure domain {new.failure_domain}: set `failure_domain` in its bftkit.toml"
+            )
         return False
 
     def _members(self, seats: list[Placement], domains: dict[str, str], old: str, new: str) -> list[tuple[str, ...]]:
@@ -169,7 +199,9 @@ class Mover:
             for group in self._turns.groups:
                 members[group] = tuple(sorted({new if name == old else name for name in members[group]}))
                 if len(members[group]) < seats[group].size:
-                    raise Rejected(f"group {group} is already on {new}: `cluster remove {old}` chooses other machines")
+                    raise Rejected(
+                        f"group {group} is already on {new}: use `cluster remove {old}` to choose other machines"
+                    )
         else:
             if new and only is not None and new not in seats[only].members:
                 wished[only] = msgspec.structs.replace(seats[only], learners=(new,))
@@ -181,7 +213,10 @@ class Mover:
         return members
 
     async def carry_out(self, report: MoveReport, old: str, *, drafts: bool) -> None:
-        """Execute the moves and assign the leaders. With `drafts`, only store the next request in the report."""
+        """Execute the planned group moves and assign the leaders.
+
+        If `drafts` is true, store the next change request in `report` instead of submitting it.
+        """
         for group in (group for group in self._turns.groups if group not in self._down):
             async with self._turns.operator(group) as operator:
                 leader = report.leaders[group]
@@ -199,7 +234,10 @@ class Mover:
                     return
                 await self._inform(operator, old)
         if down := [str(self._down[group]) for group in self._turns.groups if group in self._down]:
-            raise NotReady(f"the other groups are done, but not {'; '.join(down)}")
+            raise NotReady(
+                f"the other groups are done, but not {'; '.join(down)}; repeat the command once every group is "
+                f"reachable"
+            )
         if old and self._turns.group is None and (directory := self._directory.node_dir(old)):
             retire(directory)
 
@@ -244,7 +282,10 @@ class Mover:
         return None
 
     async def _settle(self, operator: Operator) -> None:
-        """Wait until a quorum has entered the newest epoch and no longer needs old members, then save the chain."""
+        """Wait until a quorum has entered the newest epoch, and then save the epoch chain.
+
+        From that point on, the group no longer needs its former members.
+        """
         with anyio.move_on_after(self._timeout):
             while True:
                 with suppress(NotReady):  # the client is connecting to the new members
@@ -252,10 +293,16 @@ class Mover:
                     if epochs.count(len(operator.links)) >= operator.genesis.config.membership().quorum.quorum:
                         return self._directory.update(operator)
                 await anyio.sleep(POLL_S)
-        raise NotReady(f"too few members are in epoch {len(operator.links)}")
+        raise NotReady(
+            f"too few members are in epoch {len(operator.links)} after {self._timeout:g} s: check `bftkit cluster "
+            f"explain`, then repeat the command"
+        )
 
     async def _inform(self, operator: Operator, old: str) -> None:
-        """Send the epoch chain to machines outside the group, for stale clients and nodes that missed a move."""
+        """Send the epoch chain to the machines outside the group.
+
+        The chain lets clients and nodes that missed a move find the group's current members.
+        """
 
         async def inform(name: str) -> None:
             try:
@@ -281,13 +328,16 @@ class Mover:
 
 
 def move_text(move: GroupMove) -> str:
-    """Format a move as one line of text."""
+    """Format a group move as one line of text."""
     alone = f"with {move.new}" if move.new else f"without {move.old}"
     return f"group {move.group}: " + (f"{move.old} -> {move.new}" if move.old and move.new else alone)
 
 
 def _newest_keys(chains: Sequence[Sequence[EpochConfig]]) -> dict[str, bytes]:
-    """Return each machine's key. If groups disagree, prefer a key that no group has rotated out."""
+    """Return each machine's public key.
+
+    If the groups disagree, prefer a key that no group has rotated out.
+    """
     keys = [[keys_of(config.members + config.learners) for config in chain] for chain in chains]
     steps = [step for chain in keys for step in pairwise(chain)]
     rotated = {key for before, after in steps for name, key in before.items() if after.get(name, key) != key}
@@ -300,7 +350,10 @@ def _seats(chain: Sequence[EpochConfig], replication: int) -> Placement:
 
 
 def _is_halfway(chain: Sequence[EpochConfig]) -> bool:
-    """Return whether the replacement of a group's only member has just joined it; see `_next_step`."""
+    """Return whether a single-member group is halfway through a move.
+
+    At that point the replacement has joined, but the old member has not left yet. See `_next_step`.
+    """
     return [len(config.members) for config in chain[-2:]] == [1, 2]
 
 
@@ -314,9 +367,9 @@ def _with_leader(leader: str, config: EpochConfig) -> EpochConfig:
 
 
 async def _is_led_by(operator: Operator, leader: str) -> bool:
-    """Return whether `leader` is the epoch's initial leader and still leads.
+    """Return whether `leader` is both the epoch's initial leader and the current leader.
 
-    The second condition is ignored if that member is down or the engine rotates leaders.
+    The second condition is ignored if `leader` is down or the engine rotates leaders.
     """
     config = operator.genesis.config
     statuses = {each.id: each for each in await operator.status() if isinstance(each, NodeStatus)}
@@ -326,9 +379,9 @@ async def _is_led_by(operator: Operator, leader: str) -> bool:
 
 
 async def offer_epochs(operator: Operator, endpoint: Authenticator, name: str, address: str, timeout: float) -> str:
-    """Send the operator's epoch chain to a machine until it accepts, and return the machine's failure domain.
+    """Send the epoch chain to the machine `name`, retrying until it is accepted.
 
-    `bftkit.node.groups.arrival` is the receiving side.
+    Return the machine's failure domain. `bftkit.node.groups.arrival` is the receiving side.
 
     Raises:
         Rejected: The machine refuses the chain.
@@ -345,9 +398,9 @@ async def offer_epochs(operator: Operator, endpoint: Authenticator, name: str, a
                 return answer.body.decode(errors="replace")
             problem = answer.refusal.text
             if answer.is_final:
-                raise Rejected(f"{name}: {problem}")
+                raise Rejected(f"cannot hand the epoch chain to {name}: {problem}")
             await anyio.sleep(RETRY_S)
-    raise NotReady(f"{name} at {address}: {problem}")
+    raise NotReady(f"timed out sending the epoch chain to {name} at {address}: {problem}")
 
 
 async def _send(operator: Operator, connection: FramedConnection) -> AdminResponse:

@@ -34,7 +34,9 @@ class ShardedOperator(GroupTurns):
     async def change(
         self, next_config: NextConfig, conditions: ChangeConditions, *, timeout: float = 30.0, member: str = ""
     ) -> dict[int, EpochRecord]:
-        """Reconfigure each group. See `Operator.change`.
+        """Reconfigure each group.
+
+        See `Operator.change`.
 
         Args:
             next_config: Maps a group's current configuration to the next one.

@@ -47,14 +47,16 @@ class GroupTurns:
         self._open_timeout = open_timeout
         genesis = cluster_of(self.where)
         if not genesis.groups:
-            raise ConfigurationError(f"the cluster in {where} is not sharded")
+            raise ConfigurationError(f"the cluster in {where} is not sharded, but this operation needs several groups")
         group_genesis(genesis, group or 0)  # only for its exception
         self.groups: range = range(len(genesis.groups)) if group is None else range(group, group + 1)
         """The numbers of the selected groups."""
 
     @asynccontextmanager
     async def operator(self, group: int) -> AsyncIterator[Operator]:
-        """Connect to one group and fetch its epochs. Error messages are prefixed with the group number.
+        """Connect to one group and fetch its epochs.
+
+        Error messages are prefixed with the group number.
 
         Args:
             group: The group number.

@@ -1,4 +1,7 @@
-"""Generate Prometheus alert rules, their tests and a Grafana dashboard. Start with `signals.py`."""
+"""Generate Prometheus alert rules, their tests and a Grafana dashboard.
+
+Start with `signals.py`.
+"""
 
 import json
 from pathlib import Path
@@ -13,9 +16,12 @@ DASHBOARD_FILE = "bftkit-dashboard.json"
 
 
 def write_monitoring_files(directory: Path, *, replace: bool = False) -> dict[str, Path]:
-    """Write the monitoring files into a directory. Return their paths under `rules`, `tests` and `dashboard`.
+    """Write the monitoring files into a directory.
 
-    Raises ConfigurationError if they cannot be written, or if one exists and `replace` is not set.
+    Return the file paths under the keys `rules`, `tests` and `dashboard`.
+
+    Raises:
+        ConfigurationError: A file cannot be written, or already exists while `replace` is false.
     """
     paths = {"rules": directory / RULES_FILE, "tests": directory / TESTS_FILE, "dashboard": directory / DASHBOARD_FILE}
     for path in paths.values():

@@ -10,7 +10,10 @@ from bftkit.admin.monitoring.signals import ALERTS, AlertRule, Signal
 RULES_FILE = "bftkit-alerts.yml"
 
 SETTLING_MINUTES = 15
-"""Warm-up time of a test series before the alert's `for` duration starts. Equals the longest rate window."""
+"""Warm-up time for a test series before the alert's `for` duration starts.
+
+The value equals the longest rate window.
+"""
 
 _TARGET = {"job": "bftkit", "instance": "db1:27102"}
 _GROUP = {"cluster_id": "prod", "group": "0"}
@@ -43,7 +46,10 @@ def duration(seconds: int) -> str:
 
 
 def rule_tests() -> dict[str, Any]:
-    """Return tests that each alert fires after a delay for its bad example, and never for its good example."""
+    """Return the `promtool` tests for the alert rules.
+
+    Each alert must fire after a delay for its bad example, and stay silent for its good example.
+    """
     tests = [_test(signal, alert, is_bad=is_bad) for signal, alert in ALERTS for is_bad in (False, True)]
     return {"rule_files": [RULES_FILE], "evaluation_interval": "1m", "tests": tests}
 

@@ -17,7 +17,10 @@ _ENGINE_CHANGES = (
     f" unless group by ({GROUP}, engine) (bftkit_engine_info offset $__interval)"
     f" and on ({GROUP}) bftkit_engine_info offset $__interval"
 )
-"""Query that detects a hot swap: an engine that was absent one interval earlier, while the group was running."""
+"""The PromQL query that detects hot swaps.
+
+The query matches an engine that was absent one interval earlier, provided that the group was already running.
+"""
 
 
 def dashboard() -> dict[str, Any]:

@@ -1,10 +1,16 @@
-"""The monitored signals. Each signal is a dashboard panel, and its alerts are conditions on the panel's query."""
+"""The monitored signals.
+
+Each signal is a dashboard panel, and its alerts are conditions on the panel's query.
+"""
 
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 WINDOW = "[5m]"
-"""The rate window for alerts. The dashboard substitutes its own interval."""
+"""The rate window for alerts.
+
+The dashboard substitutes its own interval.
+"""
 
 GROUP = "cluster_id, group"
 """The labels that all members of a group share."""
@@ -13,7 +19,7 @@ _DAY_S = 86_400
 
 
 class AlertRule(NamedTuple):
-    """A condition on the query of a signal."""
+    """An alert that fires when a signal's query meets a condition."""
 
     name: str
     condition: str
@@ -25,7 +31,7 @@ class AlertRule(NamedTuple):
     """The alert summary, with label placeholders such as `{member}`."""
     remedy: str
     example: Mapping[str, tuple[str, str]]
-    """Test data: good and bad values for each series, written as "FIRST+STEP" with one step per minute."""
+    """Good and bad test values for each time series, written as "FIRST+STEP" with one step per minute."""
 
 
 class Signal(NamedTuple):
@@ -411,4 +417,4 @@ SECTIONS: dict[str, tuple[Signal, ...]] = {
 ALERTS: tuple[tuple[Signal, AlertRule], ...] = tuple(
     (signal, alert) for signals in SECTIONS.values() for signal in signals for alert in signal.alerts
 )
-"""Each alert with its signal."""
+"""All alert rules, each paired with the signal that it watches."""

@@ -1,1 +1,4 @@
-"""Start and supervise the node processes of a local cluster. Start with `cluster.py`."""
+"""Start and supervise the node processes of a local cluster.
+
+Start with `cluster.py`.
+"""

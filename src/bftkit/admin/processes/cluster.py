@@ -31,13 +31,16 @@ from bftkit.node import process as node_process
 from bftkit.node.safety.data_dir import prepare_data_dir
 
 PID_FILE = "node.pid"
-"""The PID file. It is in the node directory, or in the data directory if the node directory is read-only."""
+"""The name of a node's PID file.
+
+The file is kept in the node directory, or in the data directory if the node directory is read-only.
+"""
 LOG_FILE = "node.log"
 """The node's log file, next to `PID_FILE`, with one JSON object per line."""
 STOP_TIMEOUT_S = 5.0
 """How long a node may take to stop before it is killed."""
 LAST_LINES_BYTES = 65_536
-"""How much of a log is read to find its last line."""
+"""Maximum number of bytes read from a node's log file when looking for a line."""
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
@@ -49,11 +52,11 @@ class ProcessRecord(msgspec.Struct, frozen=True):
 
     @property
     def is_alive(self) -> bool:
-        """Return whether this process still runs."""
+        """Whether the recorded process is still running."""
         return process_start(self.pid) == self.started
 
     def signal(self, number: int) -> None:
-        """Send a signal if the process still runs."""
+        """Send a signal if the process is still running."""
         if self.is_alive:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
@@ -65,7 +68,11 @@ def record_of(pid: int) -> ProcessRecord:
 
 
 def node_dirs(directory: Path) -> list[Path]:
-    """Return the node directories at or directly below `directory`. Raise ConfigurationError if there are none."""
+    """Return the node directories at or directly below `directory`.
+
+    Raises:
+        ConfigurationError: No node directory was found.
+    """
     if (directory / NODE_FILE).is_file():
         return [directory]
     found = sorted(path.parent for path in directory.glob(f"*/{NODE_FILE}"))
@@ -107,7 +114,10 @@ class NodeProcess:
         program: ModuleType = node_process,
         arguments: Sequence[str] | None = None,
     ) -> None:
-        """Prepare to run `program.main(arguments)`. By default, this runs the node in `directory`."""
+        """Prepare to run `program.main(arguments)`.
+
+        By default, this runs the node in `directory`.
+        """
         self.directory = directory
         self.name: str = directory.name
         self._place = _runtime_directory(directory)
@@ -119,7 +129,7 @@ class NodeProcess:
 
     @property
     def pid(self) -> int:
-        """Return the id of the process; 0 if it was never started."""
+        """The process ID, or 0 if the process was never started."""
         return self._process.pid if self._process is not None else 0
 
     @property
@@ -129,7 +139,7 @@ class NodeProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """Return the exit code; None while the process runs."""
+        """The exit code, or None if the process has not exited."""
         return self._process.poll() if self._process is not None else None
 
     def exit_summary(self) -> str:
@@ -146,15 +156,18 @@ class NodeProcess:
         return f"{self.name} ended with code {self.exit_code}{reason}; see {path}"
 
     def has_logged(self, event: str) -> bool:
-        """Return whether the log has this event among its first lines since `start`."""
+        """Return whether `event` appears among the first lines logged since `start` was called."""
         with (self._place / LOG_FILE).open("rb") as file:
             file.seek(self._log_start)
             return f'"{event}"'.encode() in file.read(LAST_LINES_BYTES)
 
     def start(self, *, may_fork: bool = True) -> None:
-        """Start the process; unless it is detached, it ends when this process does."""
+        """Start the node process.
+
+        Unless it is detached, the child exits when the parent process exits.
+        """
         if read_record(self.directory) is not None:
-            raise ConfigurationError(f"the node in {self.directory} is already running")
+            raise ConfigurationError(f"the node in {self.directory} is already running: stop it with `bftkit down`")
         prepare_data_dir(self._place)
         with (self._place / LOG_FILE).open("ab") as log:
             self._log_start = log.tell()
@@ -167,7 +180,10 @@ class NodeProcess:
         (self._place / PID_FILE).write_bytes(msgspec.json.encode(record))
 
     def _spawn(self, log: IO[bytes]) -> subprocess.Popen[bytes]:
-        """Start a new interpreter, in its own session so that Ctrl-C in the terminal reaches only this process."""
+        """Start the node in a new Python interpreter.
+
+        The child gets its own session, so that Ctrl-C in the terminal reaches only the parent.
+        """
         parent = [] if self._detached else ["--parent", str(os.getpid())]
         return subprocess.Popen(
             [sys.executable, "-m", self._program.__name__, *parent, *self._arguments],
@@ -178,7 +194,7 @@ class NodeProcess:
         )
 
     def signal(self, number: int) -> None:
-        """Send a signal if the process runs."""
+        """Send a signal if the process is running."""
         if self._process is not None and self.is_running:
             self._process.send_signal(number)
 
@@ -197,7 +213,7 @@ class LocalCluster:
     """A context manager that runs all nodes of a testnet as child processes."""
 
     def __init__(self, directory: Path, processes: Sequence[NodeProcess] | None = None) -> None:
-        """Prepare to start the given processes, or by default one per node."""
+        """Prepare to start `processes`, which defaults to one process per node directory."""
         self.directory = directory
         chosen = processes if processes is not None else [NodeProcess(path) for path in node_dirs(directory)]
         self.nodes: dict[str, NodeProcess] = {process.name: process for process in chosen}
@@ -222,7 +238,10 @@ class LocalCluster:
 
 @contextmanager
 def temporary_testnet(purpose: str, directory: Path | None = None, **settings: Any) -> Iterator[Path]:
-    """Yield a temporary cluster directory that uses free ports. `settings` are fields of `NewCluster`."""
+    """Yield a temporary cluster directory that uses free ports.
+
+    The keyword arguments in `settings` are passed to `NewCluster`.
+    """
     with tempfile.TemporaryDirectory(prefix=f"bftkit-{purpose}-", dir=directory) as scratch:
         net = Path(scratch) / "net"
         write_testnet(net, NewCluster(base_port=0, **settings))

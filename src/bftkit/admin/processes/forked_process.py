@@ -1,4 +1,7 @@
-"""Start a child process by forking. The child inherits all imported modules, so it starts in milliseconds."""
+"""Start a child process by forking.
+
+The child inherits all imported modules, so it starts in milliseconds.
+"""
 
 import atexit
 import multiprocessing
@@ -30,7 +33,11 @@ class ForkedProcess:
         return self._process.exitcode
 
     def wait(self, timeout: float) -> int:
-        """Return the exit code once the process exits, or raise `subprocess.TimeoutExpired` after `timeout` seconds."""
+        """Wait for the process to exit, and return its exit code.
+
+        Raises:
+            subprocess.TimeoutExpired: The process is still running after `timeout` seconds.
+        """
         self._process.join(timeout)
         if (code := self.poll()) is None:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)

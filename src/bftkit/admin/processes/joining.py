@@ -1,4 +1,4 @@
-"""Wait until node processes have joined their cluster, and find out why some do not."""
+"""Wait for node processes to join their cluster, and diagnose the nodes that fail to join."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -19,11 +19,14 @@ from bftkit.host.config.loader import load_node_config
 from bftkit.plugins import load_engines
 
 START_TIMEOUT_S = 20.0
-"""Overall startup timeout. It restarts whenever a node makes progress with its log or a snapshot."""
+"""The overall startup timeout, which is reset whenever a node makes progress with its log or a snapshot."""
 JOIN_TIMEOUT_S = 5.0
-"""Remaining time to join once every node has responded or logged a refused connection."""
+"""How much longer nodes may take to join once every node has responded or logged a refused connection."""
 HEARD_S = 5.0
-"""How long members must hear from a node that the client cannot reach (as with NAT) before it counts as joined."""
+"""How long members must keep hearing from a node that the client cannot reach before the node counts as joined.
+
+This applies to nodes behind NAT, for example.
+"""
 POLL_S = 0.1
 
 
@@ -35,7 +38,7 @@ class Joining(msgspec.Struct, kw_only=True):
     not_joined: dict[str, str] = {}
     """The reason why each node has not joined, excluding the nodes in `removed`."""
     learners: list[str] = []
-    """The nodes that have joined as learners; no client can read from them."""
+    """The nodes that have joined as learners and therefore do not serve reads."""
     progress: dict[str, tuple[ActivityCode, int]] = {}
     """The activity and progress of each node that is still recovering its state."""
     removed: list[str] = []
@@ -45,10 +48,11 @@ class Joining(msgspec.Struct, kw_only=True):
 
 
 async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Joining:
-    """Wait until all running nodes are ready or the timeout expires. `cluster` must contain client files.
+    """Wait until all running nodes are ready or the timeout expires.
 
-    If the membership was changed from elsewhere, this saves the new epochs in `cluster` and retires the directories of
-    removed members. A machine in a sharded cluster counts as joined once it has joined all of its groups.
+    `cluster` must contain client files. If the membership was changed from elsewhere, this saves the new epochs in
+    `cluster` and retires the directories of removed members. A machine in a sharded cluster counts as joined once it
+    has joined all of its groups.
     """
     groups = groups_in(cluster)
     if not groups:
@@ -71,7 +75,10 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
 async def _wait_in(
     group: int | None, cluster: Path, nodes: Sequence[NodeProcess], expected: Collection[str]
 ) -> Joining:
-    """Wait for the nodes of one group. `expected` is the assumed membership until the group responds."""
+    """Wait for the nodes of one group to join.
+
+    Until the group responds, its members are assumed to be `expected`.
+    """
     outcome = Joining(not_joined=dict.fromkeys(expected, "it does not answer"))
     newest: Operator | None = None
     heard_since: dict[str, float] = {}

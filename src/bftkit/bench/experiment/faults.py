@@ -20,7 +20,10 @@ but not from clients. `slow` delays everything that a member sends. `byzantine` 
 `engine` is a hot swap.
 """
 OUTAGES = ("kill", "stop")
-"""Faults that take a member down. It stays down until all of its outages have ended or it is restarted."""
+"""The kinds of fault that take a member down.
+
+The member stays down until it is restarted or all of its outages have ended.
+"""
 ROLES = ("leader", "follower")
 SLOW_MS = 200.0
 """Default delay of a `slow` fault."""
@@ -30,14 +33,23 @@ _FORM = re.compile(rf"(\w+):([^:@]+)(?::([^:@]+))?@({_NUMBER})(?:-({_NUMBER}))?"
 
 
 class TimedFault(msgspec.Struct, frozen=True, kw_only=True):
-    """A scheduled fault or hot swap. Times are in seconds from the start of the measurement."""
+    """A scheduled fault or hot swap.
+
+    Times are in seconds from the start of the measurement.
+    """
 
     kind: Kind
     target: str
-    """`leader`, `follower`, a member or a region, or several joined by `+`; for a swap, the next engine."""
+    """The members affected by the fault, or the new engine for a hot swap.
+
+    Members are selected by `leader`, `follower`, a member name or a region. Join several selectors with `+`.
+    """
     at_s: float
     until_s: float | None = None
-    """When the fault ends. If None, it ends after the measurement and before the safety check."""
+    """The time at which the fault ends.
+
+    If None, the fault ends between the measurement and the safety check.
+    """
     delay_ms: float = 0.0
     """Delay that a `slow` fault adds to outgoing messages."""
     behaviour: str = ""

@@ -1,4 +1,4 @@
-"""Fault bookkeeping shared by real and simulated runs: which faults are active, and what happened when."""
+"""Track the active faults and the fault history in both real and simulated benchmarks."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -20,7 +20,10 @@ class FaultRecord(NamedTuple):
     kind: str
     target: str
     took_s: float = 0.0
-    """Time since the hot swap was requested. The pause may end before the operator sees the new engine."""
+    """The time from requesting a hot swap to observing the new engine.
+
+    This is recorded because the commit pause may end before the operator sees the new engine.
+    """
 
 
 def pause_after_ms(at_s: float, events_s: Sequence[float], replies_ms: Sequence[int]) -> int | None:
@@ -34,7 +37,10 @@ def pause_after_ms(at_s: float, events_s: Sequence[float], replies_ms: Sequence[
 def with_pauses(
     happened: Sequence[FaultRecord], began: float, ended: float, replies_ms: Sequence[int]
 ) -> list[RunEvent]:
-    """Convert fault records to events with reply gaps. If replies never resume, the gap extends to `ended`."""
+    """Convert fault records to events that include the resulting gap in client replies.
+
+    If replies never resume, the gap extends to `ended`.
+    """
     times = [ended, *(each.at_s - each.took_s for each in happened)]
     replies_ms = [*replies_ms, max([round(ended * 1000), *replies_ms[-1:]])]
     return [
@@ -44,9 +50,10 @@ def with_pauses(
 
 
 class FaultInjector(ABC):
-    """Tracks active faults and records their history. Subclasses act on real or simulated members.
+    """Tracks active faults and records their history.
 
-    A fault is identified by its index in `faults`, and a member by its index in `names`.
+    Subclasses act on real or simulated members. A fault is identified by its index in `faults`, and a member by its
+    index in `names`.
     """
 
     def __init__(self, faults: Sequence[TimedFault], network: Topology | None, names: Sequence[str]) -> None:
@@ -57,7 +64,10 @@ class FaultInjector(ABC):
         self.history: list[FaultRecord] = []
 
     def undo_all(self) -> None:
-        """End all active faults. This cleanup is not part of the experiment, so it is not recorded."""
+        """End all active faults.
+
+        This cleanup is not recorded, because it is not part of the experiment.
+        """
         recorded = len(self.history)
         for number in list(self._active):
             self._undo(number)

@@ -14,13 +14,16 @@ from bftkit.errors import ConfigurationError
 LONGEST_DELAY_MS = 1_000.0
 MIN_MBIT = 0.1
 TIMEOUT_DELAYS = 10
-"""Minimum leader timeout, as a multiple of the longest one-way delay. A decision takes up to seven delays."""
+"""The minimum leader timeout, as a multiple of the longest one-way delay.
+
+The value leaves a margin over the seven message delays that a decision can take.
+"""
 TIMEOUT_OPTIONS = ("view_timeout_ms", "election_timeout_ms")
 """Names of the leader timeout option in the different engines."""
 
 
 class Link(msgspec.Struct, frozen=True):
-    """A one-way link between two machines. Bandwidth is not shared with other links."""
+    """A one-way network link between two machines, with dedicated bandwidth."""
 
     delay_ms: float = 0.0
     mbit: float = 0.0
@@ -32,7 +35,9 @@ class Link(msgspec.Struct, frozen=True):
 
 
 class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The regions of members and clients, and the links between them. The fields are also the TOML keys.
+    """The regions of members and clients, and the links between them.
+
+    The fields are also the TOML keys.
 
     Raises:
         ConfigurationError: If the fields are inconsistent or out of range.
@@ -41,13 +46,22 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     name: str = ""
     regions: tuple[str, ...]
     delay_ms: float | tuple[tuple[float, ...], ...] = 0.0
-    """One-way delay: a single value for all links, or a matrix indexed by sending and then receiving region."""
+    """The one-way delay, as a single value for all links or a matrix indexed by sending and then receiving region."""
     mbit: float | tuple[tuple[float, ...], ...] = 0.0
-    """Bandwidth in Mbit/s, in the same format as `delay_ms`; 0 means unlimited."""
+    """The bandwidth in Mbit/s, in the same format as `delay_ms`.
+
+    A value of 0 means unlimited.
+    """
     members: tuple[str, ...] = ()
-    """The regions of n0, n1, ..., repeated as often as needed; by default `regions`."""
+    """The regions assigned to the members in round-robin order.
+
+    Defaults to `regions`.
+    """
     clients: str = ""
-    """The region of all clients; by default the first."""
+    """The region in which all clients are located.
+
+    Defaults to the first entry of `regions`.
+    """
 
     def __post_init__(self) -> None:
         count = len(self.regions)
@@ -58,7 +72,9 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 raise ConfigurationError(f"unknown region {region!r}; choose from {', '.join(self.regions)}")
         for name, rows in (("delay_ms", self.delay_ms), ("mbit", self.mbit)):
             if isinstance(rows, tuple) and [len(row) for row in rows] != [count] * count:
-                raise ConfigurationError(f"`{name}` must be a number, or {count} rows of {count} (one per region)")
+                raise ConfigurationError(
+                    f"`{name}` must be a number, or {count} rows of {count} numbers (one per region)"
+                )
         for link in self._links():
             if not 0 <= link.delay_ms <= LONGEST_DELAY_MS:
                 raise ConfigurationError(f"link delay must be 0 to {LONGEST_DELAY_MS:g} ms, not {link.delay_ms:g}")
@@ -70,11 +86,11 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def longest_delay_ms(self) -> float:
-        """The one-way delay of the slowest link."""
+        """The one-way delay of the slowest network link."""
         return max(link.delay_ms for link in self._links())
 
     def region_of(self, member: int | None) -> str:
-        """Return the region of the member with this index, or the clients' region for None."""
+        """Return the region of the member with index `member`, or the clients' region if `member` is None."""
         if member is None:
             return self.clients or self.regions[0]
         regions = self.members or self.regions
@@ -108,7 +124,10 @@ FIVE_REGIONS = Topology(
 
 
 def even_network(regions: int = 1, link_ms: float = 0.0, link_mbit: float = 0.0) -> Topology:
-    """Return equidistant regions with no internal delay. With a single region, the delay applies to every link."""
+    """Return a topology of equidistant regions with no delay inside a region.
+
+    If there is only one region, the delay applies to every link instead.
+    """
     indexes = range(regions)
     rows = tuple(tuple(0.0 if row == column else link_ms for column in indexes) for row in indexes)
     name = f"{link_ms:g} ms on every link" if regions == 1 else f"{regions} regions {link_ms:g} ms apart"

@@ -23,18 +23,27 @@ from bftkit.node.safety.data_dir import raise_open_files
 from bftkit.plugins import load_engine
 
 MAX_REAL_MEMBERS = 32
-"""Maximum group size. Each member needs a process, and the relay needs a port for each ordered pair."""
+"""The maximum group size for experiments with real processes.
+
+The size is limited because each member needs a process, and the relay needs a port for each ordered pair of members.
+"""
 LONGEST_LINK_MS = 500
-"""Maximum one-way delay. A handshake takes several round trips and times out after five seconds."""
+"""The maximum one-way delay for experiments with real processes.
+
+The delay is limited because a handshake takes several round trips and times out after five seconds.
+"""
 RECOVERY_S = 60.0
 """Timeout for pending hot swaps, the last replies, and catching up before the safety check."""
 LOOK_AHEAD_S = 0.2
-"""Member status is requested this long, plus one round trip, before a fault."""
+"""How long before a fault the members' status is requested, in addition to one round trip."""
 LATE_MS = 10.0
-"""Relay lateness above which the report includes a warning."""
+"""How late the relay may deliver messages before the report includes a warning."""
 MEMBERS_PER_CORE = 4
 CROWDED_TIMEOUT_MS = 3_000
-"""Minimum leader timeout above `MEMBERS_PER_CORE`, where a view change may outlast the default timeout."""
+"""The minimum leader timeout when there are more than `MEMBERS_PER_CORE` members per core.
+
+On such a machine, a view change may take longer than the default timeout.
+"""
 SLOW_RETRIES = SessionPolicy(retry_after_ms=10_000, open_retry_ms=10_000)
 """Client retry policy for an oversubscribed machine.
 
@@ -62,7 +71,8 @@ def check_real_run(replicas: int, network: Topology | None, faults: Sequence[Tim
     if replicas > MAX_REAL_MEMBERS or (network and network.longest_delay_ms > LONGEST_LINK_MS):
         raise ConfigurationError(
             f"real network and fault experiments support up to {MAX_REAL_MEMBERS} members and links of "
-            f"{LONGEST_LINK_MS} ms; use `bftkit bench simulate`"
+            f"{LONGEST_LINK_MS} ms, but this run has {replicas} members and links of up to "
+            f"{network.longest_delay_ms if network else 0:g} ms; use `bftkit bench simulate`"
         )
 
 
@@ -95,7 +105,7 @@ def experiment_notes(runs: Sequence[Run], network: Topology | None) -> list[str]
 
 
 class _Experiment(ProcessFaults):
-    """The faults of `bench run`, including the link faults that need a relay.
+    """Injects the faults for `bench run`, including the network faults that need a relay.
 
     The first fault, and every fault that targets a role, waits for a fresh status report (a `look` event).
     """

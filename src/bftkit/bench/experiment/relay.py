@@ -29,7 +29,10 @@ WINDOW_BYTES = 8 << 20
 """Maximum number of bytes in flight in one direction of a connection, like a TCP window."""
 READ_BYTES = 256 << 10
 RECORD_BYTES = 16 << 10
-"""Read size on bandwidth-limited links. It matches a TLS record, which is unusable until it is complete."""
+"""The read size on bandwidth-limited links.
+
+The size matches a TLS record, because the receiver cannot use a partial record.
+"""
 QUEUE_S = 0.02
 """Queueing delay at which a link stops accepting bytes and applies backpressure to the sender."""
 RETRY_S = 0.01
@@ -38,7 +41,7 @@ EARLY_S = 0.0005
 """How early timers may fire, to compensate for selectors rounding timeouts up to whole milliseconds."""
 
 End = int | None
-"""A member's index; None for the clients, which share one machine."""
+"""A link endpoint, given as a member index or as None for the machine that all clients share."""
 
 
 class _Flow:
@@ -47,18 +50,30 @@ class _Flow:
     def __init__(self, source: socket.socket, sink: socket.socket, ends: tuple[End, End], link: Link) -> None:
         self.source, self.sink, self.ends, self.link = source, sink, ends, link
         self.chunks: deque[tuple[float, bytes]] = deque()
-        """Pending data with its delivery time. An empty chunk marks the end of the stream."""
+        """Pending data with its delivery time.
+
+        An empty chunk marks the end of the stream.
+        """
         self.held_bytes = 0
 
 
 class Relay:
-    """The links of one cluster. Open ports with `listen`, serve them within `running`, and `close` at the end."""
+    """A TCP proxy that emulates the network links of one cluster.
+
+    Open ports with `listen`, serve them inside the `running` context, and call `close` at the end.
+    """
 
     def __init__(self, network: Topology) -> None:
         self.partitions: tuple[frozenset[int], ...] = ()
-        """Sets of members that are isolated from the rest. Their data is held back, as TCP would retransmit it."""
+        """The sets of members that are isolated from the rest of the cluster.
+
+        Data that crosses a partition is delayed instead of dropped, because TCP would retransmit it.
+        """
         self.slow_ms: dict[End, float] = {}
-        """Additional outgoing delay per member. Any thread may replace this attribute and `partitions`."""
+        """Additional outgoing delay per member.
+
+        Any thread may replace this attribute and `partitions`.
+        """
         self.late_us: LogLinearHistogram = LogLinearHistogram()
         """Histogram of timer lateness, recorded while `is_timed` is set."""
         self.is_timed: bool = False

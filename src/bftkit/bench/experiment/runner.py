@@ -1,4 +1,4 @@
-"""The benchmark runner: drive a load generator to completion while injecting faults into node processes.
+"""Run a load generator to completion while injecting faults into node processes.
 
 `bench run`, `bench swap` and `demo` all use `run_load`. They differ in their faults and in when each fault is due.
 """
@@ -49,7 +49,10 @@ class ProcessFaults(FaultInjector):
         self.swaps: list[Swap] = []
 
     def running(self) -> ExitStack:
-        """Return the context that owns background threads. Call this only after all child processes are forked."""
+        """Return the context manager that owns the background threads.
+
+        Call this only after all child processes have been forked.
+        """
         return self._stack
 
     def on_event(self, event: dict[str, Any]) -> None:
@@ -92,7 +95,7 @@ class ProcessFaults(FaultInjector):
         return with_pauses(self.history, self._began, self._ended, replies_ms)
 
     def _is_due(self, at_s: float, number: int) -> bool:
-        """Return whether the next step, which starts or ends fault `number` and is scheduled for `at_s`, may run."""
+        """Return whether it is time to start or end fault `number`, a step that is scheduled for `at_s`."""
         return self._began + at_s <= self._now()
 
     def _swap_options(self, engine: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Request hot swaps from synchronous code without blocking it."""
+"""Request hot swaps from synchronous code without blocking the caller."""
 
 import time
 from concurrent.futures import Future
@@ -13,7 +13,7 @@ from bftkit.client.reconfigure import EpochRecord, SwapRequest
 
 
 class Swap(msgspec.Struct, frozen=True):
-    """A completed hot swap. Timestamps are seconds on the monotonic clock."""
+    """A completed hot swap, with timestamps in seconds on the monotonic clock."""
 
     before: str
     record: EpochRecord

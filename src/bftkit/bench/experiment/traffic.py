@@ -1,4 +1,4 @@
-"""Count the traffic between members by purpose, in files that the load generator reads.
+"""Count the traffic between members by purpose, and store the counters in files for the load generator.
 
 ``python -m bftkit.bench.experiment.traffic [--parent PID] DIRECTORY...`` runs nodes with counting enabled.
 """
@@ -21,7 +21,7 @@ from bftkit.protocol.wire.framing import TYPE_OFFSET, FrameType
 ORDERING, SPREADING, OTHER = range(3)
 PURPOSES: dict[int, int] = {FrameType.VOTE: ORDERING, FrameType.PROPOSAL: ORDERING, FrameType.BODY: SPREADING}
 _COUNTS = Layout("6q")
-"""Layout of a counter file: a message count and a byte count for each field of `Traffic`."""
+"""The layout of a counter file, which holds a message count and a byte count for each field of `Traffic`."""
 
 
 def purpose_of(frame: bytes | memoryview) -> int:
@@ -42,7 +42,10 @@ class CountingTransport:
         return getattr(self._inner, name)
 
     def send(self, peer: str, priority: int, buffers: Sequence[bytes | memoryview]) -> bool:
-        """Send and count one frame. Return False if the frame was dropped."""
+        """Send and count one frame.
+
+        Return False if the frame was dropped.
+        """
         if is_sent := self._inner.send(peer, priority, buffers):
             index = 2 * purpose_of(buffers[0])
             self._counts[index] += 1

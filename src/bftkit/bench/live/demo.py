@@ -1,4 +1,4 @@
-"""The browser demo: a guided tour that starts when the page is opened and then gives control to the viewer."""
+"""The browser demo, a guided tour that starts when the page is opened and then gives control to the viewer."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -29,17 +29,26 @@ INVITATION = "Stop members until the quorum is lost, start them again, or change
 
 @contextmanager
 def demo_cluster(plan: DemoPlan) -> Iterator[LocalCluster]:
-    """Run a temporary cluster. The nodes are forked, so enter this context outside an event loop."""
+    """Run a temporary cluster for the demo.
+
+    Enter this context outside an event loop, because the nodes are forked.
+    """
     testnet = temporary_testnet("demo", replicas=plan.replicas, engine=plan.engine, application=APPLICATION)
     with testnet as net, LocalCluster(net) as cluster:
         yield cluster
 
 
 class WebDemo(ProcessOwner):
-    """Controls the demo cluster and runs the tour. The viewer's first action ends the tour."""
+    """Controls the demo cluster and runs the tour.
+
+    The viewer's first action ends the tour.
+    """
 
     def __init__(self, plan: DemoPlan, cluster: LocalCluster, log: Callable[[float, str], None]) -> None:
-        """Prepare the tour. `log` is called with the elapsed seconds and each caption."""
+        """Prepare the guided tour.
+
+        The `log` callback receives the elapsed seconds and each caption.
+        """
         super().__init__(cluster.directory, list(cluster.nodes.values()))
         self.load: PaymentLoad = PaymentLoad()
         self._plan = plan
@@ -56,7 +65,10 @@ class WebDemo(ProcessOwner):
         self._tour: anyio.CancelScope | None = None
 
     async def run(self, port: int, announce: Callable[[str], None]) -> None:
-        """Serve the page and generate load until cancelled. `announce` is called with the page's URL."""
+        """Serve the live page and generate load until cancelled.
+
+        The `announce` callback receives the page's URL.
+        """
         async with Client.open(self._cluster, sessions=min(self._plan.replicas, 4), open_timeout_s=OPEN_S) as client:
             with anyio.move_on_after(OPEN_S):  # after a timeout, the page shows the problem
                 await _wait_until_healthy(client)
@@ -73,17 +85,17 @@ class WebDemo(ProcessOwner):
         return Tour(self._steps, self._steps.index(self._step), self._caption, str(self.load))
 
     async def stop(self, member: str) -> None:
-        """End the tour, and kill a member."""
+        """End the guided tour and kill `member`."""
         self._hand_over()
         await super().stop(member)
 
     async def start(self, member: str) -> None:
-        """End the tour, and start a member."""
+        """End the guided tour and restart `member`."""
         self._hand_over()
         await super().start(member)
 
     async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
-        """End the tour, and change the engine."""
+        """End the guided tour and hot-swap the engine."""
         self._hand_over()
         await super().change_engine(engine, allow_downgrade=allow_downgrade, group=group)
 

@@ -18,21 +18,27 @@ POLL_S = 0.01
 
 
 class ProcessOwner:
-    """A `ClusterOwner` for local node processes. The caller is responsible for stopping them."""
+    """A `ClusterOwner` that controls local node processes.
+
+    The caller remains responsible for stopping the processes.
+    """
 
     def __init__(self, cluster: Path, nodes: list[NodeProcess]) -> None:
-        """Control `nodes`, a list that the caller may shrink later, using the operator keys in `cluster`."""
+        """Take control of `nodes`, using the operator keys in the directory `cluster`.
+
+        The list is not copied, so the caller may remove nodes later.
+        """
         self.killed: set[str] = set()
         self._cluster = cluster
         self._nodes = nodes
 
     @property
     def members(self) -> dict[str, NodeProcess]:
-        """The processes, by name."""
+        """The node processes, by member name."""
         return {node.name: node for node in self._nodes}
 
     async def stop(self, member: str) -> None:
-        """Kill a member and wait for it to exit.
+        """Kill `member` and wait for its process to exit.
 
         Raises:
             Rejected: If the member is already stopped.
@@ -59,7 +65,10 @@ class ProcessOwner:
         self.killed.remove(member)
 
     async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
-        """Hot-swap the engine without waiting for killed members. Errors from `Operator.swap` propagate."""
+        """Hot-swap the engine without waiting for killed members.
+
+        Errors from `Operator.swap` propagate.
+        """
         request = SwapRequest(engine=engine, allow_downgrade=allow_downgrade, allow_missing=bool(self.killed))
         async with Operator.open(self._cluster, group=group) as operator:
             await operator.swap(request)

@@ -19,22 +19,25 @@ PAYERS = ("ada", "bo", "cy", "dee")
 PAYMENTS_PER_CALL = 25
 """Number of payments that a payer submits in one request."""
 EVERY_S = 0.2
-"""Interval between two requests of the same payer."""
+"""Interval between consecutive requests from the same payer."""
 RATE = round(len(PAYERS) * PAYMENTS_PER_CALL / EVERY_S)
-"""Commands per second: low enough for a laptop to sustain for hours, and for faults to stand out in the chart."""
+"""The demo's load in commands per second.
+
+The rate is low so that a laptop can sustain it for hours and faults stand out in the chart.
+"""
 TIMEOUT_S = 86_400.0
-"""Timeout for a payment. It is long because the viewer may leave the cluster without a quorum."""
+"""The timeout for a payment, which is long because the viewer may leave the cluster without a quorum."""
 
 
 class Credited(msgspec.Struct, frozen=True):
-    """An account has received a payment."""
+    """The event emitted when an account receives a payment."""
 
     account: str
     balance: int
 
 
 class Payments(Replicated, events=[Credited]):
-    """Accounts that may be overdrawn."""
+    """A demo ledger whose accounts may be overdrawn."""
 
     balances: Table[str, int]
     made: Table[tuple[bytes, str], int]
@@ -62,7 +65,10 @@ class PaymentLoad:
         self.lost: int = 0
         self.duplicated: int = 0
         self._made: dict[str, int] = dict.fromkeys(PAYERS, 0)
-        """The last result of each payer, unless a later payment has an unknown outcome."""
+        """The payment counter most recently returned for each payer.
+
+        A payer's entry is removed when a payment has an unknown outcome.
+        """
 
     def __str__(self) -> str:
         return f"{self.committed:,} commands committed, {self.lost:,} lost, {self.duplicated:,} duplicated"

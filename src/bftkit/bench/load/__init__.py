@@ -1,1 +1,4 @@
-"""The load generator, its workload, and the safety check after a run. Start with `generator.py`."""
+"""The load generator, its workload, and the safety check after a run.
+
+Start with `generator.py`.
+"""

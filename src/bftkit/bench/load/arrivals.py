@@ -7,7 +7,10 @@ from math import ceil
 import anyio
 
 MAX_MISSED = 10_000
-"""Maximum number of buckets that `missed` yields. An excessive rate can miss hundreds of millions of sends."""
+"""Maximum number of buckets that `missed` yields.
+
+A limit is needed because an excessive rate can cause hundreds of millions of missed sends.
+"""
 
 
 class DueTimes:
@@ -19,7 +22,10 @@ class DueTimes:
         self._taken = 0
 
     def take(self, now: float) -> float:
-        """Return the next send time. The first call starts the schedule at `now`."""
+        """Return the next send time.
+
+        The first call starts the schedule at `now`.
+        """
         if not self._taken:
             self._first = now
         self._taken += 1
@@ -37,7 +43,7 @@ class DueTimes:
 
 
 async def sleep_until(due: float) -> None:
-    """Sleep until the monotonic clock has reached a time.
+    """Sleep until the monotonic clock reaches `due`, never returning early.
 
     Event loops may wake up a millisecond early, and a reply could then arrive before its request was due.
     """

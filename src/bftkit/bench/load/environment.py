@@ -25,7 +25,10 @@ COMPARED_FIELDS = (
     "openssl",
     "file_system",
 )
-"""Environment fields that must match for results to be comparable. The bftkit version may differ."""
+"""Environment fields that must match for results to be comparable.
+
+The bftkit version may differ.
+"""
 
 
 def environment(data: Path) -> dict[str, Any]:
@@ -69,7 +72,7 @@ def syncs_to_disk(path: Path) -> bool:
 
 
 def version_of(name: str) -> str | None:
-    """Return the version of an installed distribution, or None."""
+    """Return the version of the distribution `name`, or None if it is not installed."""
     try:
         return version(name)
     except PackageNotFoundError:

@@ -39,45 +39,57 @@ from bftkit.node.monitoring.histograms import LogLinearHistogram
 from bftkit.node.safety.data_dir import raise_open_files
 
 ENVELOPE_COMMANDS = 100
-"""Default number of commands per envelope in batch mode. Large commands reduce this number."""
+"""Default number of commands per envelope in batch mode.
+
+Large commands reduce this number.
+"""
 PAUSE_MS = 150
 """Minimum gap between replies that triggers a `resumed` event."""
 WATCH_S = 0.5
 LOOK_S = 1.5
 """Timeout for a status request while members may be down."""
 OPEN_S = 90.0
-"""Timeout for opening sessions. It is generous because many nodes on few cores start slowly."""
+"""The timeout for opening sessions, which is generous because many nodes start slowly on few cores."""
 
 
 class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of the load generator."""
+    """Settings for the load generator."""
 
     client: str
-    """Directory of a client or a testnet."""
+    """The path of a client directory or testnet directory."""
     address: str = ""
     """The `address` argument for `Client.open`."""
     groups: tuple[int | None, ...] = (None,)
-    """The groups of a sharded cluster that share the commands in flight evenly."""
+    """The groups of a sharded cluster to send commands to.
+
+    Each group gets an equal share of the in-flight commands.
+    """
     commands_file: str = ""
-    """File of custom commands (see `own_commands`). If set, `payload_bytes` is their mean size."""
+    """The path of a file with custom commands (see `own_commands`).
+
+    If set, `payload_bytes` is the mean size of those commands.
+    """
     payload_bytes: int = 128
     submit: Literal["batch", "single"] = "batch"
     envelope_commands: int = ENVELOPE_COMMANDS
     """Maximum number of commands that a client signs together."""
     outstanding: int = 6400
-    """Number of commands in flight. In an open loop, this is an upper limit."""
+    """The number of commands in flight, or the upper limit on that number in an open loop."""
     rate: float | None = None
     """Offered load in commands per second, or None for a closed loop."""
     alone_s: float = 0.0
-    """Duration of an initial low-load measurement with one envelope in flight. Incompatible with `rate`."""
+    """The duration of an initial low-load measurement with one envelope in flight.
+
+    This setting cannot be combined with `rate`.
+    """
     warm_up_s: float = 1.5
-    """How long the load runs before the measurement; 0 disables the warm-up."""
+    """How long the load runs before the measurement, or 0 to skip the warm-up."""
     seconds: float = 10.0
-    """Length of the measurement."""
+    """The duration of the measurement in seconds."""
     settle_s: float = 5.0
-    """Timeout for the last replies after the load, and separately for the replicas' states to converge."""
+    """How long to wait for the last replies after the load ends, and again for the replicas' states to converge."""
     status_s: float = 10.0
-    """Timeout for a replica's status, before and after the measurement."""
+    """The timeout for the status requests made before and after the measurement."""
     sessions: int = 4
     """Number of client sessions per group."""
     policy: SessionPolicy = SessionPolicy()
@@ -86,9 +98,9 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     pids: tuple[int, ...] = ()
     """IDs of the processes whose CPU time is measured."""
     watch: bool = False
-    """Report the replicas' status every half second, and when replies resume after a pause."""
+    """Whether to report the replicas' status every half second and whenever replies resume after a pause."""
     awaits_links: bool = False
-    """Begin only when every member is connected to all others."""
+    """Whether to delay the load until all members are connected to each other."""
     looks_s: tuple[float, ...] = ()
     """Times at which to report member status in a `look` event, shortly before faults.
 
@@ -97,7 +109,7 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     hold_s: float = 0.0
     """How long the load continues after the measurement, unless SIGUSR1 arrives earlier."""
     parent: int = 0
-    """ID of a process whose exit also terminates the load generator, or 0."""
+    """The ID of a process whose exit also terminates the load generator, or 0 to run independently."""
 
 
 class Window:
@@ -126,7 +138,7 @@ def commands_in_call(submit: str, envelope_commands: int, payload_bytes: int, ou
 
 
 class LoadGenerator:
-    """One run of a load against a cluster."""
+    """Applies a load to a cluster and measures throughput and latency."""
 
     def __init__(self, config: LoadConfig) -> None:
         self.config = config
@@ -134,7 +146,10 @@ class LoadGenerator:
         share = max(1, config.outstanding // groups)
         self.envelope: int = commands_in_call(config.submit, config.envelope_commands, config.payload_bytes, share)
         self._senders = max(1, config.outstanding // self.envelope)
-        """Number of envelopes in flight. With fewer senders than groups, each sender alternates between streams."""
+        """The number of sender tasks, each of which has one envelope in flight.
+
+        If there are fewer senders than groups, a sender alternates between streams.
+        """
         file = config.commands_file
         self._own = OwnCommands(Path(file), expects_outages=bool(config.looks_s)) if file else None
         payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # generated commands are unused
@@ -143,22 +158,25 @@ class LoadGenerator:
         self.unknown: set[int] = set()
         self.acknowledged: int = 0
         self.replies_ms: list[int] = []
-        """Each millisecond of the monotonic clock in which a reply arrived."""
+        """The distinct times at which replies arrived, in milliseconds on the monotonic clock."""
         self.acknowledged_by: list[int] = []
         """Cumulative number of acknowledged commands for each entry of `replies_ms`."""
         self._check_status: anyio.Event | None = None
-        """When set, makes `_watch` request the status immediately."""
+        """An event that makes `_watch` request the replicas' status immediately."""
         self._total: Window | None = None
         self._second = Window()
         self._timeline = Timeline(inf)
-        """A placeholder until the measurement begins."""
+        """The throughput and latency timeline, which is only a placeholder until the measurement begins."""
         self._ending = False
         self._due_times = DueTimes(self.envelope / config.rate) if config.rate is not None else None
         self._in_flight: dict[int, float] = {}
         """Scheduled send time of each stream's in-flight envelope."""
 
     def report(self, event: str, **fields: Any) -> None:
-        """Write one event; `at` is the machine's monotonic clock in seconds."""
+        """Write an event to standard output as a JSON line.
+
+        The `at` field holds the time in seconds on the monotonic clock.
+        """
         sys.stdout.write(json.dumps({"event": event, "at": time.monotonic(), **msgspec.to_builtins(fields)}) + "\n")
         sys.stdout.flush()
 
@@ -232,7 +250,7 @@ class LoadGenerator:
         return open_client(sessions=config.sessions, policy=policy)
 
     async def _warm_up(self) -> None:
-        """Wait for a steady state: one full round of replies, then `warm_up_s`.
+        """Reach a steady state by waiting for one full round of replies and then for `warm_up_s` seconds.
 
         The first round is not representative. Members of a large group may still be connecting, and in a closed loop
         all streams start together, so their first replies arrive in a burst.
@@ -330,7 +348,7 @@ class LoadGenerator:
     # -- streams ------------------------------------------------------------------------------------
 
     async def _drive(self, clients: Sequence[Client], sender: int) -> None:
-        """Submit one envelope after the other, each when it is due, until the load ends."""
+        """Submit envelopes one at a time, on schedule, until the load ends."""
         for stream in cycle(self.streams[sender :: self._senders]):
             due = time.monotonic()
             if self._due_times is not None:
@@ -353,7 +371,10 @@ class LoadGenerator:
                 window.latency_us.record(int((ended - due) * 1_000_000), envelopes * self.envelope)
 
     async def _submit(self, clients: Sequence[Client], stream: Stream, due: float) -> None:
-        """Submit the stream's next envelope, retrying until it is answered. `clients` has one client per group."""
+        """Submit the stream's next envelope, retrying until a reply arrives.
+
+        `clients` must contain one client per group.
+        """
         index = stream.number % self._groups
         client = clients[index]
         if self._own is not None:
@@ -413,7 +434,10 @@ class LoadGenerator:
 
 
 async def _await_start(net: str, status_s: float) -> None:
-    """Wait for the members to connect without opening a session, as an early request can cause a view change."""
+    """Wait until the members are connected to each other.
+
+    No session is opened while waiting, because an early request can cause a view change.
+    """
     deadline = time.monotonic() + OPEN_S
     while True:
         try:
@@ -437,7 +461,10 @@ async def _await_links(clients: Sequence[Client], status_s: float) -> None:
 
 
 async def _status(clients: Sequence[Client], timeout: float) -> list[dict[str, Any]]:
-    """Return the status of every member of every group, with the index of the group's client under `client`."""
+    """Return the status of every member in every group.
+
+    Each status has an extra `client` key, which holds the index of the group's client.
+    """
     found: list[list[dict[str, Any]]] = [[] for _ in clients]
 
     async def ask(index: int) -> None:
@@ -450,7 +477,7 @@ async def _status(clients: Sequence[Client], timeout: float) -> list[dict[str, A
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the load that the first argument describes as JSON, and return the exit code."""
+    """Run the load generator with the JSON configuration in the first argument, and return the exit code."""
     config = msgspec.json.decode(arguments[0], type=LoadConfig)
     if config.parent:
         die_with_parent(config.parent)

@@ -32,7 +32,7 @@ from bftkit.plugins import load_engines
 _LOGGER = logging.getLogger("bftkit.process")
 
 MIN_PROCESSES = 4
-"""Groups up to this size always get one process per node, which keeps their results comparable across machines."""
+"""The largest group size that always gets one process per node, so that results are comparable across machines."""
 
 LONG_TIMEOUTS = {"view_timeout_ms": 10_000, "election_timeout_ms": 3_000}
 """Leader timeouts for nodes that share processes, by engine option name.
@@ -53,7 +53,10 @@ def long_timeouts(spec: EngineSpec) -> dict[str, Any]:
 
 
 def host(directories: Sequence[Path]) -> NodeProcess:
-    """Return a process for the nodes in the given directories. A single node starts exactly as in production."""
+    """Return a process for the nodes in the given directories.
+
+    A single node starts exactly as in production.
+    """
     if len(directories) == 1:
         return NodeProcess(directories[0])
     return NodeProcess(directories[0], program=sys.modules[__name__], arguments=list(map(str, directories)))
@@ -69,7 +72,10 @@ def hosted_cluster(
 
 
 def run_nodes(directories: Sequence[str], adapt: CustomizeComponents) -> None:
-    """Run nodes until SIGTERM or SIGINT. If a node fails, its exception propagates."""
+    """Run nodes until SIGTERM or SIGINT.
+
+    If a node fails, its exception propagates.
+    """
     raise_open_files()
     configs = [load_node_config(directory, load_engines()) for directory in directories]
     sys.setswitchinterval(SWITCH_INTERVAL_S)

@@ -15,13 +15,16 @@ TIMEOUT_S = 60.0
 OUTAGE_PAUSE_S = 0.1
 """Delay before retrying a command that no member could accept, in a run with faults."""
 MAX_REASONS = 100
-"""Maximum number of distinct refusal reasons to track. Reasons may include command arguments."""
+"""Maximum number of distinct refusal reasons to count.
+
+A limit is needed because the reasons may include command arguments.
+"""
 
 SubmitMany = Callable[[Sequence[bytes]], Awaitable[object]]
 
 
 def write_commands(file: Path, commands: Sequence[Sequence[bytes]]) -> None:
-    """Write the commands of each group for `OwnCommands` in the load generator's process."""
+    """Write each group's commands to a file for `OwnCommands` to read in the load generator process."""
     file.write_bytes(msgspec.msgpack.encode(commands))
 
 

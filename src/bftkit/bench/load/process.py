@@ -22,7 +22,10 @@ END_TIMEOUT_S = 5.0
 
 
 class LoadProcess:
-    """A running load generator. Use it as a context manager to ensure that the process is terminated."""
+    """A load generator running in a child process.
+
+    Use this class as a context manager to ensure that the process is terminated.
+    """
 
     def __init__(self, config: LoadConfig) -> None:
         require_posix("the load generator")
@@ -58,7 +61,10 @@ class LoadProcess:
         self._reader.join(END_TIMEOUT_S)
 
     def enough(self) -> None:
-        """Ask the generator to stop. This is valid only with `hold_s`, and after the `measured` event."""
+        """Ask the load generator to stop.
+
+        Call this only after the `measured` event, and only if `hold_s` is set.
+        """
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGUSR1)
 
@@ -73,7 +79,7 @@ class LoadProcess:
         except queue.Empty:
             return None
         if event is None:
-            raise NotReady("the load generator ended unexpectedly")
+            raise NotReady("the load generator ended unexpectedly; check standard error for the cause")
         if event["event"] == "failed":
             raise NotReady(f"the load generator failed: {event['reason']}")
         self.events[event["event"]] = event

@@ -27,7 +27,10 @@ class Tally:
         return b""
 
     def query(self, request: bytes) -> bytes:
-        """Return the counts for the requested keys. The request and the result are MessagePack arrays."""
+        """Return the counts for the requested keys.
+
+        The request and the result are MessagePack arrays.
+        """
         return _encode([self.counts.get(key, 0) for key in _decode_keys(request)])
 
     def snapshot(self) -> bytes:
@@ -35,9 +38,12 @@ class Tally:
         return _encode(sorted(self.counts.items()))
 
     def restore(self, data: bytes) -> None:
-        """Replace all counts with a snapshot. Malformed data raises one of `DECODE_ERRORS`."""
+        """Replace all counts with the counts in a snapshot.
+
+        If the snapshot is malformed, an exception from `DECODE_ERRORS` is raised.
+        """
         self.counts = dict(_decode_state(data))
 
     def state_root(self) -> bytes:
-        """Return the digest of all counts. The order of the commands does not matter."""
+        """Return a digest of all counts, which is independent of the order in which commands were executed."""
         return sha256(self.snapshot()).digest()

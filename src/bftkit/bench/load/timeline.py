@@ -7,7 +7,10 @@ STEP_S = 0.5
 
 
 class Timeline:
-    """Groups replies into intervals of `STEP_S`. All times are seconds on the same monotonic clock."""
+    """Groups replies into intervals of `STEP_S`.
+
+    All times are seconds on the same monotonic clock.
+    """
 
     def __init__(self, began: float) -> None:
         self._began = began
@@ -15,7 +18,7 @@ class Timeline:
         self._latency_us = LogLinearHistogram()
 
     def record(self, now: float, latency_us: int, commands: int) -> None:
-        """Record a reply that acknowledges `commands` commands."""
+        """Record a reply's latency and the number of commands that the reply acknowledges."""
         self._advance(now)
         self._latency_us.record(latency_us, commands)
 

@@ -1,4 +1,4 @@
-"""Check the replicas' state after a load: no command lost, none executed twice, all states equal.
+"""Check after a benchmark that no command was lost or duplicated and that all replicas have the same state.
 
 The check uses linearizable queries, whose results are confirmed by enough replicas and include every acknowledged
 command.
@@ -23,15 +23,15 @@ class Verdict(msgspec.Struct, frozen=True):
     """The result of the safety check after a run."""
 
     lost: int
-    """Commands that were acknowledged but are not in the state."""
+    """The number of commands that were acknowledged but are not reflected in the state."""
     duplicated: int
-    """Commands that were executed more often than they were submitted."""
+    """The number of duplicate command executions."""
     equal_state: bool
     """Whether every member has the same height and the same state root."""
     unknown: int
-    """Commands of unknown outcome: the generator got no reply for them."""
+    """The number of commands whose outcome is unknown because the generator received no reply."""
     agreeing: int
-    """How many members have the most common height and root."""
+    """The number of members that share the most common height and state root."""
 
 
 async def judge(client: Client, streams: Sequence[Stream], unknown: set[int], settle_s: float) -> Verdict:
@@ -52,7 +52,10 @@ async def judge(client: Client, streams: Sequence[Stream], unknown: set[int], se
 
 
 def joint_verdict(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Combine the verdicts of several groups or runs, preserving every violation. None means undetermined."""
+    """Combine the verdicts from several groups or benchmark runs, preserving every violation.
+
+    A value of None in the result means that the property could not be checked.
+    """
     counts = [name for name in ("lost", "duplicated", "unknown", "agreeing") if name in parts[0]]
     sums = {name: None if parts[0][name] is None else sum(part[name] for part in parts) for name in counts}
     equal = {part["equal_state"] for part in parts}

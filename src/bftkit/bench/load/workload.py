@@ -12,7 +12,10 @@ from bftkit.bench.load.tally import Tally
 from bftkit.errors import ConfigurationError
 
 SHORTEST_PAYLOAD = 32
-"""Minimum command size. With smaller commands, a batch sized for one request could hold two."""
+"""The minimum command size in bytes.
+
+With smaller commands, a batch that is sized for one request could hold two requests.
+"""
 LONGEST_PAYLOAD = 60_000
 
 
@@ -28,9 +31,9 @@ class Stream:
         self.keys: list[bytes] = [
             number.to_bytes(4, "big") + index.to_bytes(4, "big") for index in range(envelope_commands)
         ]
-        """The key of each command."""
+        """The unique key of each command in the stream's envelope."""
         self.commands: list[bytes] = [key.ljust(payload_bytes, b".") for key in self.keys]
-        """The commands of each envelope."""
+        """The commands that the stream sends in every envelope."""
 
 
 def make_streams(count: int, payload_bytes: int, envelope_commands: int) -> list[Stream]:

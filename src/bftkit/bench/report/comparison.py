@@ -15,10 +15,16 @@ from bftkit.bench.results import Interval, Run, Runs, read_result
 from bftkit.errors import ConfigurationError
 
 MAX_FALSE_POSITIVES = 0.1
-"""Maximum accepted false-positive probability of a comparison. Meeting it takes three runs on each side."""
+"""The highest acceptable false-positive probability for a comparison.
+
+Three benchmark runs on each side are enough to meet this limit.
+"""
 
 Verdict = Literal["better", "worse", "higher", "lower", "within_noise", "unknown"]
-"""How a metric changed. `higher` and `lower` apply to neutral metrics; `unknown` means too few runs."""
+"""The outcome of comparing one metric.
+
+`higher` and `lower` apply to metrics with no preferred direction. `unknown` means that there were too few repeats.
+"""
 
 
 class Compared(msgspec.Struct, frozen=True):
@@ -67,7 +73,7 @@ def read_document(path: Path) -> Runs:
 
 
 def environment_differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
-    """List the differences between two environments that affect figures, with both values."""
+    """List the differences between two environments that can affect benchmark results, showing both values."""
     first, second = ({**comparable_fields(each), "isolation": each.get("isolation")} for each in (before, after))
     if "cpu_costs" in before and "cpu_costs" in after:  # nothing else about the machine affects simulated results
         first, second = ({name: each.get(name) for name in ("cpu_costs", "sync_ms")} for each in (before, after))
@@ -121,7 +127,10 @@ def _pair(before: Run, after: Run, tolerance: float) -> Pair:
 
 
 def judge(figure: Figure, before: Interval, after: Interval, tolerance: float = 0.0) -> Verdict:
-    """Classify the change of a metric. It is noise if the intervals overlap or the medians are within tolerance."""
+    """Classify the change in a metric.
+
+    The change counts as noise if the confidence intervals overlap or the medians are within `tolerance`.
+    """
     overlap = after.low <= before.high and before.low <= after.high
     if overlap or abs(after.median - before.median) <= tolerance * abs(before.median):
         return "within_noise"

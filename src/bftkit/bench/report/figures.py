@@ -1,4 +1,4 @@
-"""The metrics of a run, each with its unit, its meaning and the direction that counts as better."""
+"""Define the benchmark metrics with their units, meanings and preferred directions."""
 
 from typing import Any, Literal
 
@@ -18,7 +18,7 @@ class Figure(msgspec.Struct, frozen=True):
     """The desirable direction, or None for an informational metric that is neither better nor worse."""
     meaning: str
     digits: int = 1
-    """Decimal places shown."""
+    """The number of decimal places to display."""
 
     def of(self, run: Run) -> float | None:
         """Return this metric's value for a run, or None if it was not measured."""

@@ -45,7 +45,10 @@ Block = ReportTable | str
 
 SPEED = {"tx/s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
 SWAP_PHASES = ("hand over", "first decision", "replies")
-"""Phases of a hot swap pause: until the new epoch starts, until it executes a batch, and until replies arrive."""
+"""The names of the phases of a hot swap pause.
+
+The phases end when the new epoch starts, when its first batch is executed, and when replies arrive, respectively.
+"""
 MIN_CALLS = 10
 """Call rate per second below which the interval between calls distorts pauses and timelines."""
 SLOWEST_SWAPS = 3
@@ -131,7 +134,7 @@ def _history(run: Run, network: Topology | None) -> str:
 
 
 def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
-    """Return a table with one row per run: the identifying settings, followed by `columns`."""
+    """Return a table with one row per benchmark run, showing the run's identifying settings followed by `columns`."""
     keys = {
         "engine": [run.engine for run in runs],
         "n": [f"{run.groups}x{run.replicas}" if run.groups > 1 else str(run.replicas) for run in runs],
@@ -146,7 +149,10 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
 
 
 def runs_table(runs: Sequence[Run]) -> ReportTable:
-    """Return the summary table. It shows CPU time instead of message counts where that is more informative."""
+    """Return the summary table for the benchmark runs.
+
+    CPU time replaces the message count for runs with independent callers, several groups or a traffic breakdown.
+    """
     shown = {name: (each, min(1, each.digits)) for name, each in (SPEED | {"cmds/ block": COMMANDS}).items()}
     if any(run.link_delays for run in runs):
         del shown["p99.9 ms"]
@@ -266,7 +272,10 @@ def pair_table(pair: Pair) -> ReportTable:
 
 
 def comparison_layout(comparison: Comparison) -> list[Block]:
-    """Return a table for each common combination, what else differs between the documents, and a summary."""
+    """Return the tables and paragraphs that present a comparison.
+
+    Each shared configuration gets a table. Notes on other differences and a summary follow.
+    """
     blocks: list[Block] = []
     for pair in comparison.pairs:
         blocks += [describe_settings(pair.settings), pair_table(pair), ""]
@@ -293,9 +302,10 @@ def comparison_summary(comparison: Comparison) -> str:
 
 
 def phases_ms(swap: SwapFigures) -> tuple[int, int, int] | None:
-    """Divide the pause around an engine swap into `SWAP_PHASES`; None if no replica reported how long it paused.
+    """Divide the pause around a hot swap into `SWAP_PHASES`.
 
-    Replicas and clients measure independently, so the last phase may come out as 0.
+    Return None if no replica reported its pause. The last phase may be 0, because replicas and clients measure
+    independently.
     """
     handover, pause, gap = swap.handover_ms, swap.pause_ms, swap.commit_gap_ms
     if handover is None or pause is None:
@@ -304,7 +314,10 @@ def phases_ms(swap: SwapFigures) -> tuple[int, int, int] | None:
 
 
 def phases_table(swaps: Sequence[SwapFigures]) -> ReportTable:
-    """Return the median phases by new engine, then the slowest swaps; no rows if no phases are known."""
+    """Return a table of median phase durations per target engine, followed by the slowest hot swaps.
+
+    The table has no rows if no phase durations are known.
+    """
     known = [(swap, phases) for swap in swaps if (phases := phases_ms(swap)) is not None]
     rows = []
     for engine in dict.fromkeys(swap.to for swap, _ in known):
@@ -339,7 +352,7 @@ def _swaps_layout(result: Swaps) -> list[Block]:
 
 
 def demo_lines(result: DemoResult) -> list[str]:
-    """Return the demo's closing lines: any missing steps, the verdict and the measurements."""
+    """Return the demo's closing lines, which list any missing steps, the verdict and the measurements."""
     unknown = f", {result.unknown:,} unknown" if result.unknown else ""
     tls, fsync = "mTLS" if result.tls else "no TLS", "fsync to disk" if result.fsync else "no fsync to a disk"
     return [
@@ -354,7 +367,10 @@ def demo_lines(result: DemoResult) -> list[str]:
 
 
 def csv_of(result: Result) -> str:
-    """Return CSV with one row per timeline interval and run: the settings, the `Sample` and the run's totals."""
+    """Return a result as CSV, with one row per timeline interval.
+
+    For benchmark runs, each row also contains the run's settings and totals.
+    """
     if isinstance(result, Runs):
         rows = [row for run in result.runs for row in _run_rows(run)]
     else:

@@ -1,4 +1,7 @@
-"""Render results as self-contained HTML pages without scripts or external resources. Requires the `plots` extra."""
+"""Render results as self-contained HTML pages without scripts or external resources.
+
+This module requires the `plots` extra.
+"""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -74,7 +77,7 @@ def page(title: str, blocks: Iterable[Block | Plot], environment: Mapping[str, A
 
 
 def result_page(result: Result, plots: Sequence[Plot]) -> str:
-    """Return the report of a result: verdict, command, plots, and the tables that the command line prints."""
+    """Render a result as an HTML report with the verdict, command line, plots and tables."""
     blocks, settings, meanings = layout_of(result), "", {}
     if isinstance(result, Runs):
         runs = result.runs
@@ -118,7 +121,10 @@ def _verdict(result: Result) -> str:
 
 
 def comparison_page(comparison: Comparison, names: tuple[str, str], environment: Mapping[str, Any]) -> str:
-    """Render a comparison as HTML. `names` labels the two results, and `environment` belongs to the first."""
+    """Render a comparison as HTML.
+
+    `names` labels the two results, and `environment` describes the machine that produced the first result.
+    """
     plots = []
     for pair in comparison.pairs:
         found = {each: pair.figures[each.key] for each in (THROUGHPUT, P50, P99) if each.key in pair.figures}

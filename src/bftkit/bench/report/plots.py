@@ -24,9 +24,15 @@ from bftkit.bench.results import Interval, Observed, Result, Run, RunEvent, Runs
 WIDTH_INCHES = 7.0
 MAX_COLUMNS = 4
 MAX_LABELS = 12
-"""Maximum number of event labels in a timeline. With more events, the markers are unlabelled."""
+"""Maximum number of event labels in a timeline.
+
+With more events, the markers are unlabelled.
+"""
 LOGARITHMIC_FROM = 10
-"""An axis that need not start at 0 is logarithmic if its values differ by this factor."""
+"""The ratio of the largest to the smallest value at which an axis becomes logarithmic.
+
+Throughput axes always stay linear.
+"""
 ENGINES = ("raft", "pbft", "hotstuff")
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 """The Okabe-Ito palette, which is suitable for colour-blind readers."""
@@ -58,7 +64,10 @@ class Plot(NamedTuple):
     canvas: Canvas
 
     def render(self, kind: Literal["svg", "pdf"]) -> bytes:
-        """Render the plot as SVG or PDF. Dates are omitted so that the output is reproducible."""
+        """Render the plot as SVG or PDF.
+
+        Dates are omitted so that the output is reproducible.
+        """
         file = BytesIO()
         unwanted = ("CreationDate",) if kind == "pdf" else ("Date", "Creator", "Format", "Type")
         with matplotlib.style.context(STYLE, after_reset=True):
@@ -67,11 +76,11 @@ class Plot(NamedTuple):
 
 
 class Bar(NamedTuple):
-    """One row of `bars`."""
+    """One labelled row in a bar chart drawn by `bars`."""
 
     name: str
     values: Sequence[Interval | float | None]
-    """One value per metric."""
+    """The row's value for each metric in the chart."""
     colour: str = COLOURS[0]
 
 
@@ -170,7 +179,10 @@ def _happened(panels: Mapping[str, Sequence[Observed]], network: Topology | None
 
 
 def _panels(runs: Sequence[Run], along: Collection[str]) -> dict[str, list[Run]]:
-    """Group runs by panel title. Runs in a panel differ only in their engine and in the settings `along`."""
+    """Group benchmark runs into plot panels, keyed by panel title.
+
+    The runs in a panel differ only in their engine and in the settings named in `along`.
+    """
     panels: dict[str, list[Run]] = {}
     for title, run in zip(labels_of(runs, ("engine", *along)), runs, strict=True):
         panels.setdefault(title.replace("replicas", "members"), []).append(run)
@@ -185,7 +197,10 @@ def _looks(engines: Sequence[str]) -> dict[str, dict[str, Any]]:
 
 
 def _grid(titles: Sequence[str], figures: Sequence[Figure], x: str, *, stacked: bool) -> tuple[Canvas, Any]:
-    """Return a canvas and its axes, indexed by title and metric. Each title is a column if `stacked`, else a row."""
+    """Return a canvas and its axes, indexed by title and metric.
+
+    Each title gets a column if `stacked` is true, and a row otherwise.
+    """
     rows, columns = (len(figures), len(titles)) if stacked else (len(titles), len(figures))
     width = WIDTH_INCHES if stacked or columns > 1 else WIDTH_INCHES / 2
     canvas = Canvas(figsize=(width, 1.1 + 1.45 * rows), layout="constrained")
@@ -239,7 +254,10 @@ def _errors(intervals: Sequence[Interval]) -> list[list[float]] | None:
 
 
 def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[str]) -> Canvas:
-    """Draw one curve per engine, against group size if `along` includes it and against throughput otherwise."""
+    """Draw one curve per engine.
+
+    The horizontal axis shows the group size if `along` contains "replicas", and the throughput otherwise.
+    """
     found, looks, by_size = _panels(runs, along), _looks([run.engine for run in runs]), "replicas" in along
     label = "members (log scale)" if by_size else f"{THROUGHPUT.name} ({THROUGHPUT.unit})"
     canvas, panels = _grid([*found], figures, label, stacked=1 < len(found) <= MAX_COLUMNS)
@@ -273,7 +291,10 @@ def _curves(runs: Sequence[Run], figures: Sequence[Figure], along: Collection[st
 
 
 def _growth(axes: Axes, sizes: Sequence[int]) -> None:
-    """Draw reference lines for n and n². On log-log axes, a curve with the same growth rate is parallel to them."""
+    """Draw reference lines for linear and quadratic growth.
+
+    On log-log axes, a curve is parallel to the reference line with the same growth rate.
+    """
     for power, name in ((1, "n"), (2, "n²")):
         axes.plot(sizes, [size**power for size in sizes], color="0.65", linewidth=0.6, zorder=1)
         axes.annotate(name, (sizes[-1], sizes[-1] ** power), (5, -2), textcoords="offset points", color="0.4", size=7)
@@ -334,7 +355,10 @@ def _series(axes: Axes, key: str, line: list[Sample], repeats: list[list[Sample]
 
 
 def _mark(panel: Sequence[Axes], events: Sequence[RunEvent]) -> None:
-    """Draw a vertical line for each event. Events within one second of each other share a label."""
+    """Draw a vertical line for each event.
+
+    Events within one second of each other share a label.
+    """
     groups: list[list[RunEvent]] = []
     for event in sorted(events, key=lambda event: event.t_s):
         if not groups or event.t_s - groups[-1][0].t_s >= 1:
@@ -356,7 +380,10 @@ def _mark(panel: Sequence[Axes], events: Sequence[RunEvent]) -> None:
 
 @matplotlib.style.context(STYLE, after_reset=True)
 def bars(figures: Sequence[Figure], rows: Sequence[Bar]) -> Canvas:
-    """Draw a panel for each figure. A bar ends at the median, with the interval and a dot for each repeat."""
+    """Draw a bar chart with one panel per metric.
+
+    Each bar shows the median, the confidence interval and a dot for each repeat.
+    """
     canvas = Canvas(figsize=(WIDTH_INCHES, 0.7 + 0.25 * len(rows)), layout="constrained")
     (panels,) = canvas.subplots(1, len(figures), squeeze=False, sharey=True, sharex=figures[0] in (*MESSAGES, *BYTES))
     for column, (figure, axes) in enumerate(zip(figures, panels, strict=True)):

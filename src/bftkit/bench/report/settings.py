@@ -1,4 +1,4 @@
-"""The settings of a run. Only runs with equal settings can be compared."""
+"""Extract and describe the settings that determine whether benchmark runs are comparable."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -7,7 +7,10 @@ from bftkit.bench.load.generator import ENVELOPE_COMMANDS
 from bftkit.bench.results import Run
 
 GUARANTEES = {"tls": "TLS", "fsync": "syncs", "signature_scheme": "signatures"}
-"""Guarantees that a measurement may disable. Descriptions mention them only when they are disabled."""
+"""The display names of the guarantees that a benchmark may disable.
+
+A run's description mentions only the disabled guarantees.
+"""
 WORDS = {
     "mode": "{}",
     "application": "{}",
@@ -32,7 +35,7 @@ LOADS = ("outstanding", "callers", "rate")
 
 
 def settings_of(run: Run) -> dict[str, Any]:
-    """Return the settings of a run by name."""
+    """Return a benchmark run's settings, keyed by name."""
     return {name: getattr(run, name) for name in (*WORDS, *GUARANTEES)} | {"faults": " ".join(run.faults) or None}
 
 

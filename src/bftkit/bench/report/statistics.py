@@ -17,7 +17,10 @@ from bftkit.bench.report.figures import FIGURES
 from bftkit.bench.results import Interval, Run, Spread
 
 CONFIDENCE = 0.95
-"""Target confidence level. Fewer than 6 runs cannot reach it; `Spread.confidence` has the actual level."""
+"""The target confidence level for intervals.
+
+Reaching this level takes at least 6 repeats, so `Spread.confidence` reports the actual level.
+"""
 
 
 def meaning_of(spread: Spread) -> str:
@@ -28,7 +31,10 @@ def meaning_of(spread: Spread) -> str:
 
 
 def rank_of(repeats: int) -> int:
-    """Return the largest k for which the k-th smallest and largest values bound the median with `CONFIDENCE`, or 1."""
+    """Return the largest k for which the k-th smallest and k-th largest values bound the median with `CONFIDENCE`.
+
+    Return 1 if there are too few repeats to reach that confidence level.
+    """
     rank = 1
     while confidence_of(repeats, rank + 1) >= CONFIDENCE:
         rank += 1
@@ -51,7 +57,7 @@ def interval_of(values: Sequence[float | None]) -> Interval | None:
 
 
 def spread_of(repeats: Sequence[Run]) -> Spread:
-    """Return the interval of every figure over repeated runs."""
+    """Return the confidence interval of every metric across repeated runs."""
     return Spread(
         repeats=len(repeats),
         confidence=confidence_of(len(repeats), rank_of(len(repeats))),

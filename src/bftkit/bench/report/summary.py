@@ -27,7 +27,7 @@ def observed(events: dict[str, dict[str, Any]]) -> dict[str, Any]:
 
 
 def run_figures(plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls: bool, fsync: bool | None) -> Run:
-    """Return a run with the fields in `plan`, and the figures from the load generator's events."""
+    """Build a `Run` from the settings in `plan` and the measurements in the load generator's events."""
     measured = events["measured"]
     commands, cpu_s = measured.get("cpu_commands", measured["commands"]), measured["cpu_s"]
     return Run(
@@ -57,7 +57,10 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
         return known if len(known) == len(pairs) and known else None
 
     def of_groups(counts: list[int]) -> int:
-        """Add up the highest count of each group: slow replicas may have committed less in the same time."""
+        """Sum the highest count from each group.
+
+        The highest count is used because slow replicas may have committed less in the same time.
+        """
         return sum(dict(sorted(zip((each.get("client", 0) for each in after), counts, strict=False))).values())
 
     blocks = of_groups(growth("blocks") or [])

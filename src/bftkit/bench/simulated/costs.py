@@ -23,7 +23,10 @@ from bftkit.protocol.wire.auth import SigningKey, verify
 
 HIGHEST_US = 10_000.0
 SYNC_OPERATIONS = 8
-"""CPU cost of a log sync, in operations. Fitted by hand to real runs of the three engines."""
+"""The CPU cost of a log sync, as a multiple of `CpuCosts.operation`.
+
+The value was fitted by hand to real benchmarks of the three engines.
+"""
 MEMBERS = 4
 LOADS = ((60, 1, 128, 0.02), (20, 8_000, 32, 0.0), (15, 60, 16_384, 0.0))
 """Calibration loads, as (calls, commands per call, bytes per command, pause in seconds).
@@ -43,7 +46,7 @@ class CpuCosts(msgspec.Struct, frozen=True):
     verify: float
     """Cost of verifying a signature that is not cached."""
     operation: float
-    """Cost of one member turn, or of sending or receiving one message."""
+    """The cost of one iteration of a member's processing loop, or of sending or receiving one message."""
     command: float
     """Cost of decoding, executing and answering one `Tally` command."""
     kib: float
@@ -103,7 +106,10 @@ def measure_cpu_costs() -> CpuCosts:
 
 
 def fit_cpu_costs(sign_us: float, verify_us: float, loads: Sequence[Work]) -> CpuCosts:
-    """Fit the operation, command and KiB costs by Gauss-Seidel iteration. Amount i must dominate load i."""
+    """Fit the per-operation, per-command and per-KiB costs by Gauss-Seidel iteration.
+
+    The three `loads` must be dominated by operations, commands and bytes, in that order.
+    """
     found = [0.0] * len(loads)
     for _ in range(50):
         for index, work in enumerate(loads):

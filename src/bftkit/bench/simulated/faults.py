@@ -13,7 +13,7 @@ from bftkit.protocol.reconfig.change import Change, config_after
 from bftkit.testing.byzantine.members import make_byzantine, tolerated_byzantine
 
 EXPIRES_AFTER = 1_000_000
-"""Number of heights after which a swap request expires; no benchmark runs this long."""
+"""The lifetime of a hot swap request in blocks, chosen to outlast any benchmark."""
 POLL_US = 5_000
 """Interval for polling whether a hot swap has completed."""
 
@@ -68,7 +68,9 @@ class SimulatedFaults(FaultInjector):
             elif active:
                 make_byzantine(world.context, world.members, node.index, fault.behaviour)
                 if len(world.checkers.suspects) > (most := tolerated_byzantine(node.replica.settings)):
-                    raise ConfigurationError(f"{fault}: the group tolerates {most} Byzantine members; add --replicas")
+                    raise ConfigurationError(
+                        f"{fault}: the group tolerates {most} Byzantine members; increase --replicas"
+                    )
             else:
                 node.behaviour = None
 

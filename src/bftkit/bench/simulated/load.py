@@ -66,7 +66,10 @@ class Caller:
         return self._world.events.now_us // 1000
 
     def submit(self, stream: Stream) -> None:
-        """Submit the stream's next envelope. Commands submitted at the same virtual time are signed together."""
+        """Submit the stream's next envelope.
+
+        Commands submitted at the same virtual time are signed together.
+        """
         self._missing[stream] = len(stream.commands)
         self._queue(stream, stream.commands)
 
@@ -98,7 +101,10 @@ class Caller:
         self._world.events.after(TICK_US, self._tick)
 
     def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
-        """Handle a member's reply. Envelopes with an unknown outcome remain in flight."""
+        """Handle a member's reply.
+
+        Envelopes with an unknown outcome remain in flight.
+        """
         payload = canonical(reply)
         self._post(self.pool.on_reply(member, cast(SessionReply, decode_reply(payload)), payload, self._now_ms))
         for run in self.pool.take_finished():
@@ -127,7 +133,10 @@ class Caller:
 
 
 class SimulatedLoad:
-    """The simulated counterpart of `LoadGenerator`, in a closed or open loop. Times are in virtual seconds."""
+    """The simulated counterpart of `LoadGenerator`, in a closed or open loop.
+
+    Times are in virtual seconds.
+    """
 
     def __init__(self, world: BenchmarkWorld, plan: RunPlan) -> None:
         self._events = world.events
@@ -142,7 +151,7 @@ class SimulatedLoad:
         self.in_flight: dict[Stream, float] = {}
         """The scheduled send time of each unanswered envelope."""
         self.replies_ms: list[int] = []
-        """The time of each reply."""
+        """The virtual time of each reply, in milliseconds."""
         self.latency_us: LogLinearHistogram = LogLinearHistogram()
         self._timeline: Timeline | None = None
         self._has_ended = False
@@ -158,12 +167,15 @@ class SimulatedLoad:
             self._plan(stream)
 
     def measure(self) -> Timeline:
-        """Record replies from now on, in `latency_us` and the returned timeline, which starts at 0."""
+        """Start recording replies in `latency_us`, and return a timeline that begins now."""
         self._began_us, self._timeline = self._events.now_us, Timeline(0.0)
         return self._timeline
 
     def end(self) -> None:
-        """Stop sending and recording. In an open loop, overdue envelopes count as if they were answered now."""
+        """Stop sending and recording.
+
+        In an open loop, overdue envelopes count as if they were answered now.
+        """
         self._has_ended, self._timeline = True, None
         if self._due_times is not None:
             for due, envelopes in [*((due, 1) for due in self.in_flight.values()), *self._due_times.missed(self.now)]:

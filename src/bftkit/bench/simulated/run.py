@@ -1,4 +1,7 @@
-"""Measure one configuration in virtual time. The same plan, CPU costs and seed give the same results."""
+"""Measure one configuration in virtual time.
+
+The same plan, CPU costs and seed give the same results.
+"""
 
 from collections.abc import Callable
 from typing import Any, cast
@@ -26,7 +29,7 @@ CHECK_EVERY = 64
 
 
 class SimulatedPlan(RunPlan, frozen=True, kw_only=True):
-    """Settings of a simulated run.
+    """Settings for a simulated benchmark run.
 
     Raises:
         ConfigurationError: If the plan has several groups, a custom application or an invalid fault.
@@ -34,7 +37,10 @@ class SimulatedPlan(RunPlan, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.groups > 1 or self.load is not None:
-            raise ConfigurationError("simulated benchmarks support only a single group with the built-in application")
+            raise ConfigurationError(
+                "simulated benchmarks support only a single group with the built-in application; use `bftkit bench "
+                "run` instead"
+            )
         check_faults(self.faults, self.replicas, self.network, self.seconds)
 
 
@@ -43,11 +49,14 @@ class Machine(msgspec.Struct, frozen=True):
 
     cpu_costs: CpuCosts
     sync_ms: float = 0.1
-    """How long a sync of the log takes."""
+    """The duration of a log sync in milliseconds."""
 
 
 class SimulatedRun:
-    """One simulated benchmark run. Call `warm_up`, then `measure`."""
+    """One simulated benchmark run.
+
+    Call `warm_up`, then `measure`.
+    """
 
     def __init__(self, plan: SimulatedPlan, machine: Machine, seed: int = 0) -> None:
         self._plan, self._spec = plan, load_engine(plan.engine)
@@ -78,7 +87,9 @@ class SimulatedRun:
         self._wait(min(WARM_UP_S, 0.3 + 30 * (plan.network.longest_delay_ms / 1000 if plan.network else 0)))
 
     def measure(self) -> Run:
-        """Inject the faults, run the safety check and return the results. Call `warm_up` first.
+        """Inject the faults, run the safety check and return the results.
+
+        Call `warm_up` first.
 
         Raises:
             Violation: If a safety invariant is violated.
@@ -134,7 +145,10 @@ class SimulatedRun:
         self._wait(TIMEOUT_S, is_settled)
         furthest = max(nodes, key=lambda node: node.executor.height)
         if faults.open_swaps:
-            raise NotReady(f"the hot swap did not complete within {TIMEOUT_S:g} virtual seconds")
+            raise NotReady(
+                f"the hot swap did not complete within {TIMEOUT_S:g} virtual seconds; try a lighter load or fewer "
+                f"faults"
+            )
         counts, lost, duplicated = cast(Tally, furthest.machine.machine).counts, 0, 0
         for stream in load.streams:
             for surplus in (counts.get(key, 0) - stream.executed for key in stream.keys):

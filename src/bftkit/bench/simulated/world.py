@@ -36,7 +36,10 @@ MIN_DELAY_US = 50
 
 
 class BenchmarkNode(SimulatedNode):
-    """A member with a single CPU. Events that arrive while it is busy are handled together in its next pass."""
+    """A simulated member with a single CPU.
+
+    Events that arrive while the CPU is busy are queued and then handled together.
+    """
 
     memory_bytes = MEMORY_BYTES
     reply_threshold = REPLY_THRESHOLD
@@ -48,11 +51,14 @@ class BenchmarkNode(SimulatedNode):
         self.worked_us: float = 0.0
         self.syncs: int = 0
         self.slow_us: int = 0
-        """Additional delay of every outgoing message."""
+        """The extra delay added to every outgoing message."""
         self._free_at_us = 0.0
 
     def start(self) -> None:
-        """Start the member from its on-disk state. Recovery takes no virtual time."""
+        """Start the member from its on-disk state.
+
+        Recovery takes no virtual time.
+        """
         self._inbox = deque[tuple[Callable[..., None], tuple[Any, ...]]]()
         self._counted_us = 0.0
         self.is_frozen: bool = False
@@ -62,7 +68,10 @@ class BenchmarkNode(SimulatedNode):
         super().start()
 
     def charge(self, us: float = 0.0) -> int:
-        """Charge `us` plus the member's newly counted work, and return the microseconds until its CPU is idle."""
+        """Charge the member's CPU for `us` microseconds plus any work counted since the last call.
+
+        Return the number of microseconds until the CPU is idle.
+        """
         cpu_costs, counters, now_us = self.cpu_costs, self.member.counters, self.context.events.now_us
         counted_us = counters.turns * cpu_costs.operation + counters.signatures * cpu_costs.sign
         counted_us += self.processor.misses * cpu_costs.verify
@@ -76,7 +85,7 @@ class BenchmarkNode(SimulatedNode):
         return self.charge(self.cpu_costs.operation + self.cpu_costs.kib * size / 1024)
 
     def run_when_resumed(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Queue an event for the next pass."""
+        """Queue an event to be handled once the member's CPU is free."""
         if self.alive:
             self._inbox.append((function, arguments))
             if not self._is_pass_planned:
@@ -123,7 +132,10 @@ class BenchmarkNode(SimulatedNode):
 
 
 class Wires:
-    """The links between all machines. Each link transmits one message at a time."""
+    """The network links between all simulated machines.
+
+    Each link transmits one message at a time.
+    """
 
     def __init__(self, network: Topology | None, nodes: list[BenchmarkNode]) -> None:
         ends = (None, *range(len(nodes)))
@@ -133,7 +145,10 @@ class Wires:
         self._events = nodes[0].context.events
 
     def delay_us(self, sender: int | None, receiver: int | None, size: int) -> int:
-        """Charge the sender and the link for a message, and return the time until it arrives; None is a client."""
+        """Account for a message's CPU and transmission time, and return the delay until the message arrives.
+
+        A `sender` or `receiver` of None denotes a client.
+        """
         ends, now_us = (sender, receiver), self._events.now_us
         link, ready_us = self._links[ends], now_us
         if sender is not None:
@@ -163,7 +178,10 @@ class _WiredClientLinks(ClientLinks):
 
 
 class _LeanCheckers(Checkers):
-    """Checkers that store no per-command data. There are millions of commands, and `Tally` already counts them."""
+    """Safety checkers that store no per-command data.
+
+    Such data is omitted because a benchmark executes millions of commands, which `Tally` already counts.
+    """
 
     _height = 0
 
@@ -174,7 +192,10 @@ class _LeanCheckers(Checkers):
 
 
 class BenchmarkWorld(World):
-    """A simulated world whose members run `Tally`. The benchmark adds its own clients and faults."""
+    """A simulated world whose members run `Tally`.
+
+    The benchmark adds its own clients and faults.
+    """
 
     max_members = 100
     node_type: type[SimulatedNode] = BenchmarkNode
@@ -193,7 +214,7 @@ class BenchmarkWorld(World):
         super().__init__(seed, profile, engine=spec.name, replicas=replicas, options=options, workload=workload)
         self.machines: list[BenchmarkNode] = cast(list[BenchmarkNode], self.nodes)
         self.messages: list[int] = [0, 0, 0]
-        """Message counts between members, in the order of the `Traffic` fields. `bytes` uses the same order."""
+        """The number of messages sent between members for each purpose, in the order of the `Traffic` fields."""
         self.bytes: list[int] = [0, 0, 0]
         wires = Wires(network, self.machines)
         cast(_WiredNetwork, self.network).wires = cast(_WiredClientLinks, self.links).wires = wires
@@ -211,7 +232,7 @@ class BenchmarkWorld(World):
         return _LeanCheckers(None, invariants, self.settings, self.signatures.verify, changes)
 
     def send(self, sender: int, receiver: int, message: Any) -> None:
-        """Count a frame, and send it."""
+        """Send a frame and add it to the traffic counters."""
         purpose = purpose_of(message)
         self.messages[purpose] += 1
         self.bytes[purpose] += len(message)

@@ -1,4 +1,7 @@
-"""The `bftkit bench` commands, which parse options and call `bftkit.bench`. Start with `run.py`."""
+"""The `bftkit bench` commands, which parse options and call `bftkit.bench`.
+
+Start with `run.py`.
+"""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -23,4 +26,4 @@ class Bench(LazyGroup):
 
 @click.group(cls=Bench)
 def bench() -> None:
-    """Measure clusters."""
+    """Benchmark real and simulated clusters."""

@@ -16,7 +16,10 @@ EXPERIMENT_OPTIONS = ("--network", "--regions", "--link-ms", "--link-mbit", "--f
 
 
 def experiment_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Add the options to a command, which gets `network: Topology | None` and `faults: tuple[TimedFault, ...]`."""
+    """Add the network and fault options to a command.
+
+    The command receives a `Topology` or None as `network`, and a tuple of `TimedFault` objects as `faults`.
+    """
 
     @click.option("--network", metavar="FILE", help="A TOML file of regions and links, or the built-in `five-regions`.")
     @click.option(

@@ -10,9 +10,9 @@ from bftkit.cli.options import Decorator, Number, whole_numbers
 
 MAX_REPLICAS = 100
 MAX_OUTSTANDING = 1_000_000
-"""Limit for `--outstanding`. The load generator keeps every in-flight command in memory."""
+"""The upper limit for `--outstanding`, needed because the load generator keeps every in-flight command in memory."""
 MAX_CALLERS = 1_000
-"""Limit for `--callers`. All callers run in one process, and each connects to every member."""
+"""The upper limit for `--callers`, needed because all callers share one process and each connects to every member."""
 
 
 def positive_numbers(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:

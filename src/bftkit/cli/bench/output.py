@@ -46,11 +46,14 @@ class Output:
     csv: Path | None
 
     def show(self, result: "Result", text: str | None = None) -> int:
-        """Like `write`, but first record the current command line in the result if it has none."""
+        """Output a result like `write`, filling in the current command line if the result lacks a command."""
         return self.write(msgspec.structs.replace(result, command=result.command or repeating_command()), text)
 
     def write(self, result: "Result", text: str | None = None) -> int:
-        """Print a result, or `text` in place of its tables; then write the files, and return the exit code."""
+        """Print a result, write the requested files, and return the exit code.
+
+        If `text` is given, it is printed instead of the result's tables.
+        """
         from bftkit.bench.report.layout import csv_of, layout_of
         from bftkit.bench.results import Runs
 

@@ -48,7 +48,7 @@ _OPTIONS = (
 
 
 def own_load_options(function: F) -> F:
-    """Add the options for a `LoadChoice`."""
+    """Add the command-line options that make up a `LoadChoice`."""
     return add_options(function, _OPTIONS)
 
 
@@ -69,7 +69,7 @@ class LoadChoice:
         return bool(self.lines) or self.file is not None
 
     def for_new_cluster(self) -> "list[UserLoad]":
-        """Return the workloads for a new cluster. An empty list selects the built-in workload."""
+        """Return the workloads for a new cluster, or an empty list to select the built-in workload."""
         from msgspec.structs import replace
 
         from bftkit.core.epoch import Limits
@@ -100,7 +100,10 @@ class LoadChoice:
         return [(puts if takes_puts(machine) else fillers)(name, self.keys, each) for each in self.payloads]
 
     def for_running_cluster(self, directory: Path, running: str) -> "list[UserLoad]":
-        """Return the workloads for a cluster that runs the application `running`, without generating commands."""
+        """Return the workloads for an existing cluster whose application is named `running`.
+
+        Random commands are never generated, because they could damage the cluster's data.
+        """
         from bftkit.app.execution.state_machine import application_name
         from bftkit.bench.own_load import puts, takes_puts
         from bftkit.client.config import cluster_of

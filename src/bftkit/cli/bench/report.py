@@ -1,4 +1,4 @@
-"""`bftkit bench report`: tables and plots of a saved result."""
+"""`bftkit bench report`: produce tables and plots from a saved result."""
 
 from pathlib import Path
 

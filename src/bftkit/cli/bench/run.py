@@ -1,4 +1,4 @@
-"""`bftkit bench run`: throughput, latency and cost of new clusters on this machine, or of a running one."""
+"""`bftkit bench run`: measure the throughput, latency and cost of new local clusters or a running cluster."""
 
 import itertools
 from collections.abc import Iterator, Sequence
@@ -210,7 +210,7 @@ def _announcement(load: "UserLoad", choice: LoadChoice, cluster: ClusterLocation
 
 
 def _undo(cluster: "RunningCluster", load: "UserLoad") -> bool:
-    """Delete the keys of the benchmark; return whether that succeeded."""
+    """Delete the keys that the benchmark wrote, and return whether the cleanup succeeded."""
     try:
         cluster.undo(load)
     except ClientError as error:
@@ -222,7 +222,10 @@ def _undo(cluster: "RunningCluster", load: "UserLoad") -> bool:
 def _measure(
     measurement: "Measurement", plans: "Sequence[RunPlan]", machine: dict[str, Any], cluster: "DaskExecutor | None"
 ) -> "Iterator[Run]":
-    """Yield the figures of each plan, and print the progress. Dask workers report only the end of a run."""
+    """Yield the result for each plan while printing progress.
+
+    On Dask workers, progress is reported only at the end of each run.
+    """
     on_workers = None
     if cluster is not None:
         from bftkit.bench.sweep import measure_on_worker

@@ -1,4 +1,4 @@
-"""`bftkit bench saturation`: the highest rate at which latency stays within a limit."""
+"""`bftkit bench saturation`: find the highest rate at which latency stays within a limit."""
 
 import tempfile
 from pathlib import Path

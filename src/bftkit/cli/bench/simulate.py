@@ -1,4 +1,4 @@
-"""`bftkit bench simulate`: throughput, latency and cost of groups with a machine for each member, in virtual time."""
+"""`bftkit bench simulate`: benchmark groups in virtual time, with one simulated machine per member."""
 
 import itertools
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`bftkit bench swap`: how long clients wait when a cluster under load swaps its engine."""
+"""`bftkit bench swap`: measure how long clients wait when a cluster under load swaps its engine."""
 
 import tempfile
 from pathlib import Path

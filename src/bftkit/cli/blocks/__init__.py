@@ -26,9 +26,9 @@ HASH_DIGITS = 12
 @timeout_option
 @json_option
 def blocks(*, after: int | None, follow: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
-    """Print the verified blocks, up to the newest one. The client must be a reader.
+    """Print the cluster's blocks after verifying them.
 
-    Each group of a sharded cluster has its own blocks: select one with --group.
+    The client needs a reader certificate. Each group of a sharded cluster has its own blocks: select one with --group.
     """
     if as_json and follow:
         raise click.UsageError("--json cannot be combined with --follow, which never finishes")
@@ -61,7 +61,10 @@ async def _read(
             with anyio.fail_after(None if last is None else timeout):
                 block = await anext(stream)
         except TimeoutError:
-            raise NotReady(f"timed out waiting for enough members to send the block at height {height + 1}") from None
+            raise NotReady(
+                f"timed out waiting for enough members to send the block at height {height + 1}: increase --timeout, "
+                f"or run `bftkit cluster explain`"
+            ) from None
         except HistoryTrimmed as error:
             if after is not None:
                 raise

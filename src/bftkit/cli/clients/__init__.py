@@ -119,7 +119,7 @@ def _line(each: "IssuedCertificate") -> str:
 
 
 class _Revoking(EpochChange):
-    """The revocation of a client's certificates."""
+    """A reconfiguration that revokes a client's certificates."""
 
     keep_going = True
 

@@ -1,4 +1,7 @@
-"""`bftkit cluster`: create, inspect and reconfigure a cluster. The table below locates each subcommand."""
+"""`bftkit cluster`: create, inspect and reconfigure a cluster.
+
+Start with `ClusterCommands.verbs`, which maps each subcommand to its module.
+"""
 
 from collections.abc import Mapping
 from typing import ClassVar

@@ -35,17 +35,24 @@ class ClusterLocation:
     found: Path | None
     """The cluster or client directory, or None if only an address is known."""
     address: str = ""
-    """The "host:port" of a member to use for discovery. If empty, addresses are read from the directory."""
+    """The "host:port" of a member to use for discovery.
+
+    If empty, addresses are read from the directory.
+    """
     group: int | None = None
     """The selected group of a sharded cluster, or None for all groups."""
     observer: str = ""
     """The observer to connect to instead of the members, if any."""
     procedure: "Procedure | None" = None
-    """The typed method that the command calls; `for_call` sets it."""
+    """The typed application method being called, as set by `for_call`."""
 
     @property
     def directory(self) -> Path:
-        """The cluster or client directory. Raises ConfigurationError if none was found."""
+        """The cluster or client directory.
+
+        Raises:
+            ConfigurationError: Only an address was given, and no client directory was found.
+        """
         if self.found is None:
             raise ConfigurationError(
                 f"to connect to {self.address}, a client needs its keys and the cluster's genesis, but there is "
@@ -62,13 +69,16 @@ class ClusterLocation:
         return [replace(self, group=group) for group in groups] or [self]
 
     def client(self, **options: Any) -> "Client":
-        """Return a client, as `Client.open` does."""
+        """Return a client for this location, passing `options` to `Client.open`."""
         from bftkit.client.client import Client
 
         return Client.open(self.directory, address=self.address, group=self.group, observer=self.observer, **options)
 
     def for_call(self, application: "StateMachine", call: bytes) -> "ClusterLocation":
-        """Return the location of the group that owns a call's key. An explicit `--group` takes precedence."""
+        """Return the location of the group that owns a call's key.
+
+        An explicit `--group` takes precedence.
+        """
         from bftkit.app.typed.machine import group_of_call, typed_machine_in
 
         groups = self.each_group()
@@ -77,7 +87,11 @@ class ClusterLocation:
         return replace(location, procedure=None if typed is None else typed.interface.procedure_in(call))
 
     async def require_schema(self, client: "Client", call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
-        """Raise Rejected if the call passed to `for_call` has a different meaning in the group's schema."""
+        """Check that a typed call has the same meaning in the group's schema as in the local application.
+
+        Raises:
+            Rejected: The two schemas disagree about the method that `for_call` selected.
+        """
         from bftkit.client.internals import ClientInternals
 
         if self.procedure is not None:
@@ -85,7 +99,11 @@ class ClusterLocation:
 
     @asynccontextmanager
     async def group_client(self, **options: Any) -> "AsyncIterator[Client]":
-        """Open a client for a single group. Raise ConfigurationError if several groups are selected."""
+        """Open a client for a single group.
+
+        Raises:
+            ConfigurationError: Several groups are selected.
+        """
         if (count := len(self.each_group())) > 1:
             raise ConfigurationError(f"this cluster has {count} groups and the request has no shard key: add --group")
         if self.group is None or not self.address or self.observer:
@@ -96,17 +114,21 @@ class ClusterLocation:
                 yield client.group(self.group)
 
     def in_json(self) -> dict[str, int]:
-        """Return the `group` field for JSON output, or nothing if no group is selected."""
+        """Return the `group` field for JSON output, or an empty dictionary if no group is selected."""
         return {} if self.group is None else {"group": self.group}
 
     def operator(self, timeout: float = 10.0) -> "AbstractAsyncContextManager[Operator]":
-        """Return an operator, as `Operator.open` does."""
+        """Return a context manager that connects an `Operator` to this location."""
         from bftkit.admin.operator import Operator
 
         return Operator.open(self.directory, address=self.address, timeout=timeout, group=self.group)
 
     async def chains(self) -> "list[ChainFile]":
-        """Fetch the verified epoch chain of each selected group. Raise NotReady if a group does not respond."""
+        """Fetch the verified epoch chain of each selected group.
+
+        Raises:
+            NotReady: A group does not respond.
+        """
         from bftkit.admin.each_group import all_results, groups_in, through_machine
         from bftkit.host.config.chain_file import ChainFile
 
@@ -120,7 +142,11 @@ class ClusterLocation:
         return list(all_results(await through_machine(self.address, groups, fetch)).values())
 
     def application(self) -> "StateMachine":
-        """Instantiate the cluster's application. Raise ConfigurationError if it cannot be loaded."""
+        """Instantiate the cluster's application.
+
+        Raises:
+            ConfigurationError: The application cannot be loaded.
+        """
         from bftkit.client.config import cluster_of
         from bftkit.node.load_application import load_application
 
@@ -128,7 +154,7 @@ class ClusterLocation:
 
     @contextmanager
     def with_explain_hint(self) -> Iterator[None]:
-        """Add a note that suggests `bftkit cluster explain` to connection errors and timeouts."""
+        """Annotate connection errors and timeouts with a suggestion to run `bftkit cluster explain`."""
         try:
             yield
         except (NotReady, OutcomeUnknown, HandshakeRefused) as error:
@@ -146,7 +172,10 @@ class ClusterLocation:
 
 
 def cluster_option(function: F) -> F:
-    """Add `--cluster` and `--client`; the function gets a `ClusterLocation` as `cluster`."""
+    """Add the `--cluster`, `--client` and `--group` options to a command.
+
+    The command receives a `ClusterLocation` as its `cluster` argument.
+    """
     return _options(
         help="Cluster or client directory, or HOST:PORT of any member.",
         envvar=CLUSTER_VARIABLE,
@@ -156,7 +185,7 @@ def cluster_option(function: F) -> F:
 
 
 def cluster_or_observer(function: F) -> F:
-    """Add the options of `cluster_option`, and `--observer`, which `ClusterLocation.client` then uses."""
+    """Add `--observer` to a command, together with the options from `cluster_option`."""
 
     @wraps(function)
     def verb(*arguments: Any, cluster: ClusterLocation, observer: str, **options: Any) -> Any:
@@ -226,7 +255,11 @@ def _find(context: click.Context, value: str | None) -> ClusterLocation | None:
 
 
 def _is_address(value: str) -> bool:
-    """Return True for an address and False for a directory. Raise BadParameter if the value is neither."""
+    """Return True for an address and False for a directory.
+
+    Raises:
+        BadParameter: The value is neither a directory nor a valid address.
+    """
     if ":" not in value or os.path.exists(value) or ("/" in value and "://" not in value):  # noqa: PTH110 - never raises
         return False
     from bftkit.host.config.schema import address_rule

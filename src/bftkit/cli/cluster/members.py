@@ -31,13 +31,16 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def public_key_of(_: click.Context, __: click.Parameter, value: str) -> bytes:
-    """Parse 64 hexadecimal digits."""
+    """Parse a public key given as 64 hexadecimal digits."""
     try:
         key = bytes.fromhex(value)
     except ValueError:
         key = b""
     if value and len(key) != 32:
-        raise click.BadParameter("a public key must have 64 hexadecimal digits")
+        raise click.BadParameter(
+            f"a public key must have 64 hexadecimal digits, as printed by `bftkit keys new` (got {len(value)} "
+            f"characters)"
+        )
     return key
 
 
@@ -126,7 +129,10 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
 def replace(
     old: str, new: str, peer_address: str, client_address: str, public_key: bytes, failure_domain: str
 ) -> EpochChange:
-    """Replace the member OLD with NEW once NEW has caught up. OLD may have lost its disk."""
+    """Replace the member OLD with NEW once NEW has caught up.
+
+    This works even if OLD has lost its disk.
+    """
     return _Joining(new, old, peer_address, client_address, public_key, failure_domain)
 
 
@@ -134,7 +140,10 @@ def replace(
 @click.argument("name")
 @reconfiguration_command
 def remove(name: str) -> EpochChange:
-    """Remove the member NAME, which stops its node. In a sharded cluster, its groups move to other machines."""
+    """Remove the member NAME, which stops its node.
+
+    In a sharded cluster, the groups hosted by NAME move to other machines.
+    """
     return _Leaving(name)
 
 
@@ -143,7 +152,10 @@ def remove(name: str) -> EpochChange:
 @click.argument("weight", type=Integer(0))
 @reconfiguration_command
 def weigh(name: str, weight: int) -> EpochChange:
-    """Make the member NAME lead WEIGHT times as often as a member of weight 1. Quorums ignore weights."""
+    """Make the member NAME lead WEIGHT times as often as a member with weight 1.
+
+    Weights do not affect quorums.
+    """
     from bftkit.admin.member_changes import with_weight
 
     change = EpochChange(f"weight {weight} of {name}", lambda config: with_weight(config, name, weight))
@@ -181,7 +193,7 @@ def _remote_host(address: str | None) -> str:
 
 
 class _Joining(EpochChange):
-    """Adds a learner, and promotes it to a member once it has the state."""
+    """A reconfiguration that adds a learner, which becomes a voting member after catching up."""
 
     def __init__(
         self, name: str, old: str, address: str, client_address: str, public_key: bytes, domain: str = ""
@@ -193,7 +205,7 @@ class _Joining(EpochChange):
         port = address.rpartition(":")[2]
         client_port = 1 + (int(port) if port.isdecimal() else DEFAULT_BASE_PORT)
         self.place = address, with_port(client_address, client_port), public_key
-        """Peer address, client address and public key. Each is empty if not given."""
+        """The new member's peer address, client address and public key, each empty if not given."""
 
     def run(self, options: ChangeOptions) -> int:
         from bftkit.admin.groups.moves import NewMachine
@@ -286,7 +298,7 @@ class _Joining(EpochChange):
 
 
 class _Leaving(EpochChange):
-    """Removes a member, and retires its directory if that is on this machine."""
+    """A reconfiguration that removes a member and retires the member's local directory, if any."""
 
     def __init__(self, name: str) -> None:
         super().__init__(f"without {name}", self._without)
@@ -296,7 +308,7 @@ class _Leaving(EpochChange):
         if not self.directory.genesis.groups:
             return super().run(options)
         if not self.name:
-            raise click.UsageError("NAME is empty")
+            raise click.UsageError("NAME is empty: specify the machine to remove")
         return move_groups(options, remove=self.name)
 
     def _without(self, config: "EpochConfig") -> "EpochConfig":

@@ -1,4 +1,4 @@
-"""`bftkit cluster rebalance`, and what `cluster add`, `remove` and `replace` do in a sharded cluster."""
+"""Move groups in a sharded cluster for `bftkit cluster rebalance`, `add`, `remove` and `replace`."""
 
 from collections import Counter
 from functools import partial
@@ -33,7 +33,7 @@ class _Rebalancing(EpochChange):
 
 
 def move_groups(options: ChangeOptions, **wish: Any) -> int:
-    """Call `ShardedOperator.move` with these arguments, and print the outcome."""
+    """Call `ShardedOperator.move` with the keyword arguments in `wish`, and print the outcome."""
     import msgspec
 
     from bftkit.admin.groups.moves import move_text

@@ -1,4 +1,4 @@
-"""`bftkit cluster new` and `kubernetes`: write the files of a cluster for several machines, or for pods."""
+"""`bftkit cluster new` and `kubernetes`: write the files for deploying a cluster on machines or in pods."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -26,7 +26,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def new_cluster_options(function: F) -> F:
-    """Add the options that `cluster new` and `testnet new` share; they are named like the fields of `NewCluster`."""
+    """Add the options shared by `cluster new` and `testnet new`.
+
+    The parameter names match the fields of `NewCluster`.
+    """
     options = (
         click.argument("directory", type=click.Path(path_type=Path)),
         click.option("--engine", default="pbft", show_default=True, help="The consensus engine; see `engine list`."),
@@ -84,7 +87,7 @@ def new_cluster_options(function: F) -> F:
 
 
 def print_cluster(directory: Path, genesis: "GenesisConfig", following: str, *, as_json: bool) -> None:
-    """Print the members of a new cluster, and the next step."""
+    """Print the members of a new cluster and the suggested next step."""
     cluster, members = genesis.cluster, genesis.members
     replicas = [
         {"id": member.name, "peer_address": member.peer_address, "client_address": member.client_address}
@@ -121,7 +124,10 @@ def new(
     as_json: bool,
     **settings: Any,
 ) -> None:
-    """Create a cluster in DIRECTORY: a directory per machine, operator files, and deployment instructions."""
+    """Create a cluster in DIRECTORY.
+
+    This writes a directory for each machine, the operator's files, and deployment instructions.
+    """
     from bftkit.admin.deploy import PAGE_FILE
     from bftkit.admin.testnet import NewCluster, parse_members, write_testnet
     from bftkit.core.membership import name_problem

@@ -1,4 +1,4 @@
-"""`bftkit cluster raise-limits`: raise limits of a running cluster."""
+"""`bftkit cluster raise-limits`: raise the limits of a running cluster."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""`bftkit cluster status` and `explain`: the state of every replica, and why no command commits."""
+"""`bftkit cluster status` and `explain`: show each replica's state and diagnose why commands are not committing."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -23,12 +23,15 @@ from bftkit.protocol.wire.sanitize import printable
 SHOWN = ("id", "engine", "epoch", "view", "leader", "height", "applied", "state_root")
 """The columns of the status table."""
 COLUMNS = (*SHOWN, "waiting_for", "change", "application_version", "versions", "address", "client_address")
-"""The JSON keys of every replica; `change` is the phase of a pending reconfiguration."""
+"""The keys that every replica has in JSON output.
+
+The `change` key holds the phase of a pending reconfiguration.
+"""
 ROOT_DIGITS = 12
-"""Digits of a state root in the table."""
+"""The number of state root digits shown in the status table."""
 
 _Answers = tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]
-"""The statuses of a group's replicas, and their explanations by name."""
+"""The statuses of a group's replicas, paired with each replica's explanation lines by replica name."""
 
 
 @click.command("status")
@@ -75,7 +78,10 @@ def _report(
 
 
 def _generation_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
-    """Describe the generation of a restored cluster. Uses the median, which no single member controls."""
+    """Describe the generation of a restored cluster.
+
+    The median of the reported generations is used, so that no single member controls the result.
+    """
     generation = median_low([replica.generation for replica in replicas if isinstance(replica, NodeStatus)] or [0])
     return [f"Generation {generation}: the cluster was restored from a backup."] if generation else []
 
@@ -101,7 +107,10 @@ def _stages_table(replicas: Sequence[dict[str, Any]]) -> str:
 
 
 def replica_documents(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[str, Any]]:
-    """Convert replica statuses to JSON. Every entry has all keys in `COLUMNS`, so scripts can rely on them."""
+    """Convert replica statuses to JSON.
+
+    Every entry has all keys in `COLUMNS`, so scripts can rely on them.
+    """
     # Take the address of an unresponsive replica from its peers.
     known = [replica.peer_addresses for replica in replicas if isinstance(replica, NodeStatus)]
     addresses = {name: address for each in known for name, address in each.items()}
@@ -112,7 +121,7 @@ def replica_documents(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[
 
 
 def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
-    """Return a row for each replica that answers, and below it a line for each problem and each pending step."""
+    """Return the lines of the replica status table, followed by notes on errors and pending work."""
     rows, notes = [], []
     for replica in replicas:
         if "error" in replica:
@@ -193,7 +202,10 @@ def _rows_table(rows: Sequence[GroupRow], *columns: str) -> str:
 async def _ask_groups(
     cluster: ClusterLocation, ask: Callable[[ClusterLocation, float], Awaitable[_Answers]], timeout: float
 ) -> tuple[list[GroupRow], list[_Answers]]:
-    """Query all groups concurrently. For an unreachable group, report its last known members as silent."""
+    """Query all groups concurrently.
+
+    For an unreachable group, report its last known members as silent.
+    """
     results = await through_machine(
         cluster.address,
         groups_in(cluster.directory),

@@ -1,4 +1,7 @@
-"""`bftkit engine`: list, create, test and swap engines. The table below locates each subcommand."""
+"""`bftkit engine`: list, create, test and swap engines.
+
+Start with `Engine.verbs`, which maps each subcommand to its module.
+"""
 
 from collections.abc import Mapping
 from typing import ClassVar

@@ -1,4 +1,4 @@
-"""`bftkit engine test`: the conformance tests of the engine contract."""
+"""`bftkit engine test`: test whether an engine conforms to the engine contract."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +15,7 @@ MAX_NUMBERS = 100_000
 
 
 def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[int] | None:
-    """Parse `4`, `4,7` or `1:9`, which excludes the 9."""
+    """Parse a single number (`4`), a list (`4,7`) or a half-open range (`1:9`)."""
     if value is None:
         return None
     try:
@@ -24,9 +24,11 @@ def _numbers(_: click.Context, __: click.Parameter, value: str | None) -> list[i
     except ValueError:
         raise click.BadParameter(f"expected comma-separated integers or A:B, got {value!r}") from None
     if not numbers:
-        raise click.BadParameter(f"the range {value} is empty")
+        raise click.BadParameter(f"the range {value} is empty: in A:B, A must be less than B")
     if numbers[MAX_NUMBERS:] or not all(0 <= number <= LARGEST_INTEGER for number in numbers):
-        raise click.BadParameter(f"expected at most {MAX_NUMBERS:,} numbers, from 0 to {LARGEST_INTEGER}")
+        raise click.BadParameter(
+            f"expected at most {MAX_NUMBERS:,} numbers, from 0 to {LARGEST_INTEGER}, got {value!r}"
+        )
     return list(numbers)
 
 

@@ -1,4 +1,4 @@
-"""`bftkit engine history`: the epochs of a cluster, verified by its members' signatures."""
+"""`bftkit engine history`: list a cluster's epochs and verify their signatures."""
 
 from functools import partial
 from pathlib import Path

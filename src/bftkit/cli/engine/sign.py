@@ -1,4 +1,4 @@
-"""`bftkit engine sign`, `submit` and `cancel`: change requests that several operators sign, and their cancellation."""
+"""`bftkit engine sign`, `submit` and `cancel`: handle change requests that need several operators' signatures."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -47,7 +47,7 @@ CANCEL_INTERRUPTED = "the cancellation may still take effect"
 @cluster_option
 @json_option
 def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: ClusterLocation, as_json: bool) -> int:
-    """Show what the request in FILE would change, and add an operator's signature to it.
+    """Show what the request in FILE would change, and sign the request as an operator.
 
     This works offline. The summary is decoded from the exact bytes that you sign.
     """
@@ -63,19 +63,24 @@ def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: 
 
 
 def _request_of_group(file: Path, cluster: ClusterLocation) -> "RequestFile":
-    """Read a request; raise UsageError if `--group` names another group."""
+    """Read a change request file for the selected group.
+
+    Raises:
+        UsageError: The request is for a different group than `--group` selects.
+    """
     from bftkit.admin.request_file import read_request
 
     request = read_request(file)
     if cluster.group not in (None, group := request.genesis.config.group):
-        raise click.UsageError(f"{file} is for group {group}, not for group {cluster.group}")
+        raise click.UsageError(f"{file} is for group {group}, not for group {cluster.group}: omit or correct --group")
     return request
 
 
 def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Genesis") -> "Sequence[PrivateKey]":
-    """Return the operators' keys in these files, or else in the cluster directory.
+    """Load the operator keys from `files`, or from the cluster directory if `files` is empty.
 
-    Raises ConfigurationError if there is none.
+    Raises:
+        ConfigurationError: No operator key was found.
     """
     from bftkit.admin.request_file import keys_of_operators, read_operator_keys
     from bftkit.admin.testnet import OPERATOR_DIR
@@ -107,7 +112,10 @@ def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLo
     for request in map(read_request, files):
         copies.setdefault(request.genesis.config.group, []).append(request)
     if cluster.group is not None and list(copies) != [cluster.group]:
-        raise click.UsageError(f"not all of the requests are for group {cluster.group}")
+        raise click.UsageError(
+            f"not all of the requests are for group {cluster.group} (found groups {sorted(copies)}): omit --group or "
+            f"the other groups' files"
+        )
     requests, reports = {group: merged(copies[group]) for group in sorted(copies)}, []
     for group, request in requests.items():
         if request.cancels:

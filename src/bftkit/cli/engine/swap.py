@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[str, Any]:
-    """Parse a height, `+N`, or a time with its zone; return it as a field of `ChangeConditions`."""
+    """Parse the `--at` option into keyword arguments for `ChangeConditions`.
+
+    The value is a height, an offset `+N`, or a time with a time zone.
+    """
     if value is None:
         return {}
     number = value.removeprefix("+")
@@ -72,7 +75,7 @@ def swap_engine(
 
 
 class _Swap(EpochChange):
-    """Swaps the engine or its options. The report includes the previous engine."""
+    """A reconfiguration that swaps the engine or changes the engine's options."""
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         import msgspec

@@ -1,4 +1,4 @@
-"""`bftkit gateway`: serve a cluster over HTTP, and manage the tokens of its users."""
+"""`bftkit gateway`: serve a cluster over HTTP, and manage access tokens."""
 
 import signal
 from pathlib import Path
@@ -123,7 +123,10 @@ async def _serve(
 
 @gateway.group(cls=CommandGroup)
 def token() -> None:
-    """Add, list and withdraw tokens. Changes apply to a running gateway immediately."""
+    """Add, list and withdraw tokens.
+
+    Changes apply to a running gateway immediately.
+    """
 
 
 @token.command()
@@ -141,7 +144,10 @@ def token() -> None:
 @_tokens_option
 @json_option
 def add(*, name: str, rights: tuple[str, ...], cluster: ClusterLocation, file: Path | None, as_json: bool) -> None:
-    """Create a token with its own signing key, and print it. The token cannot be shown again."""
+    """Create and print an access token that has its own signing key.
+
+    The token cannot be shown again.
+    """
     from bftkit.web import Right
 
     refuse_options(("--group",), _ALL_GROUPS)
@@ -155,7 +161,7 @@ def add(*, name: str, rights: tuple[str, ...], cluster: ClusterLocation, file: P
 @_tokens_option
 @json_option
 def list_all(*, cluster: ClusterLocation, file: Path | None, as_json: bool) -> None:
-    """List the tokens, each with its rights and the key that `caller()` returns for it."""
+    """List the access tokens with their rights and `caller()` keys."""
     refuse_options(("--group",), _ALL_GROUPS)
     known = list(_documents(_tokens(cluster, file)).values())
     rows = [(each["name"], " ".join(each["rights"]), each["caller"]) for each in known]

@@ -1,4 +1,4 @@
-"""`bftkit observer`: nodes that follow, verify and serve, and never vote."""
+"""`bftkit observer`: create non-voting nodes that follow a cluster and serve clients."""
 
 from pathlib import Path
 from typing import Any
@@ -33,9 +33,10 @@ def observer() -> None:
 @authority_option
 @json_option
 def new(*, directory: Path, cluster: ClusterLocation, as_json: bool, **options: Any) -> None:
-    """Create an observer in DIR, named after the directory. Start it with `bftkit node run DIR`.
+    """Create an observer in DIR, named after the directory.
 
-    Its certificate grants read access to all data. The cluster is not changed and does not need to be running.
+    Start the observer with `bftkit node run DIR`. Its certificate grants read access to all data. The cluster is not
+    changed and does not need to be running.
     """
     from bftkit.admin.observers import new_observer
 

@@ -1,4 +1,4 @@
-"""`bftkit signer`: keep a member's key outside its node."""
+"""`bftkit signer`: keep a member's key in a separate signer process."""
 
 import logging
 import sys
@@ -15,7 +15,7 @@ _NEW = click.Path(path_type=Path, file_okay=False)
 
 @click.group(cls=CommandGroup)
 def signer() -> None:
-    """Keep a member's key outside its node."""
+    """Keep a member's key in a separate signer process."""
 
 
 @signer.command()
@@ -66,7 +66,10 @@ def run(directory: Path, log_format: str, forget_checkpoints: bool) -> None:
 )
 @json_option
 def certs(directory: Path, out: Path, as_json: bool) -> None:
-    """Issue new certificates for the signer in DIR and its node. After a restart, the signer rejects the old ones."""
+    """Issue new certificates for the signer in DIR and its node.
+
+    After a restart, the signer rejects the old certificates.
+    """
     from bftkit.admin.signers import write_certificates
     from bftkit.host.config.signer_file import load_signer_file
 

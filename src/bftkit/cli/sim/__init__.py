@@ -1,4 +1,7 @@
-"""`bftkit sim`: simulate groups of replicas with faults. A seed determines a schedule and replays it exactly."""
+"""`bftkit sim`: simulate groups of replicas with faults.
+
+Start with `run.py`. Each schedule is determined by a seed, so it can be replayed exactly.
+"""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -9,7 +12,7 @@ from bftkit.cli.main import LazyGroup
 
 
 class Sim(LazyGroup):
-    """The commands of `bftkit sim`."""
+    """The subcommands of `bftkit sim`."""
 
     verbs: ClassVar[Mapping[str, str]] = {
         "run": "sim.run:run",

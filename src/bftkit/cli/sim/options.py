@@ -1,4 +1,4 @@
-"""Options and output that the simulator's commands share."""
+"""Options and output helpers shared by the simulator commands."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -24,7 +24,7 @@ DEFAULT_SIZE = "4, or the engine's minimum"
 
 
 def number_range(_: click.Context, __: click.Parameter, value: str | None) -> range | None:
-    """Parse the half-open range A:B; a callback for click."""
+    """Parse an option value of the form A:B as a half-open range."""
     if value is None:
         return None
     first, colon, beyond = value.partition(":")
@@ -32,13 +32,14 @@ def number_range(_: click.Context, __: click.Parameter, value: str | None) -> ra
         raise click.BadParameter(f"expected integers A:B with A below B (B is excluded), got {value!r}")
     if int(beyond) > LARGEST_INTEGER or int(beyond) - int(first) > LARGEST:
         raise click.BadParameter(
-            f"a range may contain at most {LARGEST:,} numbers and must not extend beyond {LARGEST_INTEGER}"
+            f"a range may contain at most {LARGEST:,} numbers and must not extend beyond {LARGEST_INTEGER}, got "
+            f"{value!r}"
         )
     return range(int(first), int(beyond))
 
 
 def profile_option(default: str | None) -> Callable[[F], F]:
-    """Add `--profile`."""
+    """Return a decorator that adds the `--profile` option."""
     return click.option(
         "--profile",
         default=default,
@@ -48,14 +49,14 @@ def profile_option(default: str | None) -> Callable[[F], F]:
 
 
 def engine_option(default: str | None) -> Callable[[F], F]:
-    """Add `--engine`."""
+    """Return a decorator that adds the `--engine` option."""
     return click.option(
         "--engine", default=default, show_default=DEFAULT_ENGINE, help="The consensus engine; see `engine list`."
     )
 
 
 def settings_option(function: F) -> F:
-    """Add `--option`."""
+    """Add the repeatable `--option` flag for setting engine options."""
     return click.option(
         "--option",
         "settings",
@@ -67,7 +68,7 @@ def settings_option(function: F) -> F:
 
 
 def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
-    """Validate a Dask scheduler address; a callback for click."""
+    """Validate the scheduler address given with `--dask`."""
     from bftkit.host.config.schema import address_rule
 
     if value is not None and not value.startswith("inproc://") and (problem := address_rule(value.split("://")[-1])):
@@ -76,7 +77,7 @@ def _scheduler(_: click.Context, __: click.Parameter, value: str | None) -> str 
 
 
 def dask_option(function: F) -> F:
-    """Add `--dask`."""
+    """Add the `--dask` option to a command."""
     return click.option(
         "--dask",
         "scheduler",
@@ -87,7 +88,10 @@ def dask_option(function: F) -> F:
 
 
 def cluster_at(scheduler: str | None) -> "AbstractContextManager[DaskExecutor | None]":
-    """Connect to the Dask cluster of `--dask`; yields None without that option."""
+    """Return a context manager that connects to the Dask scheduler at `scheduler`.
+
+    If `scheduler` is None, the context manager yields None.
+    """
     if scheduler is None:
         return nullcontext()
     from bftkit.testing.campaign.dask_executor import dask_executor
@@ -96,7 +100,7 @@ def cluster_at(scheduler: str | None) -> "AbstractContextManager[DaskExecutor | 
 
 
 def findings_text(findings: "Sequence[Finding]") -> str:
-    """Return violations with the commands that replay them."""
+    """Format each violation together with the command that replays it."""
     return "\n".join(
         f"seed {each.seed}, {each.replicas} replicas: {each.property}\n    {each.replay}" for each in findings
     )
@@ -108,7 +112,7 @@ def counts(found: Mapping[str, int]) -> str:
 
 
 def case_options(function: F) -> F:
-    """Add the options that determine a schedule: SEED, `--engine`, `--replicas`, `--profile` and `--option`."""
+    """Add the SEED argument and the options that determine a simulation schedule."""
     function = settings_option(profile_option(DEFAULT_PROFILE)(function))
     function = click.option(
         "--replicas", show_default=DEFAULT_SIZE, type=click.IntRange(1, 31), help="Number of replicas."
@@ -140,13 +144,14 @@ def case_of(
         "settings": case.settings,
     }
     if case.seed != seed:
-        raise ConfigurationError(f"{file} was recorded with seed {case.seed}, not {seed}")
+        raise ConfigurationError(f"{file} was recorded with seed {case.seed}, not {seed}: pass the recorded seed")
     for name, value in given.items():
         # The default of an option that the user left out does not contradict the file.
         is_default = get_current_context().get_parameter_source(name) in (None, ParameterSource.DEFAULT)
         if not is_default and value != recorded[name]:
             raise ConfigurationError(
-                f"{file} was recorded with {_in_words(name, recorded[name])}, not {_in_words(name, value)}"
+                f"{file} was recorded with {_in_words(name, recorded[name])}, not {_in_words(name, value)}: omit the "
+                f"option to use the recorded value"
             )
     return case
 

@@ -39,7 +39,7 @@ def replay(
     last: int,
     as_json: bool,
 ) -> int:
-    """Run the schedule of SEED again, and print its result."""
+    """Replay the schedule for SEED, and print the result."""
     from bftkit.testing.campaign.chart import instance_names, write_chart
     from bftkit.testing.campaign.journal import Journal
     from bftkit.testing.simulation import finish
@@ -79,7 +79,7 @@ def _text(outcome: "Outcome", entries: "list[JournalEntry]") -> str:
 
 
 def line_of(entry: "JournalEntry") -> str:
-    """Return one event as a line of text."""
+    """Format a simulator event as a line of text."""
     from bftkit.testing.campaign.journal import CLIENTS_EVENTS
 
     who = f"client {entry.who}" if entry.kind in CLIENTS_EVENTS else f"n{entry.who}"

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from bftkit.testing.campaign.campaign import CampaignProgress, CampaignResult
 
 SHOWN_FINDINGS = 20
-"""Maximum number of violations in text output. `--json` contains more."""
+"""Maximum number of violations shown in text output."""
 
 
 def _shard(_: click.Context, __: click.Parameter, value: str | None) -> tuple[int, int] | None:
@@ -104,7 +104,7 @@ def run(
 
 
 def document_of(result: "CampaignResult") -> dict[str, Any]:
-    """Return a campaign's result as plain values."""
+    """Convert a simulation campaign's result to a JSON document."""
     figures = result.figures
     return {
         "engine": result.plan.engine,

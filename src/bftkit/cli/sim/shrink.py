@@ -1,4 +1,4 @@
-"""`bftkit sim shrink`: reduce a schedule with a violation to the decisions that cause it."""
+"""`bftkit sim shrink`: reduce a failing schedule to the random decisions that cause the violation."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.sim.options import case_of, case_options
 
 SHOWN_DECISIONS = 40
-"""Maximum number of decisions in text output. The file contains all of them."""
+"""Maximum number of random decisions shown in text output."""
 
 
 @click.command()
@@ -30,7 +30,7 @@ def shrink(
     out: Path | None,
     as_json: bool,
 ) -> int:
-    """Minimize the schedule of SEED while preserving its violation."""
+    """Minimize the schedule for SEED while preserving its violation."""
     from bftkit.testing.campaign.journal import Journal
     from bftkit.testing.campaign.shrink import shrink_case
 

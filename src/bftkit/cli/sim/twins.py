@@ -24,7 +24,7 @@ FOR_NUMBERED = ("--views", "--members", "--twins", "--lose", "--aimed", "--resta
 """The options that select numbered scenarios."""
 
 SHOWN = 10
-"""Maximum number of violations in text output. `--json` contains all of them."""
+"""Maximum number of violations shown in text output."""
 
 PROGRESS_EVERY_S = 2.0
 """How often progress is printed."""
@@ -77,7 +77,7 @@ def twins(
     trace: bool,
     as_json: bool,
 ) -> int:
-    """Run an engine through all small scenarios of partitions and leaders, with Byzantine members made of twins.
+    """Test an engine in all small partition and leader scenarios, using twins as Byzantine members.
 
     Twins are two correct instances with the same key, which together behave like one faulty member. Scenarios are
     numbered: `--range` selects some of them, for example to resume an interrupted search.
@@ -107,7 +107,7 @@ def twins(
 
 
 def _options(engine: str, settings: tuple[tuple[str, str], ...]) -> Any:
-    """Return the engine's options, or None if none is set."""
+    """Parse `settings` into engine options, or return None if there are no settings."""
     from bftkit.plugins import load_engine
     from bftkit.testing.engine_specs import scripted_options
 
@@ -231,7 +231,7 @@ def _play_files(engine: str, files: tuple[Path, ...], options: Any, *, change: b
 
 
 class ProgressLog:
-    """Prints the progress of a search to standard error, with the `--range` that would continue it."""
+    """Prints search progress to standard error, including the `--range` value for resuming the search."""
 
     def __init__(self, places: range) -> None:
         self._places = places

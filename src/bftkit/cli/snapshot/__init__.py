@@ -1,4 +1,7 @@
-"""`bftkit snapshot`: back up a cluster, and restore it."""
+"""`bftkit snapshot`: back up and restore clusters.
+
+Start with `save.py`.
+"""
 
 from collections.abc import Mapping
 from typing import ClassVar
@@ -9,11 +12,11 @@ from bftkit.cli.main import LazyGroup
 
 
 class SnapshotCommands(LazyGroup):
-    """The commands of `bftkit snapshot`."""
+    """The subcommands of `bftkit snapshot`."""
 
     verbs: ClassVar[Mapping[str, str]] = {"save": "snapshot.save:save", "restore": "snapshot.restore:restore"}
 
 
 @click.group(cls=SnapshotCommands)
 def snapshot() -> None:
-    """Back up a cluster, and restore a backup into a new one."""
+    """Back up a cluster, or restore a backup into a new cluster."""

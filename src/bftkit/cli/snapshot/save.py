@@ -92,7 +92,7 @@ def save(
     groups = list(groups_in(cluster.directory) if directory is None else stored_groups(directory))
     is_of_one = member is not None or directory is not None
     if not groups and file.is_dir():
-        raise click.UsageError(f"{file} is a directory")
+        raise click.UsageError(f"{file} is a directory: specify a file name for the backup")
     if not groups and is_of_one and file.exists():
         raise click.UsageError(f"{file} already exists, and may be a newer backup: choose another name")
     group = groups[0] if groups and cluster.group is None else cluster.group
@@ -123,7 +123,10 @@ def _save_groups(
     *,
     as_json: bool,
 ) -> int:
-    """Save the groups concurrently, and describe the whole directory; return the exit code of the first failure."""
+    """Back up the groups concurrently, and print a summary of the whole backup directory.
+
+    Return the exit code for the first failure, or 0 if every group was saved.
+    """
     from bftkit.admin.each_group import by_groups, named_groups, through_machine
 
     async def add(group: int, address: str) -> None:
