@@ -352,8 +352,8 @@ _DISK = (
             ),
         ),
     ),
-    Signal("Size of the log", "Log size", "bytes"),
-    Signal("Size of the state", "State size", "bytes"),
+    Signal("Log size", "bftkit_log_bytes", "bytes"),
+    Signal("State size", "bftkit_state_bytes", "bytes"),
     # A restart resets these two timestamps, so use the history stored in Prometheus.
     Signal("Age of the snapshot", "time() - (max_over_time(bftkit_snapshot_timestamp_seconds[1d]) > 0)", "s"),
     Signal(
@@ -392,13 +392,13 @@ _PROCESS = (
             ),
         ),
     ),
-    Signal("Processor", _of_process(_rate("CPU")), "percentunit"),
+    Signal("CPU", _of_process(_rate("process_cpu_seconds_total")), "percentunit"),
     Signal("Memory", _of_process("process_resident_memory_bytes"), "bytes"),
     Signal("Open files", _of_process("process_open_fds")),
 )
 
 ALL_GROUPS: tuple[Signal, ...] = (
-    Signal("Further failures tolerated, by group", "Additional failures tolerated, by group", by=("group",)),
+    Signal("Additional failures tolerated, by group", "max by (group) (bftkit_tolerated_failures)", by=("group",)),
     Signal("Commands executed, by group", f"max by (group) ({_rate('bftkit_commands_total')})", "ops", ("group",)),
     Signal("Groups that are ready, by machine", "sum by (member) (bftkit_ready or 0 * bftkit_live)"),
     Signal("Groups led, by machine", "sum by (member) (bftkit_leads)"),
