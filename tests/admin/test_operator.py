@@ -144,7 +144,7 @@ async def test_a_request_that_came_too_late_is_refused(tmp_path):
         assert (await operator.carry_out(long)).epoch == 1, "handing it in again is no harm"
         other = await signed_request(operator, engine="pbft")
         await operator.swap(SwapRequest(engine="raft", allow_downgrade=True))
-        with pytest.raises(Rejected, match="another change came first .* the engine raft"):
+        with pytest.raises(Rejected, match=r"another change came first .* the engine raft"):
             await operator.carry_out(other)
 
 
