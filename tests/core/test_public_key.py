@@ -17,9 +17,8 @@ IDENTITY = (1).to_bytes(32, "little")
 
 @pytest.mark.parametrize("key", ENCODINGS, ids=bytes.hex)
 def test_keys_of_small_order_are_refused(key):
-    # Why they are refused: with R = identity and S = 0, one signature is valid for every statement.
-    assert verify(key, b"one statement", IDENTITY + bytes(32))
-    assert verify(key, b"another", IDENTITY + bytes(32))
+    # A lenient verifier accepts R = identity and S = 0 for every statement.
+    assert not verify(key, b"statement", IDENTITY + bytes(32))
     assert public_key_problem(key) == "the public key is a point of small order"
 
 

@@ -208,7 +208,8 @@ def test_a_malformed_opening_is_not_answered(fields):
 def test_a_key_of_small_order_opens_no_session():
     runner, identity = Runner(), (1).to_bytes(32, "little")
     request = msgspec.structs.replace(open_session(), public_key=identity, signature=identity + bytes(32))
-    assert all(verify(*claim) for claim in runner.executor.claims_in(batch_of(request).blob)), "it signs everything"
+    assert not all(verify(*claim) for claim in runner.executor.claims_in(batch_of(request).blob))
+    runner.executor = Executor(Journal(), GENESIS, lambda *claim: True)  # the rule must not depend on the verifier
     assert (runner.run(request), len(runner.executor.sessions)) == ([], 0)
 
 

@@ -155,7 +155,7 @@ async def test_a_check_has_the_caller_and_its_exceptions_refuse_the_call_alone(c
         for how, kind in (("key", "KeyError"), ("memory", "MemoryError"), ("exit", "SystemExit")):
             with pytest.raises(Rejected, match=f"its check raised {kind}"):
                 await cluster.call(Moody.act, how)
-            assert f"a check has raised {kind}" in caplog.text
+            assert f"a check raised {kind}" in caplog.text
         with pytest.raises(Rejected, match="Moody has no such command"):
             await cluster.submit(b"garbage")
         assert await cluster.call(Purse.earn, 1) == 1

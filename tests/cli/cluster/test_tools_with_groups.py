@@ -121,7 +121,7 @@ def test_a_set_that_does_not_fit_is_refused_and_changes_nothing(net):
     assert "only one group" in refusal("snapshot restore new/group-0.backup one")
     assert "already contains" in refusal("snapshot save new")
     assert "another cluster" in refusal("snapshot save new --cluster clone --group 0")
-    assert "no backup" in refusal("snapshot save net")
+    assert "not a backup" in refusal("snapshot save net")
     shutil.copyfile("new/group-0.backup", "new/group-1.backup")
     assert "another group" in refusal("snapshot restore new clone --allow-mixed")
     shutil.copyfile("old/group-1.backup", "new/group-1.backup")

@@ -69,7 +69,7 @@ async def test_forged_proofs_move_no_money():
             with pytest.raises(Rejected, match="not valid"):
                 await cluster.call(Bank.receive, "eve", forged)
         unpaid = await cluster.prove(Bank.received, ("eve", "ann", transfer.number), timeout=PATIENCE_S)
-        with pytest.raises(Rejected, match="no row"):
+        with pytest.raises(Rejected, match="row does not exist"):
             await cluster.call(Bank.settle, "ann", unpaid.encode())
         assert await cluster.call(Bank.balance, "eve") == 0
         assert await cluster.call(Bank.receive, "eve", proof)

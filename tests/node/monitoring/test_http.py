@@ -69,7 +69,7 @@ def _serving(name: str, port: int):
         (b"GET /livez HTTP/1.1", b"200 OK", b"ok\n"),
         (b"GET /readyz HTTP/1.1", b"503 Service Unavailable", b"it lags\n"),
         (b"HEAD /readyz HTTP/1.1", b"503 Service Unavailable", b""),
-        (b"GET / HTTP/1.1", b"404 Not Found", b"there are only /livez, /readyz and /metrics\n"),
+        (b"GET / HTTP/1.1", b"404 Not Found", b"not found; try /livez, /readyz or /metrics\n"),
         (b"POST /metrics HTTP/1.1", b"405 Method Not Allowed", b"only GET and HEAD\n"),
         (b"\x00\xff", b"400 Bad Request", b"not an HTTP request\n"),
     ],
@@ -147,7 +147,7 @@ async def test_the_page_has_every_documented_metric(tmp_path) -> None:
     on_disk = sum(file.stat().st_size for file in (tmp_path / "net/n0/data/log").glob("*.log"))
     assert 0 < values["bftkit_log_bytes"] <= on_disk < values["bftkit_disk_free_bytes"]
     work = dict(re.findall(r'^bftkit_stage_worked_seconds_total\{.*stage="(\w+)"\} (.+)$', page, re.MULTILINE))
-    assert set(work) == {"member", "storage", "application"}
+    assert set(work) == {"member", "storage", "application", "workers"}
     assert all(0 < float(seconds) < 300 for seconds in work.values())
 
 

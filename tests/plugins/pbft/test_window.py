@@ -99,6 +99,6 @@ def test_the_window_is_as_long_as_asked_for_where_that_fits():
 def test_a_group_that_could_not_come_to_its_first_checkpoint_is_refused():
     context = context_of(0, 100, interval=256)
     with pytest.raises(
-        ValueError, match=r"pbft with 100 members .* orders 1\d\d positions .* checkpoint_interval is 256"
+        ValueError, match=r"pbft with 100 members .* orders at most 1\d\d positions .* checkpoint_interval is 256"
     ):
         ReplicaSettings(0, SPEC, genesis_of(context), context.options)

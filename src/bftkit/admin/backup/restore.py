@@ -55,7 +55,7 @@ class RestoredBackup(msgspec.Struct, frozen=True, kw_only=True):
     origin: str
     """Name of the cluster that was backed up."""
     origin_genesis: str
-    """Digest of the original cluster's first genesis, as shown by `bftkit verify`."""
+    """Digest of the original cluster's first genesis, as shown by `bftkit verify --chain`."""
     is_certified: bool = msgspec.field(name="certified")
     has_dropped_change: bool = msgspec.field(name="dropped_change")
     """Whether the restore discarded a reconfiguration that was pending in the backup."""

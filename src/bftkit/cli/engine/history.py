@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """List a cluster's epochs with their starting heights and signers.
 
-    Every signature is verified. Use `bftkit verify` to check an exported chain offline.
+    Every signature is verified. Use `bftkit verify --chain` to check an exported chain offline.
     """
     for_each_group(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, keep_going=True)
 

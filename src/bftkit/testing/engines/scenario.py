@@ -284,7 +284,7 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "lie": ("lie NAME MEMBER", rf"(\S+) {_MEMBER}", Scenario._lie),
     "crash": (
         "crash MEMBER [after OUTPUTS | permanently]",
-        f"{_MEMBER}(?: after {_NUMBER}| for (good))?",
+        f"{_MEMBER}(?: after {_NUMBER}| (permanently))?",
         Scenario._crash,
     ),
     "restart": ("restart MEMBER | restart all", r"(\d+|all)", Scenario._restart),
