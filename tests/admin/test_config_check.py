@@ -96,7 +96,7 @@ def test_an_expired_certificate_and_that_of_another_member(net):
 
 def test_the_key_of_another_member(net):
     shutil.copy(net / "n0" / "keys" / "consensus.key", net / "n1" / "keys" / "consensus.key")
-    assert "is not the key that the genesis names for n1" in only_problem(net).message
+    assert "key mismatch for n1" in only_problem(net).message
 
 
 @pytest.mark.anyio

@@ -182,7 +182,7 @@ async def test_a_node_that_lacks_its_new_key_releases_its_disk_and_starts_once_i
         key = directory.keys_of("n2") / "consensus-1.key"
         elsewhere = key.rename(tmp_path / key.name)
         node = Node.open(str(net.directory / "n2" / "bftkit.toml"), KeyValue())
-        with pytest.raises(ConfigurationError, match="does not have its private key"):
+        with pytest.raises(ConfigurationError, match="missing private key"):
             await node.__aenter__()
         elsewhere.rename(key)
         assert (await net.start("n2")).runtime.settings.epoch == 1

@@ -94,11 +94,11 @@ def test_a_key_is_missing_at_its_end_although_its_timer_is_late():
 
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf"), 1e300])
 def test_a_time_to_live_that_makes_no_sense_is_refused(ttl):
-    with pytest.raises(Rejected, match="time to live must be above 0"):
+    with pytest.raises(Rejected, match="time to live must be positive"):
         Timed(Dict).call(Dict.put_for, "a", "", ttl)
 
 
 @pytest.mark.parametrize("limit", [-1, MAX_SCAN + 1])
 def test_a_scan_is_bounded(limit):
-    with pytest.raises(Rejected, match="the limit of a scan"):
+    with pytest.raises(Rejected, match="scan limit must be"):
         Dict().scan("", limit)

@@ -60,18 +60,18 @@ def test_a_transfer_to_the_same_account_changes_no_balance(ledger):
 @pytest.mark.parametrize(
     ("changes", "signatures", "reason"),
     [
-        ({"nonce": 1}, None, "the next order of eve must have the nonce 0"),
-        ({"nonce": -1}, None, "the next order of eve must have the nonce 0"),
+        ({"nonce": 1}, None, "invalid nonce for account eve: -?[01]; expected 0"),
+        ({"nonce": -1}, None, "invalid nonce for account eve: -?[01]; expected 0"),
         ({"issuer": OTHER_BANK.public_key}, None, "the order is for another ledger"),
-        ({"amount": 11}, None, "eve can spend 1 to 10"),
-        ({"amount": 0}, None, "eve can spend 1 to 10"),
-        ({"amount": -4}, None, "eve can spend 1 to 10"),
-        ({"target": "ann"}, None, "there is no account ann"),
-        ({}, {}, "2 owners must sign, not 0"),
-        ({}, sign(order(), OWNERS[:1]), "2 owners must sign, not 1"),
-        ({}, sign(order(), [OWNERS[0], OTHER_BANK]), "2 owners must sign, not 1"),
-        ({}, sign(order(amount=3)), "2 owners must sign, not 0"),
-        ({}, sign(order(issuer=OTHER_BANK.public_key)), "2 owners must sign, not 0"),
+        ({"amount": 11}, None, r"between 1 and eve's balance \(10\)"),
+        ({"amount": 0}, None, r"between 1 and eve's balance \(10\)"),
+        ({"amount": -4}, None, r"between 1 and eve's balance \(10\)"),
+        ({"target": "ann"}, None, "unknown account: ann"),
+        ({}, {}, "signatures: expected 2, got 0"),
+        ({}, sign(order(), OWNERS[:1]), "signatures: expected 2, got 1"),
+        ({}, sign(order(), [OWNERS[0], OTHER_BANK]), "signatures: expected 2, got 1"),
+        ({}, sign(order(amount=3)), "signatures: expected 2, got 0"),
+        ({}, sign(order(issuer=OTHER_BANK.public_key)), "signatures: expected 2, got 0"),
         ({}, {PUBLIC[0]: OWNERS[0].sign(order().statement()), PUBLIC[1]: OWNERS[0].sign(order().statement())}, "not 1"),
     ],
 )
@@ -84,7 +84,7 @@ def test_wrong_orders_are_refused_and_change_nothing(ledger, changes, signatures
 
 def test_an_order_is_executed_once(ledger):
     ledger.transfer(order(), sign(order()))
-    with pytest.raises(Rejected, match="the next order of eve must have the nonce 1"):
+    with pytest.raises(Rejected, match="invalid nonce for account eve: 0; expected 1"):
         ledger.transfer(order(), sign(order()))
 
 
@@ -116,7 +116,7 @@ def test_only_the_first_issuer_creates_money(ledger):
     with executing(OTHER_BANK.public_key), pytest.raises(Rejected, match="only the issuer"):
         ledger.issue("bob", 1)
     for amount in (0, -1, MAX_SUPPLY - 9):
-        with executing(BANK.public_key), pytest.raises(Rejected, match="the amount must be positive"):
+        with executing(BANK.public_key), pytest.raises(Rejected, match="between 1 and the unissued supply"):
             ledger.issue("bob", amount)
     assert (ledger.total, balances(ledger)) == (10, {"eve": 10, "bob": 0})
 

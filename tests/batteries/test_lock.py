@@ -209,7 +209,7 @@ async def test_no_two_blocks_overlap_with_old_times_wrong_clocks_and_lost_comman
 
 @pytest.mark.parametrize(("ttl", "margin"), [(0, 0), (0.9, 0.5), (10, -1), (float("nan"), 0), (float("inf"), 0)])
 def test_a_lease_needs_room_for_its_margin(ttl, margin):
-    with pytest.raises(ValueError, match="at least twice its margin"):
+    with pytest.raises(ValueError, match=r"ttl must be positive|margin must be between"):
         Machine(Timed(Locks)).lock(ttl=ttl, margin=margin)
 
 

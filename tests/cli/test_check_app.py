@@ -52,7 +52,7 @@ def test_commands_that_fail_or_change_nothing_are_shown(tmp_path, capsys):
 def test_missing_applications_and_bundles_are_wrong_usage(tmp_path, capsys):
     assert run(["check-app", f"{WRONG}:Missing"]) == USAGE
     assert run(["check-app", "bftkit.batteries.dictionary:Dict", "--commands", str(tmp_path)]) == USAGE
-    assert "not a complete divergence bundle" in capsys.readouterr().err
+    assert "incomplete divergence bundle" in capsys.readouterr().err
 
 
 def test_a_line_that_cannot_be_read_is_named(tmp_path, capsys):

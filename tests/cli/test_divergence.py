@@ -48,4 +48,4 @@ def test_a_machine_with_another_result_gets_an_explanation(outcome, words):
 def test_other_directories_are_rejected_as_bundles(tmp_path, capsys):
     assert run(["divergence", "compare", str(tmp_path / "nothing")]) == USAGE
     assert run(["divergence", "compare", str(tmp_path)]) == USAGE
-    assert "not a complete divergence bundle" in capsys.readouterr().err
+    assert "incomplete divergence bundle" in capsys.readouterr().err

@@ -67,7 +67,7 @@ async def test_a_command_can_be_proved_in_its_own_epoch_and_in_later_ones(tmp_pa
         receipts = await client.submit_many([put(b"a", b"1"), put(b"b", b"2")])
         await refusal_says(
             NotReady,
-            "there is one after every 4 positions",
+            "checkpoint interval: 4,",
             lambda seconds: client.admin.prove(receipts[1], timeout=seconds),
             0.5,
         )

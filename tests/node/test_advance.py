@@ -85,7 +85,7 @@ async def test_advance_says_why_it_cannot():
                 await cluster.advance(wrong)  # type: ignore[arg-type]
         await cluster.stop("n1")
         await cluster.stop("n2")
-        with pytest.raises(NotReady, match="did not reach"):
+        with pytest.raises(NotReady, match="waiting for the agreed time"):
             await cluster.advance(timedelta(days=1), timeout=0.05)
 
 
@@ -106,5 +106,5 @@ async def test_without_an_agreed_time_commands_and_queries_that_need_one_say_so(
 
     async with Cluster.in_memory(1, Timeless, engine="raft", limits=Limits(clock_ms=0)) as cluster:
         for method in (Timeless.stamp, Timeless.later, Timeless.read):
-            with pytest.raises(Rejected, match="no agreed time, because its limit clock_ms is 0"):
+            with pytest.raises(Rejected, match="agreed time is disabled: clock_ms is 0"):
                 await cluster.call(method)

@@ -79,7 +79,7 @@ async def test_options_that_the_engine_refuses_are_refused_before_the_start():
         Cluster.in_memory(4, Sum, options={"view_timeout_ms": 0})
     with pytest.raises(EngineError, match="nonsense"):
         Cluster.in_memory(4, Sum, engine="nonsense")
-    with pytest.raises(ConfigurationError, match="the number of members first"):
+    with pytest.raises(ConfigurationError, match="pass the count first"):
         Cluster.in_memory(Sum, 4)  # type: ignore[arg-type]
 
 

@@ -47,7 +47,7 @@ async def test_a_cluster_passes_calls_to_its_first_running_node():
 
 async def test_only_members_are_started_and_only_running_nodes_are_stopped():
     async with four() as cluster:
-        with pytest.raises(ConfigurationError, match="n9 is not a member"):
+        with pytest.raises(ConfigurationError, match="unknown member: n9"):
             await cluster.start("n9")
         with pytest.raises(ConfigurationError, match="n9 is not a member"):
             await cluster.stop("n9")

@@ -114,7 +114,7 @@ def test_a_later_member_starts_from_a_chain_file_that_lists_it(tmp_path):
     with pytest.raises(ConfigurationError, match="has a genesis that differs"):
         node_parts(str(file))
     write_chain(file.with_name("chain.json"), first, ())
-    with pytest.raises(ConfigurationError, match="none of its epochs has a member n4"):
+    with pytest.raises(ConfigurationError, match="member n4 with this node's key not found"):
         node_parts(str(file))
 
 
@@ -133,7 +133,7 @@ def test_a_later_member_needs_only_its_own_address(tmp_path, monkeypatch):
     change = replace(link.request.change, config=config)
     joined = ChainFile(first, (replace(link, request=replace(link.request, change=change)),))
     monkeypatch.setattr(node_files, "read_proved_chain", lambda *files: joined)
-    with pytest.raises(ConfigurationError, match="n4 has no address: set `address`"):
+    with pytest.raises(ConfigurationError, match="missing address for n4: set `address`"):
         node_parts(str(file))
     write_node(file.parent, "n4", genesis, chain="chain.json", insecure=True, address="127.0.0.1:7014")
     assert node_parts(str(file)).settings.name == "n4"

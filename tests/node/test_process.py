@@ -26,7 +26,7 @@ def test_an_application_is_loaded_by_name():
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("no_such_module:Thing", f"there is no module no_such_module in the directory {Path.cwd()} or"),
+        ("no_such_module:Thing", f"no module named no_such_module in the directory {Path.cwd()} or"),
         ("bftkit.batteries.dictionary:Nothing", "Nothing"),
         ("bftkit.batteries.ledger:Transfer", "cannot load the application"),
         ("bftkit.core.epoch:Limits", "has no apply"),

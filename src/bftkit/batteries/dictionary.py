@@ -18,7 +18,7 @@ class Expiring(msgspec.Struct, frozen=True):
     value: str
     until: datetime
     timer: int
-    """Number of the timer that removes the key."""
+    """The ID of the timer that removes the key."""
 
 
 class Dict(Replicated):
@@ -129,7 +129,7 @@ class Dict(Replicated):
             Rejected: `limit` is out of range.
         """
         if not 0 <= limit <= MAX_SCAN:
-            raise Rejected(f"the limit of a scan must be 0 to {MAX_SCAN}, not {limit}")
+            raise Rejected(f"scan limit must be between 0 and {MAX_SCAN}, got {limit}")
         rows = self.entries.items(prefix=prefix, start=None if after is None else after + "\0")
         return dict(islice(((key, value) for key, row in rows if (value := _value_in(row)) is not None), limit))
 

@@ -94,8 +94,12 @@ class Ledger(Replicated):
         """
         if name in self.accounts:
             raise Rejected(f"account {name} already exists")
-        if len(set(owners)) < len(owners) or not 1 <= threshold <= len(owners) <= MAX_OWNERS:
-            raise Rejected(f"an account needs 1 to {MAX_OWNERS} distinct owners and a threshold from 1 to their number")
+        if len(set(owners)) < len(owners):
+            raise Rejected("duplicate owner: each public key may be listed only once")
+        if not 1 <= len(owners) <= MAX_OWNERS:
+            raise Rejected(f"number of owners must be between 1 and {MAX_OWNERS}, got {len(owners)}")
+        if not 1 <= threshold <= len(owners):
+            raise Rejected(f"threshold must be between 1 and the number of owners ({len(owners)}), got {threshold}")
         for owner in owners:
             if problem := public_key_problem(owner):
                 raise Rejected(problem)
@@ -117,9 +121,11 @@ class Ledger(Replicated):
         """
         account = self._account(name)
         if self.issuer not in (b"", caller()):
-            raise Rejected("only the issuer may create money")
+            raise Rejected("permission denied: only the issuer may create money")
         if not 0 < amount <= MAX_SUPPLY - self.total:
-            raise Rejected(f"the amount must be positive, and the total must not exceed {MAX_SUPPLY}")
+            raise Rejected(
+                f"amount must be between 1 and the unissued supply ({MAX_SUPPLY - self.total}), got {amount}"
+            )
         self.issuer = caller()
         self.total += amount
         account.balance += amount
@@ -141,15 +147,17 @@ class Ledger(Replicated):
         """
         source, target = self._account(order.source), self._account(order.target)
         if order.issuer != self.issuer:
-            raise Rejected("the order is for another ledger")
+            raise Rejected("issuer mismatch: the order is for another ledger")
         if order.nonce != source.nonce:
-            raise Rejected(f"the next order of {order.source} must have the nonce {source.nonce}")
+            raise Rejected(f"invalid nonce for account {order.source}: {order.nonce}; expected {source.nonce}")
         if not 0 < order.amount <= source.balance:
-            raise Rejected(f"{order.source} can spend 1 to {source.balance}, not {order.amount}")
+            raise Rejected(
+                f"amount must be between 1 and {order.source}'s balance ({source.balance}), got {order.amount}"
+            )
         statement = order.statement()
         signed = sum(verify(owner, statement, signatures.get(owner, b"")) for owner in source.owners)
         if signed < source.threshold:
-            raise Rejected(f"{source.threshold} owners must sign, not {signed}")
+            raise Rejected(f"not enough owner signatures: expected {source.threshold}, got {signed}")
         source.nonce += 1
         source.balance -= order.amount
         target.balance += order.amount
@@ -186,5 +194,5 @@ class Ledger(Replicated):
 
     def _account(self, name: str) -> Account:
         if name not in self.accounts:
-            raise Rejected(f"there is no account {name}")
+            raise Rejected(f"unknown account: {name}")
         return self.accounts[name]

@@ -64,11 +64,10 @@ class Lock:
         Raises:
             ValueError: `ttl` is out of range or less than twice `margin`, or `margin` is negative.
         """
-        if not (0 < ttl <= MAX_TTL_S and 0 <= 2 * margin <= ttl):
-            raise ValueError(
-                f"invalid ttl={ttl} or margin={margin}: a lock needs a positive ttl of at least twice its margin and at"
-                f" most {MAX_TTL_S:,} s, and the margin must not be negative"
-            )
+        if not 0 < ttl <= MAX_TTL_S:
+            raise ValueError(f"ttl must be positive and at most {MAX_TTL_S:,} s, got {ttl}")
+        if not 0 <= 2 * margin <= ttl:
+            raise ValueError(f"margin must be between 0 and half of ttl ({ttl / 2:g} s), got {margin}")
         self._client = client
         self._name = name
         self._ttl = ttl
@@ -123,7 +122,7 @@ class Lock:
         if failure is not None:
             raise failure
         if is_lost:
-            raise LockLost(f"the lease {lease.token} of the lock {self._name!r} could not be renewed in time")
+            raise LockLost(f"lock {self._name!r} lost: lease {lease.token} could not be renewed in time")
 
     async def _acquire(self) -> tuple[Lease, float]:
         """Acquire a lease that lasts long enough to be renewed, and return it with its deadline."""
@@ -200,7 +199,8 @@ class Lock:
     def _deadline(self, lease: Lease, sent: float) -> float:
         """Return the event loop time until which a lease is safe to use.
 
-        `sent` is when it was requested.
+        `sent` is the event loop time at which the lease was requested.
+
         """
         # The agreed time may lag behind real time, so a lease may already have expired when it arrives.
         by_date = anyio.current_time() + (lease.until - self._clock.wall_time()).total_seconds()

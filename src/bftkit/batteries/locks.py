@@ -35,7 +35,7 @@ class Locks(Replicated):
 
     leases: Table[str, Lease]
     timers: Table[str, int]
-    """The number of each lease's expiry timer, by lock name."""
+    """The ID of each lease's expiry timer, by lock name."""
     last_token: int = 0
 
     @command(shard_by="name")

@@ -144,4 +144,4 @@ class SqliteKeyValue:
         except sqlite3.Error as error:
             # SQLite may have ended the transaction, and would then commit every later change immediately.
             self.database.close()
-            raise OSError(errno.EIO, f"the database has failed: {error}") from error
+            raise OSError(errno.EIO, f"database write failed: {error}") from error

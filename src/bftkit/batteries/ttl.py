@@ -21,5 +21,5 @@ def end_of(ttl: float) -> datetime:
         Rejected: `ttl` is out of range.
     """
     if not 0 < ttl <= MAX_TTL_S:
-        raise Rejected(f"the time to live must be above 0 and at most {MAX_TTL_S} seconds, not {ttl}")
+        raise Rejected(f"time to live must be positive and at most {MAX_TTL_S} seconds, got {ttl}")
     return now() + timedelta(milliseconds=ceil(ttl * 1_000))

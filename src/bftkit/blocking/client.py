@@ -1,4 +1,4 @@
-"""The client for programs without an event loop."""
+"""A blocking client for programs without an event loop."""
 
 from collections.abc import Sequence
 from copy import copy

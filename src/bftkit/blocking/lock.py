@@ -1,4 +1,4 @@
-"""The lock for programs without an event loop."""
+"""A blocking distributed lock for programs without an event loop."""
 
 import threading
 from concurrent.futures import FIRST_COMPLETED, Future, wait
@@ -99,7 +99,7 @@ class BlockingLock:
         try:
             task.result()
             if not is_told:
-                raise LockLost(f"the client was closed while it held the lock {self._name!r}")
+                raise LockLost(f"lock {self._name!r} lost: the client was closed")
         except LockLost:
             if error is None:
                 raise

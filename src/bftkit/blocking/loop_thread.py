@@ -271,7 +271,7 @@ class LoopThread(Generic[T]):
 
 
 class CallsWithin:
-    """A view of a blocking client or node with a different timeout, as returned by `within`.
+    """A view of a blocking client or node that overrides the default timeout, as returned by `within`.
 
     Args:
         target: The client or node.

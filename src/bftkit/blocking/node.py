@@ -1,4 +1,4 @@
-"""The node for programs without an event loop."""
+"""A blocking node interface for programs without an event loop."""
 
 import math
 from collections.abc import Sequence

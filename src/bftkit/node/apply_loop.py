@@ -172,7 +172,7 @@ class ApplyLoop:
 
     @property
     def depth(self) -> int:
-        """Return the number of waiting jobs."""
+        """Return the number of queued jobs."""
         return len(self._jobs)
 
     async def run(self) -> None:
@@ -215,7 +215,7 @@ class ApplyLoop:
     async def replay(self) -> None:
         """Execute the batches found in the log at startup.
 
-        Call this method before `run`. Both methods raise the same errors.
+        Call this method before `run`. The possible errors are the same as for `run`.
         """
         waiting, self.is_replaying = len(self._jobs), True
         while waiting and not self._stopped:
@@ -399,7 +399,7 @@ class ApplyLoop:
                 self.state.commit()
             body = self._payloads.get(ref.digest)
             if body is None:
-                raise StorageError(f"the body of the batch at height {height} is missing from the log")
+                raise StorageError(f"cannot execute the batch at height {height}: its body is missing from the log")
             self._hit("application.before_apply")
             self.executor.enter_epoch(job.epoch)
             before = self.executor.changes.state

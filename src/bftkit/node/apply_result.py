@@ -17,15 +17,15 @@ class ApplyResult(msgspec.Struct):
     batches: list[BatchAnswers] = []
     """Replies to clients."""
     events: list[Any] = []
-    """Inputs for the replica."""
+    """Events to pass to the replica."""
     commands: int = 0
     """Number of commands and other requests in the executed batches."""
     applied: int = 0
     """Number of commands that the application has executed."""
     executed: list[Execute] = []
-    """Positions that have been fully executed."""
+    """Log positions that have been fully executed."""
     begun: list[Execute] = []
-    """The position that has been only partly executed, if any."""
+    """The log position that has been only partly executed, if any."""
     followed: list[Followed] = []
     """Reconfiguration commands and other changes to the reconfiguration state."""
     invalid: list[tuple[int, BatchBody]] = []
@@ -40,5 +40,5 @@ class ApplyResult(msgspec.Struct):
 
     @property
     def answers(self) -> list[Answer]:
-        """Return the replies of all batches."""
+        """Return the client replies for all executed batches."""
         return [answer for batch in self.batches for answer in batch.answers]

@@ -176,21 +176,21 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         if callable(members):
             raise ConfigurationError(
-                "pass the number of members first, then the state machine class: Cluster.in_memory(4, Counter)"
+                "`members` must be an integer, got a callable: pass the count first, e.g. Cluster.in_memory(4, Counter)"
             )
         if (hasattr(factory, "__bftkit_name__") or hasattr(factory, "apply")) and not isinstance(factory, type):
             kind = type(factory).__name__
-            raise ConfigurationError(f"each node needs its own state machine: pass {kind}, not {kind}()")
+            raise ConfigurationError(f"`factory` must be a class, not an instance: pass {kind}, not {kind}()")
         spec = load_engine(engine)
         if members < spec.min_members:
-            raise ConfigurationError(f"{engine} needs at least {spec.min_members} members, not {members}")
+            raise ConfigurationError(f"too few members: {engine} needs at least {spec.min_members}, got {members}")
         try:
             chosen = msgspec.convert(options or {}, spec.options_type)
         except msgspec.ValidationError as error:
             raise ConfigurationError(f"invalid options for {engine}: {error}") from error
         bounds = limits or Limits()
         for name, problem in limits_problems(bounds):
-            raise ConfigurationError(f"{name}: {problem}")
+            raise ConfigurationError(f"invalid limit {name}: {problem}")
         width = len(str(members - 1))
         keys = {f"n{index:0{width}}": SigningKey.generate() for index in range(members)}
         operator = SigningKey.generate()
@@ -224,7 +224,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         The cluster must never have been started.
         """
         if not 1 <= count <= MAX_GROUPS:
-            raise ConfigurationError(f"a cluster must have from 1 to {MAX_GROUPS} groups, not {count}")
+            raise ConfigurationError(f"`groups` must be between 1 and {MAX_GROUPS}, got {count}")
         replace, first = msgspec.structs.replace, self.genesis
         alone = [replace(first, config=replace(first.config, group=number)) for number in range(count)]
         digests = tuple(each.cluster_digest() for each in alone)
@@ -320,7 +320,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         spec = load_engine(self.genesis.config.engine)
         own = self.genesis.config.membership().index(name)
         if own is None:
-            raise ConfigurationError(f"{name} is not a member of this cluster: choose from {', '.join(self._keys)}")
+            raise ConfigurationError(f"unknown member: {name}; expected one of {', '.join(self._keys)}")
         settings = ReplicaSettings(own, spec, self.genesis, self._options, self.tuning)
         parts = NodeComponents(
             settings=settings,
@@ -352,7 +352,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         node = next((node for node in self._nodes if node.name == name), None)
         if node is None:
             raise ConfigurationError(
-                f"{name} is {'not running' if name in self._keys else 'not a member of this cluster'}"
+                f"cannot stop: {name} is {'not running' if name in self._keys else 'not a member of this cluster'}"
             )
         self._nodes.remove(node)
         await node.close()
@@ -378,7 +378,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         if not isinstance(cast("object", by), timedelta) or by < timedelta():
             raise ConfigurationError(f"`by` must be a non-negative timedelta, not {by!r}")
         if not settings.limits.clock_ms:
-            raise ConfigurationError("this cluster has no agreed time, because its limit clock_ms is 0")
+            raise ConfigurationError("agreed time is disabled: clock_ms is 0; set a positive clock_ms in `limits`")
         running = [node.runtime for node in self._nodes if node.runtime.is_running]
         if max(runtime.changes.shown_ms() for runtime in running) + by // timedelta(milliseconds=1) > MAX_TIME_MS:
             raise ConfigurationError(f"cannot advance by {by}: the time would be after the year 9999")
@@ -392,7 +392,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
                 await anyio.sleep(_POLL_S)
             self._first_node()  # raises if all of them have failed
             return
-        raise NotReady(f"the agreed time and its timers did not reach {date_of(time_ms)} within {timeout} s")
+        raise NotReady(
+            f"timed out after {timeout} s waiting for the agreed time and timers to reach {date_of(time_ms)}"
+        )
 
     def signed_by(self, key: SigningKey) -> TypedCalls:
         """Make calls as the client that owns a key.

@@ -169,12 +169,12 @@ class NodeComponents(msgspec.Struct, kw_only=True):
         key = next((key for key in own_keys if key.public_key == registered), None)
         if key is None and self.signer is not None:  # the next start waits for the signer
             raise NotReady(
-                f"the signer has not certified this run with the key {registered.hex()} for epoch {settings.epoch}"
+                f"cannot sign in epoch {settings.epoch}: missing signer certificate for key {registered.hex()}"
             )
         if key is None:
             raise ConfigurationError(
-                f"epoch {settings.epoch} lists the key {registered.hex()} for {settings.name}, "
-                "but this node does not have its private key: put the key file next to the node's other keys"
+                f"missing private key for {settings.name} in epoch {settings.epoch} (public key {registered.hex()}): "
+                "put the key file next to the node's other keys"
             )
         return key
 

@@ -72,7 +72,7 @@ class LeaderChanged(_Event, frozen=True):
 
 
 class EngineChanged(_Event, frozen=True):
-    """A new epoch has begun, with a different engine, options, members or keys."""
+    """A new epoch has begun because the group's engine, options, members or keys changed."""
 
     epoch: int
     engine: str
@@ -293,7 +293,7 @@ class PeerSilent(_Event, frozen=True):
 
 
 class QuorumLost(_Event, frozen=True):
-    """Too few members are responding for the node to decide or lead."""
+    """Too few members are responding for this node to reach a quorum."""
 
     level: ClassVar[int] = logging.WARNING
     reason: str
@@ -361,7 +361,7 @@ class Frozen(_Event, frozen=True):
 
 
 class EvidenceFound(_Event, frozen=True):
-    """A frozen node has saved evidence or learned more about why it froze."""
+    """A frozen node has saved evidence or has new diagnostic information about the freeze."""
 
     level: ClassVar[int] = logging.ERROR
     finding: str

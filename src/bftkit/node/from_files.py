@@ -83,7 +83,7 @@ _LaterKeys = Callable[[], Sequence[PrivateKey]]
 
 
 class EditedGenesis(ConfigurationError):
-    """A shared setting was changed after the node's first start."""
+    """A cluster-wide setting in the genesis file was changed after the node's first start."""
 
     REMEDY = f"If the other members have the earlier value, undo the edit. {KEPT_SETTINGS}"
 
@@ -112,7 +112,9 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
     The possible errors are the same as for `node_parts`.
     """
     if (Path(config.node.data) / ABSENT_FILE).is_file():
-        raise ConfigurationError(f"group {config.genesis.cluster.group} does not run on machine {config.node.name}")
+        raise ConfigurationError(
+            f"cannot start group {config.genesis.cluster.group}: not assigned to machine {config.node.name}"
+        )
     prepare_data_dir(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
     keys = own_keys(config)
@@ -129,7 +131,7 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         first = settings.genesis
         if chain and chain.genesis != first:
             raise ConfigurationError(
-                f"{config.node.chain} does not begin with the genesis in {config.node.genesis}: "
+                f"genesis mismatch: {config.node.chain} does not begin with the genesis in {config.node.genesis}: "
                 "export this cluster's chain with `bftkit engine history --export`"
             )
     _require_own_key(config, settings, key)
@@ -184,8 +186,8 @@ def own_keys(config: NodeConfig) -> KeyFiles | SignerLink:
     first = Path(config.keys.consensus)
     if config.signer.address and first.exists():
         raise ConfigurationError(
-            f"{config.node.name} uses a signer, but its key is in {first}: delete that copy if the signer has run, "
-            "or else delete the signer's directory and rerun `bftkit signer init`"
+            f"local key not allowed with a remote signer: {first}; delete this file if the signer has already run, "
+            "otherwise delete the signer's directory and rerun `bftkit signer init`"
         )
     return SignerLink(config) if config.signer.address else KeyFiles(first)
 
@@ -205,8 +207,8 @@ def _require_own_key(config: NodeConfig, settings: ReplicaSettings, key: Private
     if key.public_key != named:
         place = "signer.public_key" if config.signer.address else config.keys.consensus
         raise ConfigurationError(
-            f"{place} is not the key that the genesis names for {config.node.name}: "
-            f"its public key begins with {key.public_key.hex()[:16]}, expected {named.hex()[:16]}"
+            f"key mismatch for {config.node.name}: {place} does not match the genesis; "
+            f"got public key prefix {key.public_key.hex()[:16]}, expected {named.hex()[:16]}"
         )
 
 
@@ -227,7 +229,7 @@ def connected_parts(
     """
     own = own_addresses(config.node, config.genesis)
     if not (own.listen and own.client_listen):
-        raise ConfigurationError(f"{config.node.name} has no address: set `address` in [node] of {config.path}")
+        raise ConfigurationError(f"missing address for {config.node.name}: set `address` in [node] of {config.path}")
     hello = hello_of(config, first, key, later_keys)
     members = {member.name: member.public_key for member in settings.membership.replicas}
     storage = open_data_dir(Path(config.node.data))
@@ -281,8 +283,8 @@ def _first_settings(config: NodeConfig) -> ReplicaSettings:
     own = first.config.membership().index(config.node.name)
     if own is None:
         raise ConfigurationError(
-            f"{config.path}: {config.node.name} is not listed as a member in {config.node.genesis}: "
-            "check `name` in [node]"
+            f"{config.path}: unknown member {config.node.name}; "
+            f"`name` in [node] must match a member in {config.node.genesis}"
         )
     return ReplicaSettings(own, spec, first, engine_options(config.genesis, spec), _tuning(config))
 
@@ -346,8 +348,8 @@ def links_until_joined(chain: ChainFile, config: NodeConfig) -> tuple[EpochTrans
         if keys_of(epoch.members + epoch.learners).get(name) == keys.first.public_key:
             return chain.links[:number]
     raise ConfigurationError(
-        f"{config.node.chain} ends with epoch {len(chain.links)}, and none of its epochs has a member {name} with "
-        "this key: add it with `bftkit cluster add`, then write a new chain with `bftkit engine history --export`"
+        f"member {name} with this node's key not found in {config.node.chain} (last epoch: {len(chain.links)}): "
+        "add the member with `bftkit cluster add`, then write a new chain with `bftkit engine history --export`"
     )
 
 
@@ -365,7 +367,7 @@ def _first_genesis(config: NodeConfig, first_start: FirstStart) -> GenesisConfig
             # Write it durably before the first start is recorded: every later start reads it.
             replace_file(FileStorage(kept.parent), kept.name, [Path(config.node.genesis).read_bytes()])
         except (OSError, StorageError) as error:
-            raise ConfigurationError(f"{kept} cannot be written: {error}") from error
+            raise ConfigurationError(f"cannot write {kept}: {error}") from error
     return _genesis_in_force(config)
 
 
@@ -384,8 +386,8 @@ def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
         if key == _APPLICATION_NAME and (name := first.cluster.required_application()):
             remedy = f"Write application_name = {before[key]} in [cluster]. {declare_name(name)}."
         raise EditedGenesis(
-            f"{key} is {now.get(key, 'missing')} in {config.node.genesis}, but was {before.get(key, 'missing')} when "
-            f"{config.node.name} first started. {remedy}"
+            f"genesis mismatch: {key} is {now.get(key, 'missing')} in {config.node.genesis}, "
+            f"but was {before.get(key, 'missing')} when {config.node.name} first started. {remedy}"
         )
     return genesis
 
@@ -414,8 +416,9 @@ def checked_credentials(config: NodeConfig, now: datetime | None = None) -> Cred
     files = credential_files(Path(keys.tls_certificate), Path(keys.tls_key), Path(keys.authority), now=now)
     if (files.cluster_id, files.role, files.name) != (config.genesis.cluster.id, "node", config.node.name):
         raise ConfigurationError(
-            f"{keys.tls_certificate} is for {files.role} {files.name} of cluster {files.cluster_id}, "
-            f"not for node {config.node.name} of {config.genesis.cluster.id}: use this node's own certificate"
+            f"certificate mismatch: {keys.tls_certificate} is for {files.role} {files.name} of cluster "
+            f"{files.cluster_id}, not for node {config.node.name} of {config.genesis.cluster.id}; "
+            "use this node's own certificate"
         )
     return files
 

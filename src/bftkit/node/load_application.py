@@ -91,7 +91,7 @@ def import_application(name: str) -> Any:
     """
     module, _, attribute = name.partition(":")
     if not (module and attribute):
-        raise ConfigurationError(f"cannot load the application {name!r}: use the form package.module:Class")
+        raise ConfigurationError(f"invalid application name: {name!r}; expected package.module:Class")
     if "" not in sys.path:
         # As with `python -m`, the application may be in the working directory.
         sys.path.insert(0, "")
@@ -101,7 +101,7 @@ def import_application(name: str) -> Any:
         missing = error.name or module
         hint = "" if missing in module else f" (imported by {module})"
         raise ConfigurationError(
-            f"the application {name} cannot be imported: there is no module {missing}{hint} in the directory "
+            f"cannot import the application {name}: no module named {missing}{hint} in the directory "
             f"{Path.cwd()} or among the installed packages"
         ) from error
     except (Exception, SystemExit) as error:

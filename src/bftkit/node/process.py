@@ -78,7 +78,7 @@ class _Role(NamedTuple):
     node: BackgroundNode
     why_not_ready: WhyNotReady
     begin: Callable[[anyio.abc.TaskGroup], Awaitable[None]]
-    """Called once the node has started."""
+    """A callback that is invoked after the node has started."""
     reload: Callable[[NodeConfig], Awaitable[None]] | None = None
 
 
@@ -115,7 +115,9 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
         make_role = partial(_observer, Path(path), application)
     elif settings.genesis.groups:
         if is_adapted:
-            raise ConfigurationError("`adapt` and `clock` do not apply to worker processes: use Node.open with `group`")
+            raise ConfigurationError(
+                "`adapt` and `clock` are not supported for sharded nodes: use Node.open with `group`"
+            )
         _set_log_level(settings)
         make_role = partial(_machine, settings)
     else:

@@ -109,7 +109,7 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     replica.governing.agenda = executor.agenda
     lost = lost_height(replica.settings, replica.commits, replica.bodies, executor.height)
     if lost is not None:
-        raise CorruptLog(f"the batch at height {lost} is damaged, and no other member has it: restore a backup")
+        raise CorruptLog(f"corrupt batch at height {lost}: no other member has a copy; restore a backup")
     return replica
 
 

@@ -96,9 +96,9 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
             ConfigurationError: The setup is invalid.
         """
         if self.max_log_bytes is not None and (problem := log_limit_rule(self.max_log_bytes)):
-            raise ConfigurationError(f"max_log_bytes: {problem}")
+            raise ConfigurationError(f"invalid max_log_bytes: {problem}")
         if problem := operators_problem(self.operators):
-            raise ConfigurationError(f"operators: {problem}")
+            raise ConfigurationError(f"invalid operators: {problem}")
         try:
             spec = load_engine(self.engine)
             options = msgspec.to_builtins(msgspec.convert(dict(self.options), spec.options_type))

@@ -160,7 +160,7 @@ async def test_a_file_with_tiny_chunks_is_refused_before_they_fill_the_memory(tm
     manifest = replace(backup.manifest, head=head)
     assert manifest.snapshot_problem() == "its size is invalid"
     file.write_bytes(manifest.encode() + state)
-    with pytest.raises(ConfigurationError, match="it is damaged"):
+    with pytest.raises(ConfigurationError, match="the file is damaged"):
         BackupFile(file)
 
 
@@ -189,7 +189,7 @@ async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(t
     with pytest.raises(ConfigurationError, match=r"does not match \[start\] in the genesis file"):
         await Node.open(str(net.directory / "n0"), KeyValue())
     start.unlink()
-    with pytest.raises(ConfigurationError, match="is missing: copy the backup there"):
+    with pytest.raises(ConfigurationError, match="is missing; copy the backup"):
         await Node.open(str(net.directory / "n0"), KeyValue())
     shutil.copy(origin.file, start)
     async with running(net):

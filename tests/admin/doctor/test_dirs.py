@@ -92,7 +92,7 @@ def test_file_modes(net):
 def test_keys(net, node):
     expect("keys", node, "PASS")
     shutil.copy(net / "n1/keys/consensus.key", node / "keys")
-    expect("keys", node, "FAIL", "not the key")
+    expect("keys", node, "FAIL", "key mismatch")
     (node / "keys/consensus.key").unlink()
     expect("keys", node, "FAIL", "cannot be read")
 
@@ -272,7 +272,7 @@ def test_application(node, tmp_path, monkeypatch):
     edit(node / "genesis.toml", 'application = ""', 'application = "shop:Shop"')
     move(node)
     monkeypatch.chdir(tmp_path)
-    expect("application", node, "FAIL", "there is no module shop")
+    expect("application", node, "FAIL", "no module named shop")
     (tmp_path / "shop.py").write_text("class Shop:\n    def __init__(self):\n        raise SystemExit(1)\n")
     expect("application", node, "WARN", "where systemd starts it")
     shutil.move(tmp_path / "shop.py", node)

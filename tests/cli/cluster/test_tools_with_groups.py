@@ -151,7 +151,7 @@ def test_the_groups_of_a_machine_share_its_disk():
 def test_config_check_finds_a_foreign_key(net):
     text("config check net")
     shutil.copyfile("net/n0/keys/consensus.key", "net/n1/keys/consensus.key")
-    assert "is not the key that the genesis names for n1" in text("config check net", USAGE)
+    assert "key mismatch for n1" in text("config check net", USAGE)
 
 
 def test_audit_logs_are_compared_within_their_group(net):

@@ -103,7 +103,7 @@ def test_no_line_can_be_left_out_moved_repeated_or_taken_from_another_log():
     other = lines_of(4, object="something else")
     assert follow([*lines[:2], *other[2:]]) == "3: the entry does not contain the digest of the previous line"
     torn = lines[1][:-20]
-    assert follow([lines[0], torn]) == "2: the line does not end with its digest"
+    assert follow([lines[0], torn]) == "2: malformed audit entry: missing trailing digest"
 
 
 def test_a_first_entry_has_none_before():

@@ -79,14 +79,14 @@ def test_an_old_chain_does_not_bring_back_a_machine_that_has_left():
         assert not story.place().admits(story.offer(LEFT))
         assert not story.place().admits(story.offer(LEARNS))
         assert not is_placed(story.config())
-        with pytest.raises(ConfigurationError, match="does not run on machine"):
+        with pytest.raises(ConfigurationError, match="not assigned to machine"):
             node_parts(story.directory, group=0)
         assert story.place().admits(story.offer(LEARNS_AGAIN))
         assert node_parts(story.directory, group=0).settings.epoch == LEARNS_AGAIN
 
 
 def test_a_member_without_its_data_is_not_started():
-    with told() as story, pytest.raises(Rejected, match="has lost the group's data"):
+    with told() as story, pytest.raises(Rejected, match="the group's data is missing"):
         story.place().admits(story.offer(VOTES))
 
 

@@ -142,7 +142,7 @@ async def test_a_group_whose_port_is_in_use_starts_once_it_is_free(tmp_path: Pat
 
 
 async def test_a_machine_of_which_no_group_can_start_says_why(tmp_path: Path):
-    with pytest.raises(ConfigurationError, match=r"no group can start: .* there is no module nowhere") as found:
+    with pytest.raises(ConfigurationError, match=r"cannot start any group: .* no module named nowhere") as found:
         await ShardedNode.open(write(tmp_path, workers=1, application="nowhere:Bank"))
     assert exit_code(found.value) == 2
 

@@ -65,7 +65,7 @@ def test_a_directory_without_permissions_is_an_error(tmp_path):
     # Root may write everywhere; another user may not even see a directory below one of root's.
     os.seteuid(OTHER_USER)
     try:
-        with pytest.raises(ConfigurationError, match=r"data cannot be (used|created): "):
+        with pytest.raises(ConfigurationError, match=r"cannot (use|create) the data directory .*data: "):
             open_data_dir(directory)
     finally:
         os.seteuid(0)

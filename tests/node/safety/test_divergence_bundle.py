@@ -46,7 +46,7 @@ def test_bundles_are_not_overwritten_and_their_number_is_limited():
     storage = MemoryStorage()
     places = [keep_bundle(storage, report(), {"batches": [b"%d" % number]}) for number in range(BUNDLES_KEPT)]
     assert places == ["divergence/8", "divergence/8-2", "divergence/8-3", "divergence/8-4"]
-    with pytest.raises(StorageError, match="move them away"):
+    with pytest.raises(StorageError, match="too many divergence bundles"):
         keep_bundle(storage, report(99), {})
     assert [list(Bundle(storage, place).blocks("batches")) for place in places] == [[b"0"], [b"1"], [b"2"], [b"3"]]
 
@@ -67,7 +67,7 @@ def test_an_incomplete_bundle_is_overwritten():
     storage = MemoryStorage()
     with pytest.raises(StorageError, match="broken"):
         keep_bundle(storage, report(), {"genesis": [b"g"], "batches": content()})
-    with pytest.raises(ConfigurationError, match="not a complete"):
+    with pytest.raises(ConfigurationError, match="incomplete"):
         Bundle(storage, "divergence/8")
     assert keep_bundle(storage, report(), {"batches": [b"whole"]}) == "divergence/8"
 
@@ -85,10 +85,10 @@ def test_an_incomplete_or_damaged_bundle_is_refused(tmp_path):
         Bundle.open(directory)
     known = json.loads((directory / REPORT).read_text())
     (directory / REPORT).write_text(json.dumps({**known, "format": 2}))
-    with pytest.raises(UnsupportedFormat, match="format 2"):
+    with pytest.raises(UnsupportedFormat, match="format: 2"):
         Bundle.open(directory)
     (directory / REPORT).write_text("{}")
-    with pytest.raises(ConfigurationError, match="cannot be read"):
+    with pytest.raises(ConfigurationError, match="cannot read"):
         Bundle.open(directory)
 
 

@@ -136,7 +136,7 @@ def test_a_reproduced_divergence_has_the_outcome_frozen():
 def test_a_bundle_without_its_state_cannot_be_executed():
     bundle = bundle_of(Chatty())
     bundle.report = msgspec.structs.replace(bundle.report, left_out=("state",))
-    with pytest.raises(ConfigurationError, match="the disk had no room for state"):
+    with pytest.raises(ConfigurationError, match=r"state.* omitted for lack of space"):
         compare(bundle, KeyValue)
 
 

@@ -127,12 +127,12 @@ async def test_a_start_waits_for_the_key_of_its_epoch_and_needs_no_earlier_one(n
             await until(lambda: not node.runtime.why_not_ready())
             await change(net, others, partial(with_key, name="n3", public_key=key.public_key))
             await until(lambda: node.runtime.failure)
-            with pytest.raises(NotReady, match="has not certified this run"):
+            with pytest.raises(NotReady, match="missing signer certificate"):
                 await node.close()
             node, tasks = Node.open(net / "n3", KeyValue()), await opened.enter_async_context(anyio.create_task_group())
             tasks.start_soon(node.__aenter__)
             opened.push_async_callback(node.close)
-            await until(lambda: f"lacks the key {key.public_key.hex()}" in node.runtime.why_not_ready())
+            await until(lambda: f"unusable key on the signer: {key.public_key.hex()}" in node.runtime.why_not_ready())
         write_rotated_key(keys_dir(net / "s3"), key)
         (net / "s3/keys/consensus.key").unlink()
         async with running(net / "s3"):
@@ -242,5 +242,5 @@ def test_the_key_is_in_one_place(net):
     with pytest.raises(ConfigurationError, match="are with its signer"):
         keys_dir(net / "n0")
     shutil.copy(net / "s0/keys/consensus.key", net / "n0/keys")
-    with pytest.raises(ConfigurationError, match="but its key"):
+    with pytest.raises(ConfigurationError, match="local key not allowed"):
         Node.open(net / "n0", KeyValue())

@@ -267,7 +267,9 @@ async def test_a_group_of_one_refuses_to_start_and_keeps_its_file(tmp_path):
         intact = database.read_bytes()
         database.write_bytes(damaged := intact.replace(b"x" * 200, b"y" * 200))
         for _ in range(2):
-            with pytest.raises(StorageError, match=r"the state cannot be used .* no other member has it: restore a"):
+            with pytest.raises(
+                StorageError, match=r"the state cannot be used .* no other member has a copy; restore a"
+            ):
                 await cluster.start("n0")
             assert database.read_bytes() == damaged
         database.write_bytes(intact)
@@ -312,7 +314,7 @@ async def test_damage_that_a_running_node_finds_stops_it_and_the_next_start_repa
         cluster.network.heal()
         with pytest.raises(StateDamaged):
             await cluster.stop("n1")
-        assert "an earlier run found damage" in (await cluster.start("n1")).runtime.damage
+        assert "marked as damaged by an earlier run" in (await cluster.start("n1")).runtime.damage
         await disks.check("n1")
         assert await disks["n1"].within(PATIENCE_S).call(Bank.audit) == disks.deposits
         assert not list(tmp_path.glob("n1/state/*.damaged"))
@@ -330,7 +332,7 @@ async def test_a_group_of_one_without_its_snapshot_files_keeps_its_database(tmp_
             await cluster.stop("n0")
             (tmp_path / "n0/snapshots").rename(tmp_path / "aside")
             before = disks.database("n0").read_bytes()
-            with pytest.raises(StorageError, match=r"no other member has it: restore a backup|does not follow"):
+            with pytest.raises(StorageError, match=r"no other member has a copy; restore a backup|does not follow"):
                 await cluster.start("n0")
             assert disks.database("n0").read_bytes() == before
             (tmp_path / "aside").replace(tmp_path / "n0/snapshots")

@@ -18,7 +18,7 @@ import msgspec
 from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 
 STANDARD = "ISO/IEC 27001:2022"
-"""The standard whose controls the entries refer to."""
+"""The security standard that defines the controls cited in audit entries."""
 FIRST_DIGEST = ZERO_DIGEST.hex()
 """The value of the `previous` field in the first entry of an audit log."""
 
@@ -70,7 +70,7 @@ class AuditAction(Enum):
     DISK_ROLLED_BACK = "disk.set_back"
     """The node stopped voting because a peer proved that the node's disk was rolled back."""
     ACCESS_REFUSED = "access.refused"
-    """A connection was rejected, by this node or by the other side."""
+    """A connection was refused by this node or by the remote peer."""
     LOG_CUT = "audit.cut"
     """A crash left an incomplete last line, which this entry replaces."""
     LOG_DAMAGED = "audit.damaged"
@@ -205,7 +205,7 @@ def about_log(
 
 
 class ChainedEntry(NamedTuple):
-    """An entry together with its digest."""
+    """An audit entry together with its digest."""
 
     entry: AuditEntry
     digest: str
@@ -335,14 +335,14 @@ def decode_line(line: bytes) -> ChainedEntry:
     """
     found = _DIGEST.fullmatch(line, max(0, len(line) - _DIGEST_BYTES))
     if found is None:
-        raise BrokenLine("the line does not end with its digest", is_entry=False)
+        raise BrokenLine("malformed audit entry: missing trailing digest", is_entry=False)
     # The digest covers the entry without its last field, so the object has to be closed again.
     body = line[:-_DIGEST_BYTES] + b"}"
     try:
         entry = _entries.decode(body)
     except DECODE_ERRORS as error:
-        raise BrokenLine(f"the line is not an audit entry: {error}", is_entry=False) from error
+        raise BrokenLine(f"malformed audit entry: {error}", is_entry=False) from error
     digest = sha256(body).hexdigest()
     if digest != found[1].decode():
-        raise BrokenLine("the entry was changed: its digest does not match", is_entry=True)
+        raise BrokenLine("digest mismatch: the entry was changed", is_entry=True)
     return ChainedEntry(entry, digest)

@@ -22,7 +22,7 @@ def audit_logs(path: Path) -> list[Path]:
         places += sorted(path.glob(f"{data}group-*/{DIRECTORY}"))
     found = [place for place in places if _files(place)]
     if not found:
-        raise ConfigurationError(f"there is no audit log in {path}: specify a node's data directory")
+        raise ConfigurationError(f"no audit log found in {path}: specify a node's data directory")
     return found
 
 
@@ -36,7 +36,7 @@ def read_log(log: Path) -> Iterator[tuple[str, bytes]]:
         try:
             yield file.name, file.read_bytes()
         except OSError as error:
-            raise ConfigurationError(f"{file} cannot be read: {error.strerror}") from error
+            raise ConfigurationError(f"cannot read {file}: {error.strerror}") from error
 
 
 def _files(directory: Path) -> list[Path]:
@@ -44,7 +44,7 @@ def _files(directory: Path) -> list[Path]:
 
 
 def owner_of(path: Path) -> str | None:
-    """Return the account that owns a file, or None if there is no file."""
+    """Return the account that owns a file, or None if the file does not exist."""
     try:
         return account(path.stat().st_uid)
     except OSError:

@@ -112,10 +112,10 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         try:
             sessions.load(header.sessions)
         except DECODE_ERRORS as error:
-            raise StorageError(f"the client sessions cannot be decoded: {error}") from error
+            raise StorageError(f"cannot decode the client sessions: {error}") from error
         found = header.height, sessions_root_of(sessions, header.changes, header.last_block)
         if found != (self.checkpoint.height, self.checkpoint.sessions_root):
-            raise StorageError(f"the height ({header.height}) or client sessions do not match the certified checkpoint")
+            raise StorageError(f"checkpoint mismatch: the height ({header.height}) or sessions root is not certified")
         return header.changes, sessions, header.last_block
 
     def encode(self) -> bytes:
@@ -145,7 +145,7 @@ class BackupFile:
             deque(self.chunks(), maxlen=0)
             problem = self.manifest.chain_problem() or self.manifest.snapshot_problem()
         except OSError as error:
-            raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+            raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
         if problem is not None:
             raise self._unusable(problem)
         try:
@@ -186,22 +186,22 @@ class BackupFile:
         with self.path.open("rb") as file:
             size, preamble = os.fstat(file.fileno()).st_size, file.read(PREAMBLE_BYTES)
             if not check_preamble(preamble, MAGIC, VERSION, str(self.path)):
-                raise self._unusable("it was not written by `bftkit snapshot save`, or its header is damaged")
+                raise self._unusable("unknown or damaged header; expected a file written by `bftkit snapshot save`")
             length = int.from_bytes(file.read(_LENGTH_BYTES), "big")
             state_at = PREAMBLE_BYTES + _LENGTH_BYTES + length + DIGEST_BYTES
             if state_at > size or length > _MAX_MANIFEST_BYTES:
-                raise self._unusable("it is truncated, or its header is damaged")
+                raise self._unusable(f"invalid manifest length {length}; the file is truncated or damaged")
             data = file.read(length)
             if sha256(data).digest() != file.read(DIGEST_BYTES):
-                raise self._unusable("its manifest is damaged")
+                raise self._unusable("manifest checksum mismatch; the manifest is damaged")
         try:
             manifest = msgspec.msgpack.decode(data, type=BackupManifest)
         except DECODE_ERRORS as error:
-            raise self._unusable(f"its manifest is damaged: {error}") from error
+            raise self._unusable(f"damaged manifest: {error}") from error
         expected = state_at + manifest.head.size
         if size != expected or manifest.head.chunk_bytes < MIN_CHUNK_BYTES:
             fault = "truncated" if size < expected else "damaged"
-            raise self._unusable(f"it is {fault}: found {size:,} bytes, expected {expected:,}")
+            raise self._unusable(f"the file is {fault}: found {size:,} bytes, expected {expected:,}")
         return manifest, state_at
 
     def chunks(self) -> Iterator[bytes]:
@@ -219,7 +219,7 @@ class BackupFile:
                 digests.append(sha256(chunk).digest())
                 yield chunk
         if not self.manifest.is_typed and MerkleTree(head.size, head.chunk_bytes, digests).head != head:
-            raise self._unusable("its state is damaged")
+            raise self._unusable("Merkle root mismatch; the state is damaged")
 
     def _unusable(self, problem: str) -> ConfigurationError:
         return ConfigurationError(f"{self.path} is not a usable backup: {problem}")

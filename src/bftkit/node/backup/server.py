@@ -129,9 +129,9 @@ class BackupServer:
             try:
                 chunk = await anyio.to_thread.run_sync(self._state.serve, height, number)
             except StorageError as error:
-                raise Rejected(f"chunk {number} of the snapshot cannot be read: {error}") from error
+                raise Rejected(f"cannot read snapshot chunk {number}: {error}") from error
         if head is None or chunk is None:
-            raise Rejected(f"the snapshot at height {height} was replaced or is damaged: start the backup again")
+            raise Rejected(f"snapshot unavailable at height {height} (replaced or damaged): start the backup again")
         if number == head.chunks - 1:
             self.served_at = self._clock.wall_time()
         return chunk

@@ -28,7 +28,7 @@ def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path
     """
     start = genesis.start
     if not path.is_file():
-        raise ConfigurationError(f"this cluster starts from a backup, and {path} is missing: copy the backup there")
+        raise ConfigurationError(f"cannot start from a backup: {path} is missing; copy the backup to that path")
     backup, certificate = BackupFile(path), CheckpointCertificate(start, None)
     is_same_kind = backup.manifest.is_typed == (executor.rows is not None)
     # The sessions root in the genesis covers the time, so it shows whether the operator has reset the time.
@@ -38,7 +38,7 @@ def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path
     head = state.start_from(certificate, last_block, backup.chunks) if is_same_kind else None
     if head is None:
         raise ConfigurationError(
-            f"the state in {path} does not match [start] in the genesis file: this is the wrong backup, it was "
-            f"altered, or it was not created by {application_name(executor.application)}"
+            f"backup mismatch: the state in {path} does not match [start] in the genesis file; "
+            f"expected the original, unmodified backup created by {application_name(executor.application)}"
         )
     return Restored(certificate, head, ())

@@ -48,7 +48,7 @@ def ignore_hit(name: str) -> None:
 
 
 class Action(Enum):
-    """What an armed failpoint does."""
+    """The action that an armed failpoint performs when triggered."""
 
     KILL = "kill"
     """Kill the process, as `kill -9` does."""
@@ -64,7 +64,7 @@ class Action(Enum):
     SLEEP = "sleep"
     """Block the thread for the given number of milliseconds (`sleep=MS`)."""
     STOP = "stop"
-    """Stop the process until it receives SIGCONT."""
+    """Suspend the process until it receives SIGCONT."""
 
 
 _NUMBERS = {Action.EXIT: ("a code", 255), Action.SLEEP: ("milliseconds", MAX_SLEEP_MS)}
@@ -81,13 +81,13 @@ class Armed(msgspec.Struct, frozen=True):
     first: int = 1
     """The number of the first hit that triggers the action, counting from 1."""
     again: bool = True
-    """Whether later hits also trigger the action."""
+    """Whether hits after the one numbered `first` also trigger the action."""
     chance: float = 1.0
     """Probability that an eligible hit triggers the action."""
 
 
 Act = Callable[[Armed], None]
-"""Callback that performs all actions other than injected disk errors."""
+"""A callback that performs all failpoint actions other than injected disk errors."""
 
 
 def act_on_process(armed: Armed) -> None:
@@ -121,10 +121,10 @@ class Failpoints:
         for each in armed:
             known = failpoint(each.name)
             if each.name in self._armed:
-                raise ConfigurationError(f"the failpoint {each.name} is armed twice: remove one of the entries")
+                raise ConfigurationError(f"duplicate failpoint: {each.name}; remove one of the entries")
             if each.action is Action.FULL and not known.may_be_full:
                 raise ConfigurationError(
-                    f"the failpoint {each.name} does not support the action 'full': the next step needs no space"
+                    f"unsupported action 'full' for failpoint {each.name}: the operation allocates no disk space"
                 )
             self._armed[each.name] = each
         self._hits = dict.fromkeys(self._armed, 0)
@@ -189,13 +189,15 @@ def _parse(entry: str) -> Armed:
     known = failpoint(match["name"].strip())
     word = match["action"].strip()
     if word not in [action.value for action in Action]:
-        raise _invalid_entry(entry, f"the action {word!r} is not one of {', '.join(action.value for action in Action)}")
+        raise _invalid_entry(
+            entry, f"unknown action {word!r}; expected one of {', '.join(action.value for action in Action)}"
+        )
     action, number = Action(word), 0
     if action in _NUMBERS:
         what, most = _NUMBERS[action]
         number = _parse_int(entry, f"{word}={what}", match["number"] or "", 0, most)
     elif match["number"] is not None:
-        raise _invalid_entry(entry, f"{word} takes no number")
+        raise _invalid_entry(entry, f"action {word} takes no argument, got {match['number']!r}")
     hit = match["hit"].strip() if match["hit"] is not None else "1+"
     return Armed(
         known.name,

@@ -54,7 +54,7 @@ def failpoint(name: str) -> Failpoint:
     if name not in _registry:
         close = get_close_matches(name, _registry, n=1)
         hint = f"; did you mean {close[0]}?" if close else ""
-        raise ConfigurationError(f"there is no failpoint {name!r}{hint}")
+        raise ConfigurationError(f"unknown failpoint {name!r}{hint}")
     return _registry[name]
 
 

@@ -195,7 +195,7 @@ class AdminHandler:
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
             case admin_messages.GetChangedHeight():
-                raise Rejected("only observers answer GetChangedHeight; send members a barrier instead")
+                raise Rejected("GetChangedHeight is not supported by members: send a barrier request instead")
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
 

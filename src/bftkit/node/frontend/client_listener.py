@@ -284,8 +284,6 @@ class ClientListener:
         The task reports that it has started once clients can connect. Connections from observers go to the `observers`
         handler, or are refused if that handler is None.
 
-        `observers` handles the connections of observers; without it they are refused.
-
         Raises:
             ConfigurationError: the address is in use.
         """

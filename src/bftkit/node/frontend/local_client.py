@@ -154,7 +154,7 @@ class LocalClient:
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
-        """Wrap every call, so that a subclass can add the node's state to errors."""
+        """Provide a context around each client call, in which subclasses can add the node's state to errors."""
         yield
 
 

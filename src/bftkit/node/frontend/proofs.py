@@ -80,16 +80,16 @@ class Prover:
             raise Rejected(f"height must be at least 1, not {height}")
         if height > stable.checkpoint.height:
             raise NotReady(
-                f"no certified checkpoint covers height {height} yet: there is one after every {commits.interval} "
-                f"positions, and the log is at position {commits.position}"
+                f"no certified checkpoint covers height {height} yet: retry after the next checkpoint "
+                f"(checkpoint interval: {commits.interval}, current log position: {commits.position})"
             )
         path = commits.path(height, stable.checkpoint)
         try:
             body = None if path is None else self._payloads.get(path.digest)
         except StorageError as error:
-            raise Rejected(f"the batch at height {height} cannot be read: {error}") from error
+            raise Rejected(f"cannot read the batch at height {height}: {error}") from error
         if path is None or body is None:
-            raise Rejected(f"height {height} has been trimmed from the log")
+            raise Rejected(f"cannot prove the batch: height {height} has been trimmed from the log")
         self._require_room(f"the proof of height {height}", len(body[1]) + len(path.behind) * (DIGEST_BYTES + 2))
         return InclusionProof(path, stable, body[0], bytes(body[1]))
 
@@ -105,7 +105,7 @@ class Prover:
             raise Rejected("cannot prove a row: the application is not a typed class, so it has no rows")
         # With an unqualified table name, every key would get a valid but misleading proof of absence.
         if name := self._in_parts.get(request.row.partition(b"\x00")[0]):
-            raise Rejected(f"this table belongs to a nested part of the application: use its full name, `App.{name}`")
+            raise Rejected(f"unqualified table name: a table in a nested part requires its full name, `App.{name}`")
         if stable.checkpoint.height < height or not stable.position:
             if height <= self._replica.commits.height:
                 self._wanted_height = max(self._wanted_height, height)
@@ -115,9 +115,9 @@ class Prover:
             steps = await self._apply_loop.call(state.prove, stable.checkpoint, request.row)
             schema = await self._apply_loop.call(state.prove, stable.checkpoint, schema_row_of(request.row))
         except StorageError as error:
-            raise NotReady(f"the node's state cannot be read: {error}") from error
+            raise NotReady(f"cannot read the node's state: {error}") from error
         if steps is None or schema is None:
-            raise NotReady(f"the node lacks the state at height {stable.checkpoint.height}: try another member")
+            raise NotReady(f"state unavailable at height {stable.checkpoint.height}: try another member")
         self._require_room("the proof of this row", sum(map(len, steps + schema)))
         return RowAnswer(stable, tuple(steps), tuple(schema))
 

@@ -75,7 +75,7 @@ _LOGGER = logging.getLogger("bftkit.node")
 
 
 class GroupPlacement:
-    """One period of a machine's membership in a group.
+    """Tracks a machine's membership in a group, from joining until leaving.
 
     Call `wait_until_placed`, run a node that passes offers to `dismisses`, and finally call `on_stopped`.
     """
@@ -139,10 +139,12 @@ class GroupPlacement:
             write_json(self._data / ABSENT_FILE, self.chain)
             return False
         if name in keys_of(config.members):
-            raise Rejected(f"{name} is a member, but has lost the group's data: move the group to another machine")
+            raise Rejected(
+                f"cannot start member {name}: the group's data is missing; move the group to another machine"
+            )
         # Reload the keys: the signer may have received new keys since standby began.
         if key_listed_in(config, name, own_keys(self._config)) is None:
-            raise Rejected(f"the group lists a key for {name} that is missing from this machine's keys")
+            raise Rejected(f"missing private key for {name}: no key on this machine matches the group's configuration")
         write_json(self._data / CHAIN_FILE, self.chain)
         (self._data / ABSENT_FILE).unlink(missing_ok=True)
         sync_directory(str(self._data))  # before any vote, or a restart could archive the new log
@@ -193,7 +195,7 @@ class GroupPlacement:
         if not (self._data / ABSENT_FILE).is_file():
             if any(path.is_dir() for path in old):
                 raise ConfigurationError(
-                    f"{self._data} has data but no {CHAIN_FILE}: create it with `bftkit engine history --export`"
+                    f"missing {CHAIN_FILE} in non-empty {self._data}: create it with `bftkit engine history --export`"
                 )
         elif old:
             away = self._data.parent / LEFT_DIR / f"{self._data.name}-epoch-{len(self.chain.links)}"
@@ -295,7 +297,7 @@ class _Standby:
             return b""
         if self._placement.admits(operation):
             self._is_over.set()
-            raise NotReady("its node is starting")
+            raise NotReady("the node is starting: try again later")
         self._follow()
         self._addresses.on_records(self._name, operation.records)
         return self._domain.encode()

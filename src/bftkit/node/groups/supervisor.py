@@ -219,7 +219,9 @@ class ShardedNode(BackgroundNode):
         require_posix("a sharded node")
         config = self._config = load_node_config(path, load_engines())
         if not config.genesis.groups:
-            raise ConfigurationError(f"{config.node.genesis} has no [[groups]]: open this member with Node.open")
+            raise ConfigurationError(
+                f"the cluster is not sharded: {config.node.genesis} has no [[groups]]; use Node.open instead"
+            )
         super().__init__(config.node.name, self._run)
         self._stopped = anyio.Event()
         self._workers = [_WorkerProcess(config, groups) for groups in groups_of_workers(config, cores())]
@@ -256,7 +258,7 @@ class ShardedNode(BackgroundNode):
                 if modes == {"failed"}:
                     is_final = all(state.has_invalid_files for state in states.values())
                     kind = ConfigurationError if is_final else TemporaryProblem
-                    raise kind(f"no group can start: {_problems(states)}")
+                    raise kind(f"cannot start any group: {_problems(states)}")
                 task_status.started()
                 await self._stopped.wait()
                 tasks.cancel_scope.cancel()

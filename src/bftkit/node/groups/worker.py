@@ -152,7 +152,7 @@ class _Worker:
         def on_offer(offer: OfferEpochs) -> None:
             if placement.dismisses(offer, node.runtime.settings.epoch):
                 node.stop()
-                raise NotReady("its node is stopping")
+                raise NotReady("the node is stopping: try again later")
 
         config, sharing = group_config(self._machine, group), len(self._groups)
         # The clients of one group must not use up the file descriptors of the others.

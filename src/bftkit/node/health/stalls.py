@@ -51,15 +51,15 @@ class StallSampler:
 
 
 def disk_stall(seconds: float) -> str:
-    """Describe a log sync that has not returned."""
+    """Return the message for a stalled log sync."""
     return f"its disk hangs: a sync of the log has not returned for {seconds:.0f} s"
 
 
 def command_stall(height: int, index: int, seconds: float) -> str:
-    """Describe a command that has not returned."""
+    """Return the message for a stalled command."""
     return f"command {height}/{index} has not returned for {seconds:.0f} s"
 
 
 def loop_stall(function: str, seconds: float) -> str:
-    """Describe an event loop that is blocked in `function`."""
+    """Return the message for an event loop that is blocked in `function`."""
     return f"its event loop is blocked: no progress for {seconds:.0f} s, now in {function}"

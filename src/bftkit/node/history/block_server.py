@@ -1,6 +1,6 @@
 """Serve a node's block history.
 
-Readers pull one request at a time, so a slow reader costs nothing in between.
+Readers pull blocks one request at a time, so a slow reader uses no resources between requests.
 """
 
 import anyio
@@ -58,7 +58,7 @@ class BlockServer:
         while missing:
             blocks = await self._read(height)
             if not blocks or blocks[0][0].header.height != height or height - request.first >= MAX_SUMMARIES:
-                raise NotReady(f"the node does not have the block at height {height}: try another member")
+                raise NotReady(f"block unavailable at height {height}: try another member")
             for _, body in blocks:
                 parts.append(body[offset : offset + missing])
                 offset, missing = max(0, offset - len(body)), missing - len(parts[-1])

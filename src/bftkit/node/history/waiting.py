@@ -1,6 +1,6 @@
 """Long-poll requests, which a node answers when something changes.
 
-Their number and duration are bounded.
+Both the number of pending requests and their waiting time are limited.
 """
 
 from collections import Counter

@@ -73,7 +73,7 @@ class AuditRecorder:
         last = file.last.entry if file.last is not None else None
         if last is not None and (last.cluster, last.node) != (self._cluster, self._name):
             raise StorageError(
-                f"the audit log belongs to node {last.node} of cluster {last.cluster}, "
+                f"identity mismatch: the audit log belongs to node {last.node} of cluster {last.cluster}, "
                 f"not to {self._name} of {self._cluster}: use this node's own data directory"
             )
         self._writer = AuditWriter(file)

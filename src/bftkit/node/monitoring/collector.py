@@ -47,7 +47,7 @@ class NodeCollector(Collector):
             if self._sources.setdefault(source.labels, source) is not source:
                 cluster, group, name = source.labels
                 raise ConfigurationError(
-                    f"this registry already has metrics for another {name} of cluster {cluster}, group {group}; "
+                    f"duplicate metrics for node {name} of cluster {cluster}, group {group}; "
                     "use a separate registry for each node"
                 )
 
@@ -108,7 +108,7 @@ def export(source: MetricsSource, registry: CollectorRegistry | None) -> None:
             try:
                 registry.register(collector)
             except ValueError as error:
-                raise ConfigurationError(f"a metric in the registry conflicts with bftkit's: {error}") from error
+                raise ConfigurationError(f"metric name conflict in the registry: {error}") from error
             _collectors[registry] = collector
     collector.add(source)
 

@@ -66,7 +66,7 @@ class LogLinearHistogram:
 
     def __init__(self, precision_bits: int = 8) -> None:
         if not 1 <= precision_bits <= 14:
-            raise ConfigurationError(f"histogram precision must be 1 to 14 bits, not {precision_bits}")
+            raise ConfigurationError(f"histogram precision must be between 1 and 14 bits, got {precision_bits}")
         self.precision_bits: int = precision_bits
         self._counts: list[int] = []
         self.count: int = 0

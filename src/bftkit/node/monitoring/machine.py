@@ -1,4 +1,4 @@
-"""Describe the machine that a node is running on."""
+"""Report information about the host that a node is running on."""
 
 import socket
 from functools import cache

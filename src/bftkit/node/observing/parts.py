@@ -76,8 +76,8 @@ class ObserverParts:
         files, own = read_credentials(Path(self.file.observer.certificates)), self.identity
         if (files.cluster_id, files.role, files.name) != (own.cluster, own.role, own.name):
             raise ConfigurationError(
-                f"{files.certificate} is for {files.role} {files.name} of cluster {files.cluster_id}, "
-                f"not for observer {own.name} of {own.cluster}: use this observer's own certificate"
+                f"certificate mismatch: {files.certificate} is for {files.role} {files.name} of cluster "
+                f"{files.cluster_id}, not for observer {own.name} of {own.cluster}; use this observer's own certificate"
             )
         return files
 

@@ -80,7 +80,7 @@ class ObserverRuntime(NodeTasks):
     async def _run_on_disk(self, task_status: TaskStatus[None]) -> None:
         parts, verifier = self.parts, SignatureVerifier()
         if parts.storage.exists(DIVERGED_FILE):
-            raise self._diverged("an earlier run found that the observer's state differs from a certified state")
+            raise self._diverged("cannot start: the observer's state diverged from a certified state in an earlier run")
         skip = NodeSection(name=self.name, skip=parts.file.observer.skip).skipped_commands()
         with (
             closing(open_log(parts.storage, LOG_DIRECTORY, identity_of(parts.first, "an observer"), None)) as log,
@@ -111,9 +111,11 @@ class ObserverRuntime(NodeTasks):
         parts, clock = self.parts, self.parts.clock
         chain = recover_observer(parts.first, executor, disk, verifier.verify, load_engine)
         if (epoch := first_fork(parts.links, chain.transitions)) is not None:
-            raise ConfigurationError(f"{CHAIN_FILE} and the log differ in epoch {epoch}: delete the observer's data")
+            raise ConfigurationError(
+                f"{CHAIN_FILE} conflicts with the log at epoch {epoch}: delete the observer's data"
+            )
         if problem := chain.take_links(parts.links):
-            raise ConfigurationError(f"{CHAIN_FILE}: {problem}")
+            raise ConfigurationError(f"invalid epoch chain in {CHAIN_FILE}: {problem}")
         world = environment_of(parts, verifier)
         machine = ObserverMachine(chain, executor, world, clock.now_ms(), disk.log.durable_index)
         machine.observers.slots = parts.file.observer.max_observers

@@ -71,7 +71,7 @@ class _Barriers:
                 await anyio.sleep(pause_s)
                 pause_s *= 2
             return
-        raise NotReady(f"the log did not advance within {timeout:g} s")
+        raise NotReady(f"timed out after {timeout:g} s waiting for the log to advance")
 
 
 class ObserverService:
@@ -176,7 +176,7 @@ class ObserverService:
         if isinstance(operation, admin_messages.GetChangedHeight):
             return b"%d" % self._executor.sessions.last_height
         if not isinstance(operation, HistoryOperation):
-            raise Rejected(f"only members answer {type(operation).__name__}, and this node is an observer")
+            raise Rejected(f"{type(operation).__name__} is not supported by observers: send the request to a member")
         if isinstance(operation, admin_messages.AwaitChange) and (problem := self._problem_of(operation)):
             raise NotReady(problem.text)
         return await serve_history(operation, waiter, self.blocks, self.watches, self.prover)

@@ -259,7 +259,7 @@ class Changes:
             # Two operators may request the same configuration: either request will do.
             has_begun = pending is not None and pending.change.config == change.config
             if not has_begun and replica.changes.is_closed(change.digest()):
-                came_first = f"another change came first: to {pending.change.config.engine}" if pending else ""
+                came_first = f"superseded by a concurrent change to {pending.change.config.engine}" if pending else ""
                 raise Rejected(taken_back or came_first or "the change was cancelled or has expired")
             # A change that has not been ordered yet may still begin, so that also counts as not ready.
             phase = self.phase() if has_begun else None
@@ -268,7 +268,7 @@ class Changes:
             elif timeout is not None and not taken_back and now_ms() - unready_since > 1_000 * timeout:
                 taken_back = self._cancel_pending(phase, keys)
         if replica.transitions[epoch - 1].config != change.config:
-            raise Rejected(f"another change came first and started epoch {epoch}: submit the request again")
+            raise Rejected(f"superseded by a concurrent change that started epoch {epoch}: submit the request again")
         with anyio.move_on_after(PAUSE_KNOWN_S):
             while self._pauses.is_measuring and epoch not in self._pauses.pauses_ms and not self._has_stopped:
                 await anyio.sleep(PAUSE_POLL_S)
@@ -283,7 +283,7 @@ class Changes:
         replica = self.replica
         pending = replica.changes.open
         if pending is None or phase is None:
-            raise ChangePending("the change was not ordered in time; it may still take effect")
+            raise ChangePending("timed out waiting for the change to be ordered; it may still take effect")
         missing, members = replica.next_epoch.pending_step()
         names = ", ".join(replica.settings.membership.name(member) for member in members)
         self.order(cancel(replica.settings.genesis, pending.change.digest(), keys))

@@ -36,12 +36,12 @@ def prepare_data_dir(path: Path) -> None:
         path.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError) as error:
         if any(each.is_symlink() and not each.exists() for each in (path, *path.parents)):
-            raise TemporaryProblem(f"the data directory {path} cannot be created: broken symbolic link") from error
-        raise ConfigurationError(f"the data directory {path} cannot be created: a file is in the way") from error
+            raise TemporaryProblem(f"cannot create the data directory {path}: broken symbolic link") from error
+        raise ConfigurationError(f"cannot create the data directory {path}: not a directory") from error
     except OSError as error:
-        raise TemporaryProblem(f"the data directory {path} cannot be created: {error.strerror}") from error
+        raise TemporaryProblem(f"cannot create the data directory {path}: {error.strerror}") from error
     if (problem := dir_problem(path)) is not None:
-        raise TemporaryProblem(f"the data directory {path} cannot be used: {problem}")
+        raise TemporaryProblem(f"cannot use the data directory {path}: {problem}")
 
 
 def dir_problem(path: Path) -> str | None:

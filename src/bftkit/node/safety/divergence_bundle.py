@@ -146,7 +146,9 @@ def _unused_directory(storage: Storage, height: int) -> str:
     """Return a directory name that no complete bundle uses."""
     finished = {name for name in storage.list(DIRECTORY) if storage.exists(join(join(DIRECTORY, name), REPORT))}
     if len(finished) >= BUNDLES_KEPT:
-        raise StorageError(f"there are {len(finished)} bundles already; move them away to make room for another one")
+        raise StorageError(
+            f"too many divergence bundles: {len(finished)} (limit {BUNDLES_KEPT}); archive or delete old bundles"
+        )
     names = (str(height), *(f"{height}-{number}" for number in range(2, BUNDLES_KEPT + 1)))
     return join(DIRECTORY, next(name for name in names if name not in finished))
 
@@ -185,16 +187,16 @@ class Bundle:
         self._directory = directory
         path = join(directory, REPORT)
         if not storage.exists(path):
-            raise ConfigurationError(f"there is no {REPORT}: the directory is not a complete divergence bundle")
+            raise ConfigurationError(f"incomplete divergence bundle: {REPORT} is missing")
         text = storage.read(path, 0, storage.size(path))
         try:
             # Read the version alone first, because the other fields may differ between versions.
             version = msgspec.json.decode(text, type=_Version).format
             if version != FORMAT:
-                raise UnsupportedFormat(f"the bundle has format {version}, but this version reads {FORMAT}", path)
+                raise UnsupportedFormat(f"unsupported bundle format: {version}; expected {FORMAT}", path)
             self.report: DivergenceReport = msgspec.json.decode(text, type=DivergenceReport)
         except DECODE_ERRORS as error:
-            raise ConfigurationError(f"{REPORT} cannot be read: {error}") from error
+            raise ConfigurationError(f"cannot read {REPORT}: {error}") from error
         for name, digest in self.report.files.items():
             self._verify(name, digest)
 
@@ -242,6 +244,6 @@ class Bundle:
 
 
 class _Version(msgspec.Struct):
-    """The part of the report that is the same in all versions."""
+    """The fields of a divergence report that all bundle format versions share."""
 
     format: int

@@ -97,7 +97,7 @@ class Freezer:
         return msgspec.structs.replace(status, mode="frozen", waiting_for=waits, waiting_on=(), peers=(), frozen=frozen)
 
     def explain(self) -> list[str]:
-        """Return messages about the evidence or the recovery steps, or empty if the node is not frozen."""
+        """Return messages about the evidence or the recovery steps, if the node is frozen."""
         if self.forgot is not None:
             return [ROLLBACK_ADVICE]
         if self.states is None:
@@ -191,7 +191,7 @@ class Freezer:
     def _with_body(self, batch: LoggedBatch) -> bytes:
         body = self._disk.bodies.get(batch.ref.digest)
         if body is None:
-            raise StorageError(f"the body of the batch at height {batch.height} is missing from the log")
+            raise StorageError(f"cannot export the batch at height {batch.height}: its body is missing from the log")
         return canonical(msgspec.structs.replace(batch, blob=bytes(body[1])))
 
 
@@ -208,4 +208,4 @@ def _in_blocks(digests: Callable[[], Iterable[tuple[bytes, bytes]]]) -> Iterator
         while block := list(islice(pairs, PAIRS_IN_BLOCK)):
             yield canonical(block)
     except Exception as error:
-        raise ApplicationError(f"digests() raised: {error!r}") from error
+        raise ApplicationError(f"the state machine's digests() method failed: {error!r}") from error

@@ -34,7 +34,7 @@ MakeApplication = Callable[[], Application]
 
 
 class KeyDifference(msgspec.Struct, frozen=True):
-    """A key whose value differs in the frozen node's state."""
+    """A key whose value differs between the frozen node's state and the replayed state."""
 
     first_height: int
     """Lowest height at which the divergence could have begun."""
@@ -67,7 +67,7 @@ def compare(bundle: Bundle, make_application: MakeApplication) -> StateCompariso
     """
     if bundle.report.left_out:
         missing = ", ".join(bundle.report.left_out)
-        raise ConfigurationError(f"the bundle cannot be replayed: the disk had no room for {missing}")
+        raise ConfigurationError(f"cannot replay an incomplete bundle: {missing} omitted for lack of space")
     report = bundle.report
     second = _SecondExecution(bundle, make_application)
     own = {roots.height: roots for roots in (*report.checkpoints, report.own)}

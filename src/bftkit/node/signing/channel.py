@@ -81,7 +81,7 @@ class SignerChannel:
         """Receive a length-prefixed message and decode it with `decoder`."""
         length = int.from_bytes(await self._reader.receive_exactly(LENGTH_BYTES))
         if length > MESSAGE_BYTES:
-            raise ChannelLost(f"a message of {length} bytes exceeds the limit of {MESSAGE_BYTES}")
+            raise ChannelLost(f"message too large: {length} bytes exceeds the limit of {MESSAGE_BYTES}")
         try:
             return decoder.decode(await self._reader.receive_exactly(length))
         except DECODE_ERRORS as error:
@@ -103,9 +103,9 @@ async def channel_on(stream: ByteStream, tls: ssl.SSLContext | None) -> AsyncIte
     except ssl.SSLError as error:
         raise ChannelLost(tls_refusal(error).reason) from error
     except TimeoutError as error:
-        raise ChannelLost(f"no answer within {TIMEOUT_S:g} s") from error
+        raise ChannelLost(f"timed out after {TIMEOUT_S:g} s waiting for a response") from error
     except (OSError, anyio.IncompleteRead, anyio.EndOfStream, anyio.BrokenResourceError) as error:
-        raise ChannelLost("the other side has closed the connection") from error
+        raise ChannelLost("connection closed by peer") from error
     finally:
         await anyio.aclose_forcefully(stream)
 
@@ -127,7 +127,7 @@ async def dial_signer(signer: SignerSection, hello: SignerHello) -> AsyncIterato
             path = signer.address.removeprefix(UNIX)
             stream = await (anyio.connect_tcp(*host_and_port(signer.address)) if tls else _connect_unix(path))
     except (OSError, UnicodeError, HandshakeRefused) as error:
-        raise ChannelLost(f"cannot connect: {getattr(error, 'strerror', '') or str(error) or 'no answer'}") from error
+        raise ChannelLost(f"cannot connect: {getattr(error, 'strerror', '') or str(error) or 'timed out'}") from error
     async with channel_on(stream, tls) as channel:
         with anyio.fail_after(TIMEOUT_S):
             await channel.send(hello)

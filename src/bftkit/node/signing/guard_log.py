@@ -65,14 +65,14 @@ class GuardLog:
         except BaseException as error:
             self._log.close()
             if isinstance(error, DECODE_ERRORS):
-                raise CorruptLog(f"the double-signing guard for group {group} cannot be read: {error}") from error
+                raise CorruptLog(f"cannot read the double-signing guard for group {group}: {error}") from error
             raise
 
     def handle(self, request: SignRequest) -> SignerVerdict:
         """Decide whether to sign a request, persist the decision, and return the verdict."""
         # After an error the machine is ahead of the disk, and would sign the same request again without a record.
         if not self._is_durable:
-            raise StorageError("an earlier write to the double-signing guard failed: restart the signer")
+            raise StorageError("cannot sign: an earlier write to the double-signing guard failed; restart the signer")
         self._is_durable = False
         verdict = self.machine.handle(request)
         if verdict.record is not None:

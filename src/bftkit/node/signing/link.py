@@ -46,7 +46,7 @@ class _PendingKey:
 
     def sign(self, statement: bytes, /) -> bytes:
         if self.public_key not in self._certified:
-            raise NotReady(f"the signer does not hold the key {self.public_key.hex()}")
+            raise NotReady(f"cannot sign: the signer does not hold the key {self.public_key.hex()}")
         return self._certified[self.public_key].sign(statement)
 
 
@@ -139,7 +139,7 @@ class SignerLink:
         if not all(each.run_key == self._hello.run_key and each.is_valid(verify) for each in greeting.certificates):
             raise ChannelLost("the signer sent an invalid certificate")
         if self.awaited and all(each.member_key != self._needed for each in greeting.certificates):
-            raise ChannelLost(f"the signer lacks the key {self._needed.hex()}, or cannot use it")
+            raise ChannelLost(f"missing or unusable key on the signer: {self._needed.hex()}")
         for each in greeting.certificates:
             # The first certificate stays: with a higher number, an old run would displace a newer one.
             self._certified.setdefault(each.member_key, RunKey(self._run_key, each))

@@ -139,7 +139,7 @@ class StateInDatabase:
         newest = self._saved[max(self._saved)] if self._saved else None
         if newest is not None and newest.database not in DATABASES:
             raise ConfigurationError(
-                "this data directory was written by a byte-level state machine, not a typed class: "
+                "incompatible data directory: written by a byte-level state machine, not a typed class; "
                 "start the node with the original application"
             )
         self._name = DATABASES[0] if newest is None else newest.database
@@ -170,14 +170,12 @@ class StateInDatabase:
         `checkpoint` is None before the first snapshot.
         """
         if self._storage.exists(self._path + DAMAGED_SUFFIX):
-            raise StateDamaged(f"an earlier run found damage and left the marker file {self._path}{DAMAGED_SUFFIX}")
+            raise StateDamaged(f"database marked as damaged by an earlier run: found {self._path}{DAMAGED_SUFFIX}")
         self._database = self._storage.open_database(self._path)
         versions = StateVersions.open(self._rows, self._database)
         base = versions.at(FIRST if checkpoint is None else checkpoint.position)
         if base is None or (checkpoint is not None and not base.trees.are_of(checkpoint)):
-            raise StateDamaged(
-                f"{self._path} lacks the state of the last snapshot: it is an older copy or a different database"
-            )
+            raise StateDamaged(f"outdated or mismatched database: {self._path} lacks the state of the last snapshot")
         if not self._scan(versions, FIRST_SCAN_BYTES):
             versions.move_scan()
         self._executor.read_library(versions.head.trees)
@@ -200,8 +198,8 @@ class StateInDatabase:
         self._stable = stable.position
         # Check this before removing or reverting anything: this database may be the only copy.
         if commits.lacks_state and not has_peers:
-            reason = self.damage.rpartition(":")[0] if self._saved else "the snapshot that the log continues is missing"
-            raise StorageError(f"{reason}, and no other member has it: restore a backup")
+            reason = self.damage.rpartition(":")[0] if self._saved else "the log's base snapshot is missing"
+            raise StorageError(f"cannot recover the state: {reason}, and no other member has a copy; restore a backup")
         is_first_epoch = LibraryRows.read(self._rows.nodes, self._rows.trees.library).changes.epoch == 0
         is_changed = self._program.compare(is_first_epoch=is_first_epoch)
         if self._versions is None and not self._saved:
@@ -477,7 +475,7 @@ class StateInDatabase:
         """Yield the serialized state of the snapshot at `height`."""
         found = self._snapshot(height)
         if found is None:
-            raise StorageError(f"there is no intact snapshot at height {height}")
+            raise StorageError(f"no intact snapshot found at height {height}")
         return whole_stream(*found)
 
     def total_bytes(self) -> int:

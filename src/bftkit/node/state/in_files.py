@@ -58,7 +58,7 @@ class StateInFiles:
         manifest = manifest_of(newest)
         if manifest.database:
             raise ConfigurationError(
-                "this data directory was written by a typed class, not a byte-level state machine: "
+                "incompatible data directory: written by a typed class, not a byte-level state machine; "
                 "start the node with the original application"
             )
         checkpoint = manifest.certificate.checkpoint
@@ -254,7 +254,7 @@ class StateInFiles:
         """
         tree = self.snapshots.tree(height)
         if tree is None:
-            raise StorageError(f"there is no intact snapshot at height {height}")
+            raise StorageError(f"no intact snapshot found at height {height}")
         return tree.head
 
     def serve(self, height: int, number: int) -> ServedChunk | None:

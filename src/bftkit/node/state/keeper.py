@@ -53,7 +53,7 @@ def manifest_of(snapshot: SnapshotInfo) -> SnapshotManifest:
     try:
         return msgspec.msgpack.decode(snapshot.manifest, type=SnapshotManifest)
     except DECODE_ERRORS as error:
-        raise StorageError(f"the snapshot manifest at height {snapshot.height} cannot be read: {error}") from error
+        raise StorageError(f"cannot read the snapshot manifest at height {snapshot.height}: {error}") from error
 
 
 class StateKeeper(Protocol):
