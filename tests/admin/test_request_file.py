@@ -84,12 +84,12 @@ def test_a_request_that_the_group_would_refuse_is_not_read(request_file, reason,
 
 
 def test_files_that_hold_no_request_are_refused(tmp_path):
-    with pytest.raises(ConfigurationError, match="cannot be read"):
+    with pytest.raises(ConfigurationError, match="cannot read"):
         read_request(tmp_path / "nowhere")
-    with pytest.raises(ConfigurationError, match="cannot be written"):
+    with pytest.raises(ConfigurationError, match="cannot write"):
         write_json(tmp_path / "nowhere" / "change.json", REQUEST)
     (tmp_path / "junk").write_bytes(b"{}")
-    with pytest.raises(ConfigurationError, match="contains no valid change request"):
+    with pytest.raises(ConfigurationError, match="invalid change request"):
         read_request(tmp_path / "junk")
 
 

@@ -133,5 +133,5 @@ def test_a_directory_without_a_client_is_refused(tmp_path):
         path.write_text(text)
         with pytest.raises(ConfigurationError, match=r"client\.toml"):
             read_client_file(path)
-    with pytest.raises(ConfigurationError, match="cannot be read"):
+    with pytest.raises(ConfigurationError, match="cannot read"):
         read_client_file(tmp_path / "absent.toml")

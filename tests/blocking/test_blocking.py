@@ -129,7 +129,7 @@ def test_it_can_be_closed_by_any_thread_and_again(net, node):
 
 def test_a_failed_opening_leaves_no_thread(net, tmp_path):
     before = threading.active_count()
-    with pytest.raises(NotReady, match="the cluster was not reached"):
+    with pytest.raises(NotReady, match="cannot reach the cluster"):
         Client.open(net, open_timeout_s=0.1)
     with pytest.raises(ConfigurationError):
         Client.open(tmp_path)

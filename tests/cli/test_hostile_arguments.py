@@ -104,7 +104,7 @@ def nothing_starts(files, tmp_path, monkeypatch):
         raise Started
 
     async def unreachable(_):
-        raise NotReady("the cluster was not reached")
+        raise NotReady("cannot reach the cluster")
 
     monkeypatch.chdir(shutil.copytree(files, tmp_path / "work"))
     monkeypatch.syspath_prepend(files)

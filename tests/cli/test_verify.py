@@ -115,7 +115,7 @@ def test_other_files_are_rejected_as_proofs(tmp_path, capsys):
     command = msgspec.structs.replace(endless.command, sequence=1 << 80)
     write_proof(path, msgspec.structs.replace(endless, command=command))
     assert run(["verify", str(path)]) == USAGE
-    assert capsys.readouterr().err.count("contains no valid proof of a command") == 2
+    assert capsys.readouterr().err.count("invalid proof of a command") == 2
 
 
 def test_an_existing_proof_is_not_overwritten(tmp_path, capsys):

@@ -375,7 +375,7 @@ async def test_a_client_without_sessions_can_read():
 async def test_a_client_without_sessions_fails_fast_if_no_replica_is_reachable():
     client, connector, world = make(sessions=0, open_timeout_s=600.0)
     connector.unreachable = set(range(world.quorum.members))
-    with pytest.raises(NotReady, match="the cluster was not reached: replica 0: connection refused"):
+    with pytest.raises(NotReady, match="cannot reach the cluster: replica 0: connection refused"):
         async with client:
             pass
 
@@ -428,7 +428,7 @@ async def test_a_read_that_all_replicas_refuse_times_out_with_the_reason():
     async with client:
         world.busy = dict.fromkeys(range(4), (OVERLOADED, 10))
         await refusal_says(
-            NotReady, "no answer in time: overloaded", lambda seconds: client.query(b"q", timeout=seconds), 0.1
+            NotReady, "query timed out: overloaded", lambda seconds: client.query(b"q", timeout=seconds), 0.1
         )
         world.busy = dict.fromkeys(range(4))
         assert await client.query(b"q") == b"0 entries, q"

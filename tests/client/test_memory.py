@@ -34,7 +34,7 @@ async def test_commands_that_timed_out_count_until_they_have_an_outcome_and_none
     async with client:
         world.silent = SILENT
         ids = await time_out(client, 10)
-        with pytest.raises(Overloaded, match="bytes of commands and queries are already pending"):
+        with pytest.raises(Overloaded, match="bytes pending"):
             await client.submit(COMMAND)
         with pytest.raises(Overloaded):
             await client.submit_many([b"x"])

@@ -97,7 +97,7 @@ async def test_commands_that_are_missing_or_of_another_client_have_no_proof(tmp_
         command = msgspec.msgpack.encode(("put", "a", "1"))
         receipt = await client.submit(command)
         await fill(client)
-        with pytest.raises(Rejected, match="contains no such command from this client"):
+        with pytest.raises(Rejected, match="command not found"):
             await client.admin.prove((receipt.height, put(b"a", b"2")))
         assert (await client.admin.prove((receipt.height, command))).command.sequence == receipt.command_id[1]
         words = ["prove", str(receipt.height), "put", "a", "1", "--out", str(tmp_path / "a.json")]

@@ -174,7 +174,7 @@ async def test_components_of_a_node_from_files_can_be_replaced(tmp_path):
     assert disks[0].syncs
 
 
-@pytest.mark.parametrize(("days", "says"), [(5_000, "expired"), (-5_000, "is the clock right")])
+@pytest.mark.parametrize(("days", "says"), [(5_000, "expired"), (-5_000, "check the system clock")])
 async def test_certificate_expiry_uses_the_given_clock(days, says, tmp_path):
     path = of_files(tmp_path)
     with pytest.raises(ConfigurationError, match=says):

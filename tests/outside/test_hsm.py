@@ -72,7 +72,7 @@ def test_a_seed_leaves_its_file_only_once_the_token_signs_with_it(token, tmp_pat
 
 
 def test_a_wrong_label_is_answered_with_those_that_exist(token):
-    with pytest.raises(KeyUnavailable, match=r"0 tokens match the URI, .*; available tokens: '.+'"):
+    with pytest.raises(KeyUnavailable, match=r"token matching the URI, found 0; available tokens: '.+'"):
         create_token_key(token.uri("n0").replace("token=", "token=other"))
 
 
@@ -89,7 +89,7 @@ def test_a_lost_session_and_a_lost_token_come_back(token):
     (stored,) = (token.directory / "tokens").iterdir()
     away = stored.rename(token.directory / "away")
     module().reinitialize()
-    with pytest.raises(KeyUnavailable, match=r"0 tokens match the URI, .*; available tokens: none"):
+    with pytest.raises(KeyUnavailable, match=r"token matching the URI, found 0; available tokens: none"):
         signs(keys[0])
     away.rename(stored)
     assert all(map(signs, keys))
@@ -97,14 +97,14 @@ def test_a_lost_session_and_a_lost_token_come_back(token):
 
 def test_a_wrong_pin_is_tried_once_and_never_shown(token, monkeypatch):
     uri = token.uri("n0").partition("&")[0]
-    with pytest.raises(KeyUnavailable, match=f"has no PIN: {PIN_VARIABLE} is empty"):
+    with pytest.raises(KeyUnavailable, match=f"missing PIN for .*: {PIN_VARIABLE} is empty"):
         create_token_key(uri)
     monkeypatch.setenv(PIN_VARIABLE, PIN + "x")
-    with pytest.raises(KeyUnavailable, match=r"the PIN is wrong$") as raised:
+    with pytest.raises(KeyUnavailable, match=r"incorrect PIN$") as raised:
         create_token_key(uri)
     assert PIN not in "".join(traceback.format_exception(raised.value))
     module().get_token(token_label="bftkit").open(user_pin=PIN).close()  # resets the token's count
-    with pytest.raises(KeyUnavailable, match="not be retried"):
+    with pytest.raises(KeyUnavailable, match="not retrying"):
         create_token_key(uri)
     assert not module().get_token(token_label="bftkit").flags & pkcs11.TokenFlag.USER_PIN_COUNT_LOW
     monkeypatch.setenv(PIN_VARIABLE, PIN)

@@ -99,7 +99,9 @@ class ClientCommands:
         known = self._memory.find(command_id)
         if known is None:
             await anyio.sleep(TICK_S)  # A caller that retries in a loop must not block the event loop.
-            raise OutcomeUnknown(command_id, "this client has no record of the command", is_final=True)
+            raise OutcomeUnknown(
+                command_id, "unknown command id: this client has no record of the command", is_final=True
+            )
         receipt = await self._receipt(*known, self._deadline(timeout))
         self._memory.forget(command_id)
         return receipt
@@ -166,7 +168,7 @@ class ClientCommands:
                 raise OutcomeUnknown(self._with_group(run.command_id(offset)), outcome.reason, is_final=True)
         # A run without data was never signed, so no replica can have it.
         if self._closed and not run.data:
-            raise NotReady(f"{self._closed}, and the command was not sent")
+            raise NotReady(f"command not sent: {self._closed}")
         refusal = run.session.refusal if run.refusals else None
         reason = f"no answer in time: {refusal.text}" if refusal else self._closed or "no answer in time"
         if is_disputed(run.replies, run.session.quorum):

@@ -190,8 +190,8 @@ def find_client_file(where: Path) -> Path:
         if path.is_file():
             return path
     raise ConfigurationError(
-        f"there is no {CLIENT_FILE} in {where} or in {where / CLIENT_DIR}: "
-        "specify the cluster directory with --cluster or $BFTKIT_CLUSTER, or with --client if --cluster is HOST:PORT"
+        f"cannot find {CLIENT_FILE} in {where} or {where / CLIENT_DIR}; specify the cluster directory with --cluster "
+        "or $BFTKIT_CLUSTER (or with --client if --cluster is HOST:PORT)"
     )
 
 
@@ -208,7 +208,7 @@ def read_client_file(path: Path) -> ClientFile:
         content.pop(FORMAT_KEY, None)
         return msgspec.convert(content, ClientFile)
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, msgspec.ValidationError) as error:
         raise ConfigurationError(f"{path}: {error}") from error
 
@@ -246,7 +246,7 @@ def client_parts(
     shift = genesis.cluster.group if isinstance(genesis, GroupGenesis) else 0
     address = group_address(address, shift)
     if (problem := optional_address_rule(address)) is not None:
-        raise ConfigurationError(f"group {shift} would be at {address!r}, which is not a valid address: {problem}")
+        raise ConfigurationError(f"invalid address {address!r} derived for group {shift}: {problem}")
     peers = {name: group_address(peer, shift) for name, peer in file.peers.items()}
     first = first_genesis(genesis, engines[genesis.cluster.engine])
     chain_file = group_dir(path.parent, genesis) / CHAIN_FILE
@@ -330,11 +330,11 @@ class _ObserverDialer(_Dialer, frozen=True):
             except HandshakeRefused as error:
                 if self.group is not None and OTHER_GENESIS in error.reason:
                     raise HandshakeRefused(
-                        f"the observer does not follow group {self.group} of this cluster"
+                        f"group mismatch: the observer does not follow group {self.group} of this cluster"
                     ) from error
                 if error.key != OTHER_ROLE:
                     raise
-                raise HandshakeRefused("this address belongs to a member, not an observer") from error
+                raise HandshakeRefused("invalid observer address: the peer is a member, not an observer") from error
 
 
 def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:

@@ -78,7 +78,7 @@ async def connect_to_first(endpoint: Authenticator, addresses: Sequence[str]) ->
         # This was the peer port. By default, the client port is one higher.
         return await _dial_with_retry(endpoint, next_port(address))
     except HandshakeRefused as error:
-        raise HandshakeRefused("this is the peer port; use the member's `client_address`") from error
+        raise HandshakeRefused("clients cannot connect to the peer port; use the member's `client_address`") from error
 
 
 async def _dial_with_retry(endpoint: Authenticator, address: str) -> FramedConnection:

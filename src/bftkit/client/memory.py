@@ -35,14 +35,14 @@ class ClientMemory:
         if self.used + size > self._limit:
             if size > self._limit:
                 raise Rejected(
-                    f"the request needs {size:,} bytes, but the limit is {self._limit:,}: submit fewer commands "
-                    "at once, or raise `max_pending_bytes`"
+                    f"request too large: {size:,} bytes, limit {self._limit:,}; submit fewer commands at once, or "
+                    "raise `max_pending_bytes`"
                 )
             self._delete_outcomes(size)
             if self.used + size > self._limit:
                 raise Overloaded(
-                    f"{self.used:,} bytes of commands and queries are already pending, and {size:,} more "
-                    f"would exceed `max_pending_bytes` ({self._limit:,})"
+                    f"`max_pending_bytes` ({self._limit:,}) exceeded: {self.used:,} bytes pending, {size:,} "
+                    "requested; retry later"
                 )
         self.used += size
 

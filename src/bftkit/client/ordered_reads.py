@@ -194,7 +194,7 @@ class ClientReads:
 
         `took_s` is the duration of the previous attempt at this query.
         """
-        reason = "no answer in time: too few replicas answer"
+        reason = "query timed out: too few replicas answered"
         with anyio.move_on_after(timeout):
             while not self._closed:
                 concluded = anyio.Event()
@@ -210,7 +210,7 @@ class ClientReads:
                     # A read that timed out or was cancelled must not be retransmitted.
                     self.ordered.drop(read)
                     if read.refusal:
-                        reason = f"no answer in time: {read.refusal}"
+                        reason = f"query timed out: {read.refusal}"
                     if len(set(read.heights.values())) == 1 and is_disputed(read.replies, self.ordered.quorum):
                         reason = DISPUTED
                 match read.outcome:

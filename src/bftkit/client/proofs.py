@@ -65,7 +65,7 @@ class ClientProofs:
             batch = PROOFS.decode(data)
             # `inclusion_problem` checks the proof against the height that the proof itself names.
             if batch.path.height != height:
-                raise NotProved(f"the proof is for height {batch.path.height}, not {height}")
+                raise NotProved(f"proof height mismatch: expected {height}, got {batch.path.height}")
             self._require_newest_epoch(batch.checkpoint)
             epoch_genesis = genesis_for_checkpoint(genesis, self._epochs.links, batch.checkpoint)
             if (problem := inclusion_problem(epoch_genesis, batch, verify)) is not None:
@@ -84,7 +84,9 @@ class ClientProofs:
         def verified(data: bytes) -> RowEvidence:
             answer = ROW_ANSWERS.decode(data)
             if answer.checkpoint.checkpoint.height < height:
-                raise NotProved(f"the proof is for an older state than height {height}")
+                raise NotProved(
+                    f"stale proof: expected height {height} or later, got {answer.checkpoint.checkpoint.height}"
+                )
             self._require_newest_epoch(answer.checkpoint)
             evidence = RowEvidence(
                 row, genesis, tuple(self._epochs.links), answer.checkpoint, answer.steps, answer.schema_steps
@@ -98,11 +100,11 @@ class ClientProofs:
     def _require_newest_epoch(self, checkpoint: CheckpointCertificate) -> None:
         epoch, newest = len(links_to(self._epochs.links, checkpoint)), len(self._epochs.links)
         if epoch < newest:
-            raise NotProved(f"the proof is signed in epoch {epoch}, but the group has reached epoch {newest}")
+            raise NotProved(f"stale proof: signed in epoch {epoch}, but the group has reached epoch {newest}")
 
     def _genesis(self) -> Genesis:
         if self._epochs.genesis is None:
-            raise Rejected("this client was opened without the cluster's genesis, which it needs to verify proofs")
+            raise Rejected("cannot verify proofs: this client was opened without the cluster's genesis")
         return self._epochs.genesis
 
     async def _first_valid(self, operation: AdminOperation, verified: Callable[[bytes], T], timeout: float) -> T:
@@ -151,4 +153,4 @@ class ClientProofs:
             command_id = (command.session, command.sequence)
             if command_id == wanted.command_id if isinstance(wanted, Receipt) else command.command == wanted[1]:
                 return CommandProof(command, genesis, tuple(self._epochs.links), batch)
-        raise Rejected(f"the batch at height {batch.path.height} contains no such command from this client")
+        raise Rejected(f"command not found among this client's commands at height {batch.path.height}")

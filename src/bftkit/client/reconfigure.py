@@ -111,7 +111,10 @@ def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
     """
     if version <= config.application_version:
         kind = AlreadyDone if version == config.application_version else Rejected
-        raise kind(f"the group already runs application version {config.application_version}")
+        raise kind(
+            f"cannot upgrade to version {version}: the group already runs application version "
+            f"{config.application_version}"
+        )
     # No fallback is needed: the engine stays the same, and ordering this change shows that it works.
     return msgspec.structs.replace(config, epoch=config.epoch + 1, application_version=version, fallback=None)
 
@@ -130,7 +133,7 @@ def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
             raise Rejected(f"{name} must be an integer, not {value!r}")
     raised = msgspec.structs.replace(config.limits, **limits)
     if raised == config.limits:
-        raise AlreadyDone("the group already has these limits")
+        raise AlreadyDone("nothing to change: the group already has these limits")
     return msgspec.structs.replace(config, epoch=config.epoch + 1, limits=raised, fallback=None)
 
 
@@ -148,7 +151,9 @@ def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, no
     # The request must not lapse before the height that was chosen for it.
     expires = max(height, at) + conditions.lasts
     if max(at, expires) > LAST_HEIGHT:
-        raise Rejected(f"the change would expire after the maximum height of {LAST_HEIGHT:,}; choose a lower height")
+        raise Rejected(
+            f"expiry height {max(at, expires):,} exceeds the maximum height of {LAST_HEIGHT:,}; choose a lower height"
+        )
     expires += max(0, not_before_ms - now_ms) // 1_000 * MAX_HEIGHTS_PER_SECOND
     return Change(config, expires, at, conditions.allow_missing, conditions.allow_downgrade, not_before_ms)
 

@@ -19,14 +19,21 @@ from bftkit.errors import OutcomeUnknown, Rejected
 def require_session_in_backup(first: Genesis | None, command_id: CommandId) -> None:
     """Raise Rejected or OutcomeUnknown unless the command's session was opened before the backup was taken."""
     (opened_at, _), sequence = command_id
-    if first is None or not first.is_restored or sequence < 1:
-        raise Rejected("`repeating` requires a cluster that was restored from a backup, and the command's original id")
+    if first is None or not first.is_restored:
+        raise Rejected("`repeating` requires a cluster that was restored from a backup")
+    if sequence < 1:
+        raise Rejected(f"invalid command id: the sequence number must be at least 1, got {sequence}")
     if not opened_at:
         raise OutcomeUnknown(
-            command_id, "the session was not open yet, so the command's id is not known", is_final=True
+            command_id,
+            "cannot repeat the command: its id is a placeholder, because the session was not open yet",
+            is_final=True,
         )
     if block_count(opened_at) > block_count(first.start.height):
-        raise Rejected("the command is newer than the backup and never ran in this cluster; submit it as a new command")
+        raise Rejected(
+            "cannot repeat a command that is newer than the backup; it never ran in this cluster, so submit it as a "
+            "new command"
+        )
 
 
 class EarlierSession(ClientSession):

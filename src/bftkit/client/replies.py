@@ -54,7 +54,7 @@ def decode_reply(payload: bytes | memoryview) -> AnyReplyHead:
     try:
         head: AnyReplyHead = _decode_head(payload)
     except DECODE_ERRORS as error:
-        raise MalformedMessage(f"not a reply: {error}") from None
+        raise MalformedMessage(f"malformed reply: {error}") from None
     return head
 
 
@@ -74,7 +74,7 @@ def answer_in(body: bytes) -> bytes:
     try:
         return value_of(decode_result(body))
     except DECODE_ERRORS as error:
-        raise MalformedMessage(f"not an answer to a query: {error}") from None
+        raise MalformedMessage(f"malformed query response: {error}") from None
 
 
 def results_of(reply: ReplyHead) -> tuple[Result, ...]:

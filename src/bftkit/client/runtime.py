@@ -161,7 +161,7 @@ class ClientRuntime:
             self.close()
         if not was_open:
             target = "cluster" if self._observer is None else "observer"
-            raise NotReady(f"the {target} was not reached{problem}" if problem else self._refusal)
+            raise NotReady(f"cannot reach the {target}{problem}" if problem else self._refusal)
 
     def _start_store(self, tasks: TaskGroup) -> None:
         path, first = self._settings.chain_file, self._settings.genesis
@@ -223,7 +223,7 @@ class ClientRuntime:
                 await self.opening.wait()
             self.require_open()
             return scope.deadline - anyio.current_time()
-        raise NotReady(f"group {self._settings.group} was not reached{self.opening_problem(timeout)}")
+        raise NotReady(f"cannot reach group {self._settings.group}{self.opening_problem(timeout)}")
 
     def opening_problem(self, waited_s: float) -> str:
         """Return an error message suffix that explains why the group was not reached.
@@ -327,7 +327,7 @@ class ClientRuntime:
             answer = await self._ask_directly(request, stale_ok, refusals.append)
         if scope.cancelled_caught:
             why = [refusal.text for refusal in refusals] or self._problems() or ["too few replicas answer"]
-            raise NotReady(f"no answer in time: {'; '.join(why)}")
+            raise NotReady(f"query timed out: {'; '.join(why)}")
         if answer is not None and answer.refusal is None:
             return QueryResult(answer_in(answer.body), None if stale_ok and not self._observer else answer.height)
         if answer is not None and answer.refusal and answer.refusal.code is not RefusalCode.READS_ARE_ORDERED:
@@ -662,4 +662,4 @@ async def reach_any(groups: Sequence[ClientRuntime]) -> None:
             for group in groups:
                 tasks.start_soon(wait, group)
     if all(map(problem_of, groups)):
-        raise NotReady(f"none of the {len(groups)} groups was reached; group 0{problem_of(groups[0])}")
+        raise NotReady(f"no group is reachable ({len(groups)} tried); cannot reach group 0{problem_of(groups[0])}")

@@ -72,7 +72,7 @@ class SchemaCheck:
         with anyio.move_on_after(timeout) as waiting:
             await self._lock.acquire()
         if waiting.cancelled_caught:
-            raise NotReady(f"the cluster did not send its schema within {timeout:g} s")
+            raise NotReady(f"timed out after {timeout:g} s waiting for the cluster's schema")
         try:
             yield max(0, round(waiting.deadline - anyio.current_time(), 2))
         finally:
@@ -84,7 +84,7 @@ class SchemaCheck:
         try:
             self._schema = decode_schema(data) if data else None
         except DECODE_ERRORS as error:
-            raise Rejected(f"the schema of the cluster is malformed: {error}") from None
+            raise Rejected(f"malformed cluster schema: {error}") from None
         self._read_in, self._last_read, self._matching = version, self._reads, set()
 
     def _problem(self, procedure: Procedure, call: bytes) -> str:

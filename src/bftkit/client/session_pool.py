@@ -124,7 +124,7 @@ class SessionPool:
             Overloaded: All reachable replicas are overloaded.
         """
         if not self._sessions:
-            raise NotReady("this client was opened with sessions=0 and cannot submit commands", is_final=True)
+            raise NotReady("cannot submit commands: this client was opened with sessions=0", is_final=True)
         if self._turn_bytes >= TURN_BYTES:
             self._select_session()
         session = self._sessions[self._turn]

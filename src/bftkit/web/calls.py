@@ -58,7 +58,7 @@ def named_call(calls: Mapping[str, JsonCalls], request: HTTPConnection, *, is_qu
 def check_call_size(call: bytes, client: Client) -> None:
     """Raise HttpProblem if an encoded call exceeds the cluster's command size limit."""
     if len(call) > (most := client.limits.max_command_bytes):
-        raise HttpProblem(ProblemCode.TOO_LARGE, f"the call is {len(call):,} bytes, but max_command_bytes is {most:,}")
+        raise HttpProblem(ProblemCode.TOO_LARGE, f"call too large: {len(call):,} bytes; max_command_bytes is {most:,}")
 
 
 class CallRoutes:
@@ -86,7 +86,7 @@ class CallRoutes:
         """Execute a command signed with the key of the request's token."""
         token = require(request, Right.WRITE).token
         if token is None:
-            raise HttpProblem(ProblemCode.UNAUTHORIZED, "a command needs a token; send `Authorization: Bearer TOKEN`")
+            raise HttpProblem(ProblemCode.UNAUTHORIZED, "missing token: commands require `Authorization: Bearer TOKEN`")
         calls, keys = named_call(self._calls, request, is_query=False), request.headers.getlist("idempotency-key")
         if len(keys) > 1 or not all(re.fullmatch(KEY_PATTERN, key) for key in keys):
             raise HttpProblem(
@@ -120,7 +120,9 @@ class CallRoutes:
         """
         calls, call = await self._query_in(request)
         if calls.procedure.shard_by:
-            raise HttpProblem(ProblemCode.NOT_FOUND, "this query is sharded by key and cannot run on all groups")
+            raise HttpProblem(
+                ProblemCode.NOT_FOUND, f"cannot run query {calls.procedure.name} on all groups: it is sharded by key"
+            )
         with self._traced(request):
             answers = await in_all(self._client.groups, lambda group: self._answer(group, calls, call))
         return json_response({"groups": answers})
@@ -203,7 +205,9 @@ class CallRoutes:
                     if len(body) > most:
                         raise HttpProblem(ProblemCode.TOO_LARGE, f"the request body exceeds {most:,} bytes")
         except (TimeoutError, ClientDisconnect):
-            raise HttpProblem(ProblemCode.TOO_SLOW, f"the request body did not arrive within {timeout_s:g} s") from None
+            raise HttpProblem(
+                ProblemCode.TOO_SLOW, f"timed out after {timeout_s:g} s waiting for the request body"
+            ) from None
         if body and request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
             raise HttpProblem(
                 ProblemCode.NOT_JSON,
@@ -224,7 +228,7 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> R
         case KeyState.REUSED:
             raise HttpProblem(
                 ProblemCode.KEY_REUSED,
-                "this token already used this Idempotency-Key for a different call; use a new key",
+                "Idempotency-Key was already used for a different call; use a new key",
             )
         case KeyState.NO_ROOM:
             raise HttpProblem(
@@ -232,14 +236,14 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> R
             )
         case KeyState.LATE:
             detail = (
-                f"the call was ordered over {DELAY_MS // 1000} s after it was sent: is the gateway's clock right, "
-                "or is the agreed time ahead?"
+                f"call expired: ordered more than {DELAY_MS // 1000} s after it was sent; "
+                "check the gateway's clock and the cluster's agreed time"
             )
             raise HttpProblem(ProblemCode.UNAVAILABLE, detail, retry_after=1)
     if outcome.result is None:
         raise HttpProblem(
             ProblemCode.RESULT_NOT_KEPT,
-            "the command was already executed, but its result was too large to keep",
+            "result unavailable: the command was already executed, but its result was too large to store",
             height=outcome.height,
         )
     try:

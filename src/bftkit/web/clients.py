@@ -74,7 +74,7 @@ class TokenClients:
             return None
         idle = next((seed for seed, slot in self._slots.items() if not slot.calls), None)
         if idle is None:
-            raise Overloaded(f"the gateway already has commands in flight for {len(self._slots)} tokens; retry later")
+            raise Overloaded(f"client pool exhausted: {len(self._slots)} tokens have commands in flight; retry later")
         return self._slots.pop(idle)
 
     async def _opened(self, slot: _Slot, token: Token) -> Client:
@@ -89,7 +89,7 @@ class TokenClients:
                     await slot.close()
                     raise NotReady("the gateway is closed")
                 return slot.client
-        raise NotReady(f"the cluster could not be reached within {timeout_s:g} s")
+        raise NotReady(f"timed out after {timeout_s:g} s connecting to the cluster")
 
     async def close(self) -> None:
         """Close all clients, and refuse new commands."""

@@ -99,7 +99,7 @@ class JsonCalls:
             ) from None
         if self._interface.procedure_in(call) is None:
             raise HttpProblem(
-                ProblemCode.MALFORMED, f"{self.procedure.name}: the members cannot decode these arguments"
+                ProblemCode.MALFORMED, f"invalid arguments for {self.procedure.name}: the members cannot decode them"
             )
         return call
 

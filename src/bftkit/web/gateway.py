@@ -201,8 +201,10 @@ def app(
     Raises:
         ConfigurationError: If the application or the tokens cannot be loaded, or the client is an operator's.
     """
-    if client.directory is None or client.is_operator:
-        raise ConfigurationError("a gateway needs a client from `Client.open`, opened without `as_operator`")
+    if client.directory is None:
+        raise ConfigurationError("a gateway requires a client created by `Client.open`")
+    if client.is_operator:
+        raise ConfigurationError("a gateway cannot use an operator client; call `Client.open` without `as_operator`")
     kind = application or import_application(cluster_of(client.directory).cluster.application or DEFAULT_APPLICATION)
     interface = interface_of(cast("type", kind)) if isinstance(kind, type) and issubclass(kind, Replicated) else None
     tokens = Tokens.of_client(client.directory) if tokens is None else tokens

@@ -27,12 +27,12 @@ def group_for(client: Client, request: HTTPConnection, key: Any = None) -> Clien
         if len(client.groups) == 1:
             return client
         detail = (
-            f"this cluster has {len(client.groups)} groups, and the request has no key: prefix the "
+            f"cannot route a request without a shard key: this cluster has {len(client.groups)} groups; prefix the "
             f"route with {IN_GROUP}, or with {IN_ALL_GROUPS} for a query"
         )
         raise HttpProblem(ProblemCode.MALFORMED, detail)
     if named is not None and not re.fullmatch("0|[1-9][0-9]{0,5}", named):
-        raise HttpProblem(ProblemCode.NOT_FOUND, f"expected a group number, not {named!r}")
+        raise HttpProblem(ProblemCode.NOT_FOUND, f"invalid group {named!r}: expected a group number")
     try:
         return client.group(client.group_of(key) if named is None else int(named))
     except ConfigurationError as error:

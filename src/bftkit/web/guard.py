@@ -47,7 +47,9 @@ class ConcurrencyLimit:
             raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has too many {self._what}; retry later", retry_after=1)
         if self.taken >= self._most:
             raise HttpProblem(
-                ProblemCode.UNAVAILABLE, f"the gateway is at its limit of {self._most} {self._what}", retry_after=1
+                ProblemCode.UNAVAILABLE,
+                f"too many {self._what}: the gateway's limit is {self._most}; retry later",
+                retry_after=1,
             )
         self.taken += 1
         self._by_user[user] += 1
@@ -100,10 +102,10 @@ def require(request: HTTPConnection, right: Right) -> Admission:
     if admission.token is None:
         raise HttpProblem(
             ProblemCode.UNAUTHORIZED,
-            f"send a token with the right '{right}' as `Authorization: Bearer TOKEN`; "
-            "create one with `bftkit gateway token add`",
+            f"authentication required: send a token with the '{right}' right as `Authorization: Bearer TOKEN`; create "
+            "one with `bftkit gateway token add`",
         )
-    raise HttpProblem(ProblemCode.FORBIDDEN, f"{admission.user} lacks the right '{right}'")
+    raise HttpProblem(ProblemCode.FORBIDDEN, f"permission denied: {admission.user} lacks the right '{right}'")
 
 
 class Guard:
@@ -147,7 +149,7 @@ class Guard:
         user = f"the address {peer}" if token is None else f"the token {token.name}"
         self._count(user)
         if text is not None and token is None:
-            raise HttpProblem(ProblemCode.UNAUTHORIZED, "the token is unknown or was withdrawn")
+            raise HttpProblem(ProblemCode.UNAUTHORIZED, "invalid token: unknown or withdrawn")
         rights = frozenset(token.rights if token else ())
         is_forwarded = "forwarded" in headers or "x-forwarded-for" in headers
         # For an image or a script, a browser sends no `Origin`; the page would still learn whether a query succeeds.
@@ -169,7 +171,11 @@ class Guard:
         now, rate = time.monotonic(), self._settings.rate
         paid_until = max(self._paid_until.get(user, now), now)
         if (early := paid_until - now - 2) >= 0:
-            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} exceeded {rate:g} requests per second", retry_after=early)
+            raise HttpProblem(
+                ProblemCode.TOO_MANY,
+                f"rate limit exceeded for {user}: at most {rate:g} requests per second",
+                retry_after=early,
+            )
         self._paid_until[user] = paid_until + 1 / rate
         self._paid_until.move_to_end(user)
         if len(self._paid_until) > RATES_KEPT:

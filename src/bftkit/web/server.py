@@ -166,11 +166,13 @@ async def serving(
         TemporaryProblem: If the address cannot be bound.
     """
     if asyncio_loop() is None:
-        raise ConfigurationError("uvicorn needs asyncio: on trio, serve `app(client)` with another ASGI server")
+        raise ConfigurationError(
+            "unsupported event loop: uvicorn needs asyncio; on trio, serve `app(client)` with another ASGI server"
+        )
     host, port = split_address(listen)
     if not (is_loopback(host) or gateway.settings.require_token):
         raise ConfigurationError(
-            f"{host} is not a loopback address, so the gateway needs `GatewaySettings(require_token=True)`"
+            f"cannot listen on non-loopback address {host} without `GatewaySettings(require_token=True)`"
         )
     context = None if tls is None else _tls_context(*tls)
     try:

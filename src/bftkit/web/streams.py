@@ -300,7 +300,8 @@ class StreamRoutes:
             news = backlog.news
             if reader.cursor < backlog.floor:
                 raise HttpProblem(
-                    ProblemCode.TOO_SLOW, "the reader fell behind the gateway's backlog; reconnect to resume"
+                    ProblemCode.TOO_SLOW,
+                    "stream reader too slow: it fell behind the gateway's backlog; reconnect to resume",
                 )
             messages = backlog.after(reader.cursor, MESSAGES_PER_PUSH)
             has_more = len(messages) == MESSAGES_PER_PUSH
@@ -370,7 +371,9 @@ class StreamRoutes:
                 raise upstream.problem.with_traceback(None)
             if backlog is None:
                 raise HttpProblem(
-                    ProblemCode.UNAVAILABLE, f"the cluster did not respond within {self._timeout_s:g} s", retry_after=1
+                    ProblemCode.UNAVAILABLE,
+                    f"timed out after {self._timeout_s:g} s waiting for the cluster",
+                    retry_after=1,
                 )
             backlog.readers += 1
             try:

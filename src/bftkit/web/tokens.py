@@ -195,7 +195,7 @@ class Tokens:
         with self._changing() as tokens:
             names = {token.name: token.digest for token in self}
             if name not in names:
-                raise ConfigurationError(f"there is no token named {name}; available: {', '.join(names) or 'none'}")
+                raise ConfigurationError(f"unknown token {name}; available: {', '.join(names) or 'none'}")
             del tokens[names[name]]
 
     @contextmanager

@@ -258,7 +258,7 @@ class BlockUpstream(Upstream):
         except ClientError as error:
             raise block_problem(error) from None
         if height == after:
-            raise NotReady(f"too few members sent the block at height {after + 1} in time")
+            raise NotReady(f"timed out waiting for enough members to send block {after + 1}")
         backlog.prepend((after, WHOLE), messages, (height, WHOLE))
         return [message for message in messages if message.cursor > cursor], (height, WHOLE)
 

@@ -94,7 +94,7 @@ def test_keys(net, node):
     shutil.copy(net / "n1/keys/consensus.key", node / "keys")
     expect("keys", node, "FAIL", "key mismatch")
     (node / "keys/consensus.key").unlink()
-    expect("keys", node, "FAIL", "cannot be read")
+    expect("keys", node, "FAIL", "cannot read")
 
 
 def test_tls(node):
@@ -311,7 +311,7 @@ def deny(monkeypatch, method: str, closed: Path) -> None:
 def test_an_unreadable_key_is_named_alone(node, monkeypatch):
     deny(monkeypatch, "open", node / "keys/certificate.key")
     found = outcome("certificate", node)
-    assert found.evidence == f"n0: {node}/keys/certificate.key cannot be read: Permission denied"
+    assert found.evidence == f"n0: cannot read {node}/keys/certificate.key: Permission denied"
     assert "user read that file" in (found.way_out or "")
 
 
@@ -321,5 +321,5 @@ def test_the_directory_of_another_user_is_a_configuration_error(net, monkeypatch
         with monkeypatch.context() as patch:
             for method in ("is_file", "open"):
                 deny(patch, method, net / name / closed)
-            with pytest.raises(ConfigurationError, match="cannot be read: Permission denied"):
+            with pytest.raises(ConfigurationError, match=r"cannot read .*: Permission denied"):
                 opening(net / name)

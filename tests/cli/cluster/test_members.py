@@ -44,7 +44,7 @@ def test_invalid_arguments_are_refused(arguments, capsys):
 def test_no_directory_is_written_for_a_new_member_if_the_cluster_is_down(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     assert run(["cluster", "add", "n4", "--cluster", str(tmp_path / "net")]) == UNREACHABLE
-    assert "was not reached" in capsys.readouterr().err
+    assert "cannot reach" in capsys.readouterr().err
     assert not (tmp_path / "net" / "n4").exists()
 
 
@@ -90,7 +90,7 @@ async def test_a_change_succeeds_although_the_directory_cannot_be_updated(tmp_pa
             assert await anyio.to_thread.run_sync(run, [*words, *where]) == FINE
             told = capsys.readouterr()
             assert json.loads(told.out)["live"]
-            assert f"has changed, but its local directory could not be updated: {chain} cannot be written" in told.err
+            assert f"has changed, but its local directory could not be updated: cannot write {chain}" in told.err
         assert not (net.directory / "n4" / "bftkit.toml").exists(), "it is retired all the same"
         del net.nodes["n4"]
 

@@ -58,7 +58,7 @@ def test_a_cluster_that_gives_no_answer(words, kind, argument, monkeypatch, caps
 def test_an_observer_that_does_not_run(capsys):
     assert run(["call", "get", "a", "--observer", "127.0.0.1:1"]) == UNREACHABLE
     told = capsys.readouterr().err
-    assert "the observer was not reached" in told
+    assert "cannot reach the observer" in told
     assert "read the observer's log" in told
 
 
@@ -66,7 +66,7 @@ def test_an_observer_that_does_not_run(capsys):
 def test_verbs_for_members_say_how_to_run_an_observer(verb, capsys):
     assert run(["observer", "new", "net/o1", "--seed", "127.0.0.1:1"]) == 0
     assert run([verb, "net/o1"]) != 0
-    assert "is an observer, but this command is for members only: `bftkit node run" in capsys.readouterr().err
+    assert "is an observer; use `bftkit node run" in capsys.readouterr().err
 
 
 @each_call

@@ -38,7 +38,7 @@ def test_invalid_options_are_refused(arguments, tmp_path, capsys):
 def test_a_cluster_that_is_down_is_unreachable(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     assert run(["engine", "swap", "--cluster", str(tmp_path / "net"), "hotstuff", "--dry-run"]) == 3
-    assert "was not reached" in capsys.readouterr().err
+    assert "cannot reach" in capsys.readouterr().err
 
 
 @pytest.mark.anyio

@@ -53,13 +53,13 @@ async def test_calls_watches_and_proofs_go_to_the_group_of_the_key(directory):
 
 
 async def test_a_group_that_is_down_blocks_no_other_and_is_used_when_it_comes(directory):
-    with pytest.raises(NotReady, match="none of the 2 groups"):
+    with pytest.raises(NotReady, match="no group is reachable"):
         await Client.open(directory, open_timeout_s=0.05)
     async with running(directory, 1), Client.open(directory, open_timeout_s=3_600) as client:
         await client.call(Dict.put, KEYS[1], "v")
-        with pytest.raises(NotReady, match="group 0 was not reached"):
+        with pytest.raises(NotReady, match="cannot reach group 0"):
             await client.within(0.05).call(Dict.put, KEYS[0], "never sent")
-        with pytest.raises(NotReady, match="group 0 was not reached"):
+        with pytest.raises(NotReady, match="cannot reach group 0"):
             await scan(client.within(0.05))
         async with running(directory, 0):
             assert await client.within(60).call(Dict.swap, KEYS[0], None, "v") is None
@@ -120,5 +120,5 @@ def test_the_genesis_file_is_read_once_for_all_groups(directory):
 
 
 def test_an_address_needs_a_port_for_each_group(directory):
-    with pytest.raises(ConfigurationError, match="group 1 would be at"):
+    with pytest.raises(ConfigurationError, match="derived for group 1"):
         Client.open(directory, address="127.0.0.1:65535")

@@ -56,7 +56,7 @@ def test_a_chain_with_a_number_too_long_to_be_signed_is_refused(tmp_path):
     genesis, links = chain_of("pbft", "hotstuff")
     config = msgspec.structs.replace(genesis.config, group=1 << 80)
     write_chain(tmp_path / "chain.json", msgspec.structs.replace(genesis, config=config), links)
-    with pytest.raises(ConfigurationError, match="no valid chain"):
+    with pytest.raises(ConfigurationError, match="invalid chain"):
         read_chain(tmp_path / "chain.json")
 
 
@@ -71,11 +71,11 @@ def test_a_chain_does_not_begin_with_members_that_form_no_group(members):
 @pytest.mark.parametrize("content", [b"", b"{}", b"[1]", b'{"format": "bftkit proof 1"}'])
 def test_a_file_that_is_not_a_chain_is_refused(tmp_path, content):
     (tmp_path / "chain.json").write_bytes(content)
-    with pytest.raises(ConfigurationError, match="no valid chain"):
+    with pytest.raises(ConfigurationError, match="invalid chain"):
         read_chain(tmp_path / "chain.json")
-    with pytest.raises(ConfigurationError, match="cannot be read"):
+    with pytest.raises(ConfigurationError, match="cannot read"):
         read_chain(tmp_path / "nothing")
-    with pytest.raises(ConfigurationError, match="cannot be written"):
+    with pytest.raises(ConfigurationError, match="cannot write"):
         write_chain(tmp_path, *chain_of("pbft", "hotstuff"))
-    with pytest.raises(ConfigurationError, match="cannot be used"):
+    with pytest.raises(ConfigurationError, match="cannot load genesis file"):
         first_genesis_problem(chain_of("pbft", "hotstuff")[0], tmp_path / "chain.json")

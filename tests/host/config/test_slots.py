@@ -26,9 +26,7 @@ def test_a_hundred_years_of_slots_do_not_drift():
 
 def test_an_engine_takes_over_with_the_first_slot_of_a_slot_epoch():
     slots = SlotsSection(origin=ORIGIN, slots_per_epoch=32)
-    with pytest.raises(
-        ValueError, match="slot 33 is inside a slot epoch of length 32: the next slot epoch begins at 64"
-    ):
+    with pytest.raises(ValueError, match=r"invalid slot 33: .*length 32.*; the next slot epoch begins at 64"):
         slots.start_of(33)
 
 

@@ -198,7 +198,7 @@ def test_a_missing_certificate_is_refused():
 
     with pytest.raises(HandshakeRefused, match="presented no certificate"):
         peer_identity(Bare(), "demo")
-    with pytest.raises(HandshakeRefused, match="cannot be read"):
+    with pytest.raises(HandshakeRefused, match="cannot parse"):
         peer_identity(Rubbish(), "demo")
 
 
@@ -240,14 +240,14 @@ def test_a_certificate_without_exactly_one_owner_is_refused(authority, uris):
         .add_extension(names, critical=True)
         .sign(authority.key, hashes.SHA256())
     )
-    with pytest.raises(HandshakeRefused, match="exactly once"):
+    with pytest.raises(HandshakeRefused, match="exactly one URI"):
         peer_identity(End(), "demo")
 
 
 def test_an_authority_certificate_cannot_be_used_by_a_node(authority, tmp_path):
     write_credentials(issue(authority, "node", "n0"), tmp_path / "n0")
     (tmp_path / "n0" / CERTIFICATE_FILE).write_bytes((tmp_path / "n0" / AUTHORITY_FILE).read_bytes())
-    with pytest.raises(ConfigurationError, match="names no owner"):
+    with pytest.raises(ConfigurationError, match="missing subject alternative name"):
         read_credentials(tmp_path / "n0")
 
 
@@ -340,7 +340,7 @@ def test_a_missing_or_damaged_file_is_named(authority, tmp_path, missing):
     write_credentials(issue(authority, "node", "n0"), tmp_path / "n0")
     path = tmp_path / "n0" / missing
     path.unlink()
-    with pytest.raises(ConfigurationError, match=f"{path} cannot be read"):
+    with pytest.raises(ConfigurationError, match=f"cannot read {path}"):
         read_credentials(tmp_path / "n0")
     path.write_bytes(b"rubbish")
     path.chmod(0o600)
@@ -369,9 +369,9 @@ def test_a_damaged_signing_key_is_refused_without_showing_it(tmp_path, content):
 
 
 def test_an_impossible_key_path_is_a_configuration_error(tmp_path):
-    with pytest.raises(ConfigurationError, match="cannot be read"):
+    with pytest.raises(ConfigurationError, match="cannot read"):
         read_signing_key(tmp_path / "none.key")
-    with pytest.raises(ConfigurationError, match="cannot be written"):
+    with pytest.raises(ConfigurationError, match="cannot write"):
         write_signing_key(tmp_path / ("x" * 300), SigningKey.generate())
 
 

@@ -23,7 +23,7 @@ URI = "pkcs11:object=n0?module-path=/missing.so"
         (URI.replace("n0", "n0;slot-id=1"), "at most once"),
         (URI.replace("n0", "n 0"), "%20"),
         (URI.replace("object", "token"), "object or id"),
-        ("pkcs11:object=n0", "needs a module-path"),
+        ("pkcs11:object=n0", "module-path .required"),
     ],
 )
 def test_an_invalid_uri_is_refused_and_not_repeated(tmp_path, uri, words):
@@ -46,5 +46,5 @@ def test_the_token_and_the_extra_are_needed_only_to_sign(tmp_path, monkeypatch):
 
 def test_a_node_or_a_client_takes_no_key_in_a_token(tmp_path):
     write_signing_key(tmp_path / "key", TokenKey(URI, b"k" * 32))
-    with pytest.raises(ConfigurationError, match="only a signer or an operator's command"):
+    with pytest.raises(ConfigurationError, match="only a signer or an operator command"):
         read_signing_key(tmp_path / "key")

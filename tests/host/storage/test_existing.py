@@ -33,7 +33,7 @@ def test_a_directory_with_its_log_in_a_database_is_refused_and_untouched(tmp_pat
     if with_old_key:
         settings = node / "bftkit.toml"
         settings.write_text(settings.read_text().replace("\n[storage]\n", f'\n[storage]\nkind = "{kind}"\n'))
-    before, sentence = tree(tmp_path), f"is a log in {database}, which this bftkit does not read"
+    before, sentence = tree(tmp_path), f"uses {database}; use the release that wrote it"
     with pytest.raises(UnsupportedFormat, match=sentence):
         Node.open(node, Sum())
     with pytest.raises(UnsupportedFormat, match=sentence):

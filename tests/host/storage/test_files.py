@@ -19,7 +19,7 @@ def files(tmp_path):
 
 @pytest.mark.parametrize("path", ["/etc/passwd", "../outside", "a/../../b", "nul\0"])
 def test_no_path_leaves_the_root(files, path):
-    with pytest.raises(StorageError, match="not a path beneath"):
+    with pytest.raises(StorageError, match="invalid storage path"):
         files.read(path, 0, 1)
 
 

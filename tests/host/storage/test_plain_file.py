@@ -30,7 +30,7 @@ def test_a_new_file_gets_its_name_when_it_is_complete(tmp_path, monkeypatch):
         raise OSError(28, "No space left on device")
 
     path = tmp_path / "a.key"
-    with monkeypatch.context() as patched, pytest.raises(ConfigurationError, match=r"a\.key cannot be written: No spa"):
+    with monkeypatch.context() as patched, pytest.raises(ConfigurationError, match=r"cannot write .*a\.key: No spa"):
         patch_sync(patched, full)
         create_file(path, b"a", 0o600)
     assert list(tmp_path.iterdir()) == []
@@ -44,7 +44,7 @@ def test_a_new_file_needs_no_hard_links(number, tmp_path, monkeypatch):
 
     monkeypatch.setattr(os, "link", refuse)
     path = tmp_path / "a.key"
-    with monkeypatch.context() as patched, pytest.raises(ConfigurationError, match=r"a\.key cannot be written"):
+    with monkeypatch.context() as patched, pytest.raises(ConfigurationError, match=r"cannot write .*a\.key"):
         patched.setattr(Path, "replace", refuse)
         create_file(path, b"a", 0o600)
     assert list(tmp_path.iterdir()) == []
@@ -63,7 +63,7 @@ def test_the_old_content_stays_until_the_new_one_is_complete(tmp_path, monkeypat
     write_json(path, {"a": 1})
     assert path.stat().st_mode & 0o777 == 0o640
     patch_sync(monkeypatch, fail)
-    with pytest.raises(ConfigurationError, match=r"a\.json cannot be written: .*No space left"):
+    with pytest.raises(ConfigurationError, match=r"cannot write .*a\.json: .*No space left"):
         write_json(path, {"a": 2})
     assert path.read_text() == '{\n "a": 1\n}\n'
     assert list(tmp_path.iterdir()) == [path]

@@ -55,11 +55,11 @@ async def test_blocks_have_commands_results_and_the_events_of_calls_that_succeed
         assert [event.command for event in first.events] == [0, 2]
         assert await cluster.nodes[0].block_at(first.height) == first
         assert await take(cluster.nodes[0].emitted(Noted, after=first.height), 1) == [Noted(3)]
-        with pytest.raises(NotReady, match="no block at height 1000"):
+        with pytest.raises(NotReady, match="waiting for block 1000"):
             await cluster.block_at(1_000, timeout=0.01)
         with pytest.raises(ValueError, match="must be a non-negative integer"):
             await anext(cluster.blocks(after=-1))
-        with pytest.raises(TypeError, match="only a query"):
+        with pytest.raises(TypeError, match="not a query"):
             await anext(cluster.watch(Diary.note))
 
 

@@ -90,7 +90,7 @@ async def test_the_error_names_an_address_in_use() -> None:
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         async with anyio.create_task_group() as tasks:
-            with pytest.raises(ConfigurationError, match=f"cannot listen at {address}: .*in use"):
+            with pytest.raises(ConfigurationError, match=f"cannot listen on {address}: .*in use"):
                 await tasks.start(_server(address).run)
 
 

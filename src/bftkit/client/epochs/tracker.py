@@ -216,7 +216,7 @@ class EpochTracker:
         message, members = CONFIRMATIONS.decode(answer.body), self._newest.config.membership()
         if message.epoch == self.epoch:
             if not message.is_signed(members, self._newest.domain(), verify):
-                raise MalformedMessage(f"the signature of an epoch confirmation is not valid for epoch {message.epoch}")
+                raise MalformedMessage(f"invalid signature on the confirmation of epoch {message.epoch}")
             self.gate.lease.add(self._members.index(members.members[message.signer]), message.nonce)
             self._update()
 

@@ -143,7 +143,8 @@ class Subscriptions(Routed, ABC):
         with anyio.move_on_after(timeout):
             return Block._of(*(await self._feed().blocks_after(height - 1, most=1))[0])
         raise NotReady(
-            f"no block at height {height} within {timeout:g} s: it is not committed yet, or too few members responded"
+            f"timed out after {timeout:g} s waiting for block {height}: it is not committed yet, or too few members "
+            "responded"
         )
 
     async def blocks(self, *, after: int = 0) -> AsyncGenerator[Block, None]:
@@ -170,7 +171,9 @@ class Subscriptions(Routed, ABC):
             for summary, body in await self._feed().blocks_after(after):
                 block = Block._of(summary, body)
                 if parent not in (None, block.parent):
-                    raise NotProved(f"the block at height {block.height} does not link to the previous block")
+                    raise NotProved(
+                        f"broken hash chain: the block at height {block.height} does not link to the previous block"
+                    )
                 after, parent = block.height, block.hash
                 yield block
 
@@ -217,7 +220,7 @@ class Subscriptions(Routed, ABC):
         """
         procedure = procedure_of(method)
         if not procedure.is_query:
-            raise TypeError(f"{procedure.name} is a command: only a query can be watched")
+            raise TypeError(f"cannot watch {procedure.name}: it is a command, not a query")
         request = procedure.encode(args, kwargs)
         group = self._for_call(procedure, request)
         await ReadTimeout().repeat(partial(group._require_schema, procedure, request), group._feed)

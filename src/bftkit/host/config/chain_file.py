@@ -115,7 +115,8 @@ def advance_chain(path: Path, chain: ChainFile) -> None:
             common = min(len(stored.links), len(chain.links))
             if len({TrustAnchor.of(each.genesis, each.links[:common]) for each in (stored, chain)}) > 1:
                 raise ConfigurationError(
-                    f"{path} disagrees with the cluster about epoch {common}; check that the file is from this cluster"
+                    f"conflicting epoch chain: {path} disagrees with the cluster about epoch {common}; check that the "
+                    "file is from this cluster"
                 )
             chain = replace(chain, addresses=stored.addresses | chain.addresses)
             if len(stored.links) > common or (len(chain.links) == common and chain.addresses == stored.addresses):
@@ -239,7 +240,7 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
             "operators": file.operators.operators(),
         }
     except (OSError, ValueError) as error:
-        raise ConfigurationError(f"the genesis file {path} cannot be used: {error}") from error
+        raise ConfigurationError(f"cannot load genesis file {path}: {error}") from error
     config = genesis.config
     first = {name: getattr(config, name) for name in described} | {"members": sorted_by_name(config.members)}
     differing = [name for name, value in first.items() if described[name] != value]

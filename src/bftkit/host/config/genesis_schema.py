@@ -237,13 +237,14 @@ class SlotsSection(msgspec.Struct, frozen=True, kw_only=True):
         if slot % length:
             following = slot - slot % length + length
             raise ValueError(
-                f"slot {slot} is inside a slot epoch of length {length}: the next slot epoch begins at {following}"
+                f"invalid slot {slot}: not on a slot epoch boundary (length {length}); the next slot epoch begins at "
+                f"{following}"
             )
         try:
             # Multiply from the origin, so that rounding errors do not accumulate.
             return self.origin.astimezone(UTC) + timedelta(milliseconds=slot * self.slot_ms)
         except OverflowError as error:
-            raise ValueError(f"slot {slot} begins after the year 9999; choose an earlier slot") from error
+            raise ValueError(f"slot {slot} is out of range: it begins after the year 9999") from error
 
 
 class EpochSection(msgspec.Struct, frozen=True, kw_only=True):

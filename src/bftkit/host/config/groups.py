@@ -40,12 +40,14 @@ def group_genesis(genesis: GenesisConfig, group: int | None) -> GenesisConfig:
     count = len(genesis.groups)
     if not count:
         if group not in (None, genesis.cluster.group):
-            raise ConfigurationError(f"there is no group {group}: this cluster is not sharded")
+            raise ConfigurationError(f"unknown group {group}: this cluster is not sharded")
         return genesis
     if group is None:
-        raise ConfigurationError(f"this cluster has {count} groups: select one with --group or `group=`")
+        raise ConfigurationError(
+            f"no group selected: this cluster has {count} groups; select one with --group or `group=`"
+        )
     if not 0 <= group < count:
-        raise ConfigurationError(f"there is no group {group}: this cluster has groups 0 to {count - 1}")
+        raise ConfigurationError(f"unknown group {group}: this cluster has groups 0 to {count - 1}")
     section = genesis.groups[group]
     own = {
         "cluster": replace(genesis.cluster, group=group),

@@ -92,8 +92,8 @@ def refuse_observer(path: Path) -> None:
     """
     if is_observer(path):
         raise ConfigurationError(
-            f"{path} is an observer, but this command is for members only: `bftkit node run {path}` runs it until "
-            f"SIGTERM or Ctrl-C, and `bftkit config check {path}` checks its files"
+            f"this command requires a member, but {path} is an observer; use `bftkit node run {path}` to run it (stop "
+            f"it with SIGTERM or Ctrl-C), or `bftkit config check {path}` to check its files"
         )
 
 

@@ -119,7 +119,7 @@ def with_table(text: str, name: str, table: msgspec.Struct) -> str:
     with suppress(tomllib.TOMLDecodeError):
         if tomllib.loads(new) == tomllib.loads(text) | {name: msgspec.to_builtins(table)}:
             return new
-    raise ConfigurationError(f"the table [{name}] cannot be replaced automatically; remove it from the file and retry")
+    raise ConfigurationError(f"cannot replace table [{name}] automatically; remove it from the file and retry")
 
 
 def render_node(node: msgspec.Struct) -> str:

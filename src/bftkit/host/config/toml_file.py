@@ -34,7 +34,7 @@ class ConfigFile:
             text = path.read_bytes().decode("utf-8")
         except (OSError, UnicodeDecodeError) as error:
             if isinstance(error, OSError) and not is_wrong_path(error):
-                raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+                raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
             reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
             problems.append(Problem(file=str(path), message=f"the file cannot be read: {reason}"))
             return

@@ -98,14 +98,16 @@ class CertificateWatch:
         new = credential_files(old.certificate, old.key, old.authority, now=self._clock.wall_time())
         if (new.cluster_id, new.role, new.name) != (old.cluster_id, old.role, old.name):
             raise ConfigurationError(
-                f"{new.certificate} is for {new.role} {new.name} of cluster {new.cluster_id}, "
-                f"not for {old.role} {old.name} of {old.cluster_id}"
+                f"certificate identity mismatch: {new.certificate} is for {new.role} {new.name} of cluster "
+                f"{new.cluster_id}; expected {old.role} {old.name} of cluster {old.cluster_id}"
             )
         certificate, _, authority = contents
         if not is_issued_by(certificate, authority):
             raise ConfigurationError(f"{new.certificate} was not issued by the authority in {new.authority}")
         if not is_issued_by(certificate, self._contents[-1]):
-            raise ConfigurationError(f"{new.certificate} was not issued by the authority that the node trusts")
+            raise ConfigurationError(
+                f"untrusted certificate: {new.certificate} was not issued by the authority that the node trusts"
+            )
         server_context(new)  # raises if the key is incomplete or does not match the certificate
         return new, contents
 
@@ -145,4 +147,4 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error

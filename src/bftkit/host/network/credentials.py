@@ -267,10 +267,13 @@ def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | 
         raise ConfigurationError(f"{path}: {refusal.reason}") from None
     now = now or SystemClock().wall_time()
     if now > certificate.not_valid_after_utc:
-        raise ConfigurationError(f"{path} expired on {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC; renew it")
+        raise ConfigurationError(
+            f"certificate {path} expired on {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC; renew it"
+        )
     if now < certificate.not_valid_before_utc:
         raise TemporaryProblem(
-            f"{path} is not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC; is the clock right?"
+            f"certificate {path} is not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC; check the "
+            "system clock"
         )
     return CredentialFiles(
         certificate=path,
@@ -377,7 +380,7 @@ def read_signing_key(path: Path) -> SigningKey:
     key = read_private_key(path)
     if isinstance(key, TokenKey):
         raise ConfigurationError(
-            f"{path} refers to a key in a PKCS#11 token, which only a signer or an operator's command can use"
+            f"cannot use {path}: only a signer or an operator command can use a key in a PKCS#11 token"
         )
     return key
 
@@ -394,7 +397,7 @@ def move_key_to_token(path: Path, uri: str) -> TokenKey:
     """Import a key into a PKCS#11 token and, after a test signature, replace the key file with a reference."""
     key = read_private_key(path)
     if isinstance(key, TokenKey):
-        raise ConfigurationError(f"the key in {path} is already in a token and cannot be moved again")
+        raise ConfigurationError(f"cannot move the key in {path}: it is already in a token")
     moved = create_token_key(uri, key.seed())
     replace_file(path, _key_text(moved))
     return moved
@@ -435,14 +438,16 @@ def peer_identity(tls: TLSObject, cluster_id: str) -> ChannelIdentity:
     """
     der = tls.getpeercert(True)
     if not isinstance(der, bytes):
-        raise HandshakeRefused("the other side presented no certificate")
+        raise HandshakeRefused("the peer presented no certificate")
     try:
         certificate = x509.load_der_x509_certificate(der)
         cluster, role, name = _identity(certificate)
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-        raise HandshakeRefused("the other side's certificate cannot be read as X.509") from None
+        raise HandshakeRefused("invalid peer certificate: cannot parse it as X.509") from None
     if cluster != cluster_id:
-        raise HandshakeRefused(f"the certificate belongs to cluster {cluster!r}; this is cluster {cluster_id!r}")
+        raise HandshakeRefused(
+            f"cluster mismatch: the certificate belongs to cluster {cluster!r}; this is cluster {cluster_id!r}"
+        )
     return ChannelIdentity(role, name, _digest(certificate), _is_reader(certificate))
 
 
@@ -520,7 +525,9 @@ def _context(protocol: int, files: CredentialFiles) -> ssl.SSLContext:
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", None) or error.strerror
         if reason == "KEY_VALUES_MISMATCH":
-            raise ConfigurationError(f"{files.key} does not match the certificate {files.certificate}") from error
+            raise ConfigurationError(
+                f"private key {files.key} does not match the certificate {files.certificate}"
+            ) from error
         raise ConfigurationError(
             f"cannot load {files.certificate}, {files.key} or {files.authority}: {reason}"
         ) from error
@@ -536,12 +543,14 @@ def _identity(certificate: x509.Certificate) -> tuple[str, str, str]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        raise HandshakeRefused("the certificate names no owner: it has no subject alternative name") from None
+        raise HandshakeRefused("invalid certificate: missing subject alternative name") from None
     uris = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if uri.startswith(_URI_SCHEME)]
     # With two such names, the owner would depend on which of them a program reads.
     parts = uris[0].removeprefix(_URI_SCHEME).split("/") if len(uris) == 1 else []
     if len(parts) != 3 or parts[1] not in ROLES or not all(map(_NAME.fullmatch, parts)):
-        raise HandshakeRefused(f"the certificate does not contain {_URI_SCHEME}<cluster>/<role>/<name> exactly once")
+        raise HandshakeRefused(
+            f"invalid certificate: expected exactly one URI of the form {_URI_SCHEME}<cluster>/<role>/<name>"
+        )
     return parts[0], parts[1], parts[2]
 
 
@@ -601,6 +610,6 @@ def _read_certificate(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
     except ValueError:
         raise ConfigurationError(f"{path} does not contain a certificate in PEM format") from None

@@ -82,7 +82,7 @@ async def open_stream(address: str, tuning: NetworkTuning) -> SocketStream:
         with anyio.fail_after(timeout_ms / 1_000):
             return await anyio.connect_tcp(host, port)
     except TimeoutError:
-        raise NotDialled(f"no connection within {timeout_ms} ms") from None
+        raise NotDialled(f"connection timed out after {timeout_ms} ms") from None
     except OSError as error:
         raise NotDialled(f"cannot connect: {_connect_reason(error)}") from error
     except (ConfigurationError, ValueError, RuntimeError) as error:

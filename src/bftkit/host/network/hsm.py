@@ -88,7 +88,7 @@ class TokenKey:
             if (handle := _handles.get(self.uri)) is None:
                 handle = self._address.find(pkcs11, pkcs11.ObjectClass.PRIVATE_KEY)
                 if not isinstance(handle, pkcs11.SignMixin):
-                    raise KeyUnavailable(f"{self._address.name} may not sign: its attribute CKA_SIGN is false")
+                    raise KeyUnavailable(f"cannot sign with {self._address.name}: CKA_SIGN is false")
                 _handles[self.uri] = handle
             return bytes(handle.sign(statement, mechanism=pkcs11.Mechanism.EDDSA))
 
@@ -135,10 +135,10 @@ class _Address:
         self._module = os.fsdecode(files.get("module-path", b""))
         self._pin_file = os.fsdecode(files.get("pin-source", b"")).removeprefix("file:")
         if not (self._path.get("object") or self._path.get("id")):
-            raise ConfigurationError("a PKCS#11 URI must name its key by object or id")
+            raise ConfigurationError("invalid PKCS#11 URI: missing object or id attribute")
         if not Path(self._module).is_absolute() or not Path(self._pin_file or "/").is_absolute():
             raise ConfigurationError(
-                "a PKCS#11 URI needs a module-path, and both module-path and pin-source must be absolute paths"
+                "invalid PKCS#11 URI: module-path (required) and pin-source (optional) must be absolute paths"
             )
         self._module = os.path.realpath(self._module)  # a module cannot be loaded twice, under two names
 
@@ -163,7 +163,7 @@ class _Address:
                 _sessions.pop(self._module, None)
                 with suppress(pkcs11.PKCS11Error):  # the first error is the reason
                     pkcs11.lib(self._module).finalize()
-                raise KeyUnavailable(f"{self.name} cannot be used: {str(error) or type(error).__name__}") from None
+                raise KeyUnavailable(f"cannot use {self.name}: {str(error) or type(error).__name__}") from None
 
     def key_attributes(self, pkcs11: Any) -> dict[Any, Any]:
         """Return the PKCS#11 attributes that identify both the private key and the public key."""
@@ -175,7 +175,7 @@ class _Address:
         wanted = {pkcs11.Attribute.CLASS: half, pkcs11.Attribute.KEY_TYPE: pkcs11.KeyType.EC_EDWARDS}
         found = list(self.session(pkcs11).get_objects(wanted | self.key_attributes(pkcs11)))
         if len(found) != 1:
-            raise pkcs11.NoSuchKey(f"{len(found)} Ed25519 keys match the URI, but exactly one must match")
+            raise pkcs11.NoSuchKey(f"expected exactly one Ed25519 key matching the URI, found {len(found)}")
         return found[0]
 
     def session(self, pkcs11: Any) -> Any:
@@ -186,21 +186,19 @@ class _Address:
         if len(tokens) != 1:
             labels = ", ".join(sorted(repr(each.label) for each in present)) or "none (check the module's setup)"
             raise pkcs11.NoSuchToken(
-                f"{len(tokens)} tokens match the URI, but exactly one must match; available tokens: {labels}"
+                f"expected exactly one token matching the URI, found {len(tokens)}; available tokens: {labels}"
             )
         token, sessions = tokens[0], _sessions.setdefault(self._module, {})
         if token.slot.slot_id not in sessions:
             pin = self._pin()
             # A token locks itself after a few wrong PINs, and a signer is asked several times a second.
             if (attempt := (self._module, token.serial, pin)) in _wrong_pins:
-                raise KeyUnavailable(
-                    f"{self.name} cannot be used: the PIN is wrong and will not be retried, to avoid a lockout"
-                )
+                raise KeyUnavailable(f"cannot use {self.name}: incorrect PIN; not retrying, to avoid a lockout")
             try:
                 sessions[token.slot.slot_id] = token.open(user_pin=pin)
             except (pkcs11.PinIncorrect, pkcs11.PinInvalid, pkcs11.PinLenRange):
                 _wrong_pins.add(attempt)
-                raise pkcs11.PinIncorrect("the PIN is wrong") from None
+                raise pkcs11.PinIncorrect("incorrect PIN") from None
         return sessions[token.slot.slot_id]
 
     def _pin(self) -> str:
@@ -209,9 +207,9 @@ class _Address:
                 read_private_file(Path(self._pin_file)) if self._pin_file else os.fsencode(os.getenv(PIN_VARIABLE, ""))
             )
         except ConfigurationError as error:
-            raise KeyUnavailable(f"{self.name} has no PIN: {error}") from error
+            raise KeyUnavailable(f"cannot load the PIN for {self.name}: {error}") from error
         if not pin.strip():
-            raise KeyUnavailable(f"{self.name} has no PIN: {self._pin_file or PIN_VARIABLE} is empty")
+            raise KeyUnavailable(f"missing PIN for {self.name}: {self._pin_file or PIN_VARIABLE} is empty")
         return pin.rstrip(b"\r\n").decode(errors="replace")
 
 

@@ -456,9 +456,9 @@ async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
     except OSError as error:
         is_missing = isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
         kind = AddressMissing if is_missing else TemporaryProblem
-        raise kind(f"cannot listen at {address}: {error.strerror or error}") from error
+        raise kind(f"cannot listen on {address}: {error.strerror or error}") from error
     except UnicodeError as error:
-        raise ConfigurationError(f"cannot listen at {address}: invalid host name") from error
+        raise ConfigurationError(f"cannot listen on {address}: invalid host name") from error
     listeners = [listener for listener in multi.listeners if isinstance(listener, SocketListener)]
     files = [close_in_children(listener.extra(SocketAttribute.raw_socket).fileno()) for listener in listeners]
     try:

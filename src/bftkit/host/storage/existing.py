@@ -48,7 +48,7 @@ def _refuse_databases(root: str | os.PathLike[str]) -> None:
     for name, database in _DATABASES.items():
         if os.path.lexists(path := os.path.join(root, name)):
             raise UnsupportedFormat(
-                f"{path} is a log in {database}, which this bftkit does not read: use the release that wrote it, or "
-                "create a new cluster",
+                f"unsupported log format: {path} uses {database}; use the release that wrote it, or create a new "
+                "cluster",
                 name,
             )

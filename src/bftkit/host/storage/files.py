@@ -35,7 +35,7 @@ def _translated(doing: str, path: str, root: str = "") -> Iterator[None]:
 def check_path(path: str) -> None:
     """Raise `StorageError` if a path could escape the storage root."""
     if path.startswith("/") or "\0" in path or ".." in path.split("/"):
-        raise StorageError(f"{path!r} is not a path beneath the storage root; use a relative path without '..'", path)
+        raise StorageError(f"invalid storage path {path!r}: expected a relative path without '..'", path)
 
 
 class FileStorage:

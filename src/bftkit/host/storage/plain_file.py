@@ -127,7 +127,7 @@ def read_private_file(path: Path) -> bytes:
                 raise ConfigurationError(f"{problem[0]}; run: {problem[1]}")
             return file.read()
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
 
 
 @contextmanager
@@ -139,9 +139,9 @@ def decoding_file(path: Path, content: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
     except (OverflowError, *DECODE_ERRORS) as error:
-        raise ConfigurationError(f"{path} contains no valid {content}: {error}") from error
+        raise ConfigurationError(f"invalid {content} in {path}: {error}") from error
 
 
 @contextmanager
@@ -153,7 +153,7 @@ def reading_files() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ConfigurationError(f"{error.filename or 'a file'} cannot be read: {error.strerror or error}") from error
+        raise ConfigurationError(f"cannot read {error.filename or 'file'}: {error.strerror or error}") from error
 
 
 @contextmanager
@@ -165,7 +165,7 @@ def _configuration_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be written: {error.strerror}") from error
+        raise ConfigurationError(f"cannot write {path}: {error.strerror}") from error
 
 
 @contextmanager

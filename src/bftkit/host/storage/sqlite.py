@@ -104,7 +104,7 @@ class SqliteDatabase:
         finally:
             os.close(descriptor)
         if header[18:] > _WAL_FORMAT:
-            raise StateDamaged(f"the database {self._path} has a damaged header", self._path)
+            raise StateDamaged(f"corrupt database {self._path}: damaged header", self._path)
 
     def blob(self, number: int) -> bytes | None:
         """Return the blob with the given number, or None if it does not exist."""
@@ -122,7 +122,7 @@ class SqliteDatabase:
         with self._lock, self._translated():
             keys = [key for (key,) in self._cursor.execute(query, (start, stop, limit))]
         if not all(type(key) is bytes for key in keys):
-            raise StateDamaged(f"the database {self._path} has a damaged key", self._path)
+            raise StateDamaged(f"corrupt database {self._path}: damaged key", self._path)
         return keys
 
     def change_keys(self, changes: Mapping[bytes, bool]) -> None:

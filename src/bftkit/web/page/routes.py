@@ -160,7 +160,7 @@ def _named_group(request: Request, groups: Collection[int | None]) -> int | None
     """
     text, known = request.query_params.get("group"), {str(group or 0): group for group in groups}
     if text is not None and text not in known:
-        raise HttpProblem(ProblemCode.NOT_FOUND, f"this gateway has no such group; available: {', '.join(known)}")
+        raise HttpProblem(ProblemCode.NOT_FOUND, f"unknown group {text[:100]!r}; available: {', '.join(known)}")
     return None if text is None else known[text]
 
 
@@ -173,11 +173,13 @@ def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list
     async def member(request: Request) -> Response:
         require(request, Right.CONTROL)
         name, action = request.path_params["name"], {"stop": owner.stop, "start": owner.start}
-        if name not in owner.members or request.path_params["action"] not in action:
+        if name not in owner.members:
             raise HttpProblem(
-                ProblemCode.NOT_FOUND, f"unknown member or action; you can stop or start {', '.join(owner.members)}"
+                ProblemCode.NOT_FOUND, f"unknown member {name[:100]!r}; available: {', '.join(owner.members)}"
             )
-        await action[request.path_params["action"]](name)
+        if (wanted := request.path_params["action"]) not in action:
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"unknown action {wanted[:100]!r}; expected stop or start")
+        await action[wanted](name)
         return Response(status_code=204)
 
     async def engine(request: Request) -> Response:
@@ -187,9 +189,7 @@ def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list
                 ProblemCode.NOT_FOUND, f"unknown engine {name[:100]!r}; available: {', '.join(installed_engines())}"
             )
         if (group := _named_group(request, groups)) not in groups:
-            raise HttpProblem(
-                ProblemCode.NOT_FOUND, "each group has its own engine: select a group with the `group` parameter"
-            )
+            raise HttpProblem(ProblemCode.NOT_FOUND, "missing `group` parameter: each group has its own engine")
         await owner.change_engine(
             name, allow_downgrade=request.query_params.get("allow_downgrade") == "true", group=group
         )
@@ -208,7 +208,7 @@ async def _file(request: Request) -> Response:
     """
     name = request.path_params.get("name", "index.html")
     if name not in _files():
-        raise HttpProblem(ProblemCode.NOT_FOUND, f"the live page has no file named {name[:100]!r}")
+        raise HttpProblem(ProblemCode.NOT_FOUND, f"static file not found: {name[:100]!r}")
     content, tag = _files()[name]
     if request.headers.get("if-none-match") == tag:
         return Response(status_code=304, headers=HEADERS | {"ETag": tag})

@@ -87,7 +87,7 @@ def test_read_serves_queued_records_and_indexed_kinds(storage):
         assert (log.read(plain), log.read(body)) == (b"plain", b"body")
         log.flush_and_sync()
         assert log.read(body) == b"body"
-        with pytest.raises(StorageError, match="not indexed"):
+        with pytest.raises(StorageError, match="not of an indexed kind"):
             log.read(plain)
         with pytest.raises(StorageError, match="not in the log"):
             log.read(3)
@@ -129,7 +129,7 @@ def test_the_buffer_is_bounded(storage):
 
 @pytest.mark.parametrize(("kind", "epoch"), [(256, 0), (-1, 0), (0, -1), (0, 2**64)])
 def test_what_does_not_fit_a_record_is_refused_at_once(storage, kind, epoch):
-    with open_log(storage) as log, pytest.raises(StorageError, match="cannot be stored"):
+    with open_log(storage) as log, pytest.raises(StorageError, match="invalid log record"):
         log.append(kind, epoch, b"")
 
 
@@ -142,7 +142,7 @@ def test_another_identity_is_refused(storage):
 
 def test_a_missing_log_is_not_created_unless_allowed(storage):
     for _ in range(2):
-        with pytest.raises(StorageError, match="there is no log"):
+        with pytest.raises(StorageError, match="no log found"):
             open_log(storage, create=False)
     filled(storage, 1).close()
     with open_log(storage, create=False) as log:

@@ -176,7 +176,7 @@ class SnapshotStore:
         """
         info = self.get(height)
         if info is None:
-            raise StorageError(f"there is no intact snapshot at height {height}", self._path(height))
+            raise StorageError(f"no intact snapshot found at height {height}", self._path(height))
         for number in range(len(info.chunk_digests)):
             data = self._chunk(info, number)
             if data is None:

@@ -49,7 +49,7 @@ class DurableMark:
         if valid:
             self._sequence, self.value, self._newest = max(valid)
         elif present:
-            raise CorruptLog(f"both slots of {join(directory, name)} are damaged", self._paths[0])
+            raise CorruptLog(f"corrupt metadata: both slots of {join(directory, name)} are damaged", self._paths[0])
         self.damaged: int = len(present) - len(valid)
         """Number of slots that were torn or damaged when they were read: 0 or 1."""
         self._is_durable = not valid
@@ -62,7 +62,7 @@ class DurableMark:
         """
         if len(payload) > MAX_PAYLOAD_BYTES:
             raise StorageError(
-                f"a log metadata slot holds at most {MAX_PAYLOAD_BYTES} bytes, not {len(payload)}", self._paths[0]
+                f"log metadata must be at most {MAX_PAYLOAD_BYTES} bytes, got {len(payload)}", self._paths[0]
             )
         if not self._is_durable:
             # If a sync failed in the previous run, the slot that was read may exist only in the page cache, and another

@@ -159,7 +159,7 @@ class Log:
         if len(identity) != IDENTITY_BYTES:
             raise StorageError(f"the log's identity must be {IDENTITY_BYTES} bytes, not {len(identity)}", directory)
         if not create and not storage.exists(directory):
-            raise StorageError(f"there is no log in {directory!r}", directory)
+            raise StorageError(f"no log found in {directory!r}", directory)
         make_durable_directory(storage, directory)
         # Lock before reading any file, because another process may be modifying the log.
         lock = storage.lock(join(directory, LOCK_NAME))
@@ -167,7 +167,7 @@ class Log:
             slot = DurableMark(storage, directory, MARK_NAME, identity)
             mark = read_mark(slot)
             if not create and (mark is None or mark.newest_segment == 0):
-                raise StorageError(f"there is no log in {directory!r}", directory)
+                raise StorageError(f"no log found in {directory!r}", directory)
             kinds = Kinds(frozenset(indexed_kinds), frozenset(replaceable_kinds))
             recovered = recover(storage, directory, identity, slot, kinds)
             return cls(storage, directory, identity, slot, lock, recovered, kinds, (segment_bytes, buffer_bytes))
@@ -223,7 +223,7 @@ class Log:
             length += len(part) if isinstance(part, bytes) else part.nbytes
         # Validate before assigning an index. Indexes have no gaps, so an assigned index cannot be revoked.
         if length > MAX_PAYLOAD_BYTES or not 0 <= kind <= 255 or not 0 <= epoch < 1 << 64:
-            message = f"the log record cannot be stored: kind {kind}, epoch {epoch} or size {length} is out of range"
+            message = f"invalid log record: kind {kind}, epoch {epoch} or size {length} is out of range"
             raise StorageError(message, self._directory)
         with self._memory:
             self._check()
@@ -266,7 +266,9 @@ class Log:
                     return b"".join(waiting[index - waiting[0].index].buffers)
             location = self._locations.get(index)
             if location is None:
-                raise StorageError(f"record {index} is not in the log, or its kind is not indexed", self._directory)
+                raise StorageError(
+                    f"cannot read record {index}: not in the log, or not of an indexed kind", self._directory
+                )
             codec = self._codecs[location.segment]
         # Read without holding the lock, so that a slow disk does not delay `append`.
         path = join(self._directory, segment_name(location.segment))
@@ -308,7 +310,7 @@ class Log:
                 if header.index == end:
                     break
             if reader.next_index <= end:
-                raise corruption(reader, "it was readable earlier, or a later record exists")
+                raise corruption(reader, "an earlier read or a later record proves that it was durable")
 
     def trim(self, below_index: int) -> None:
         """Remove the segments that hold only records below `below_index`.
@@ -372,7 +374,7 @@ class Log:
 
     def _check(self) -> None:
         if self._failure:
-            raise StorageError(f"the log in {self._directory!r} cannot be used: {self._failure}", self._directory)
+            raise StorageError(f"cannot use the log in {self._directory!r}: {self._failure}", self._directory)
 
     def _fail(self, error: BaseException) -> None:
         self._failure = f"an earlier operation failed ({error})"

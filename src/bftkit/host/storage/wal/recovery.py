@@ -57,9 +57,7 @@ def read_mark(slot: DurableMark) -> Mark | None:
     if slot.value is None:
         return None
     if len(slot.value) != _MARK.size:
-        raise CorruptLog(
-            f"the log's mark file is damaged: its payload has {len(slot.value)} bytes instead of {_MARK.size}"
-        )
+        raise CorruptLog(f"corrupt log mark file: expected a payload of {_MARK.size} bytes, got {len(slot.value)}")
     return Mark(*_MARK.unpack(slot.value))
 
 
@@ -136,7 +134,7 @@ def recover(storage: Storage, directory: str, identity: bytes, slot: DurableMark
         # determine which segments are required.
         if present:
             raise CorruptLog(
-                f"{directory} contains log segments but no mark file (the log's recovery metadata)", directory
+                f"missing recovery metadata: {directory} contains log segments but no mark file", directory
             )
         mark = Mark()
         slot.write_both(mark.encode())
@@ -167,7 +165,7 @@ def _check_names(directory: str, first_indexes: list[int], mark: Mark) -> None:
     for needed in (mark.first_index, mark.newest_segment):
         if needed not in first_indexes:
             path = join(directory, segment_name(needed))
-            raise CorruptLog(f"segment {path} is missing, but the log's mark file refers to it", path)
+            raise CorruptLog(f"corrupt log: segment {path} is missing", path)
 
 
 def _read_segments(
@@ -216,11 +214,15 @@ def _check_link(reader: SegmentReader, before: SegmentReader | None, identity: b
     if before is None:
         # After a trim, the oldest segment has no predecessor to check its first link against.
         if reader.header.first_index == 1 and reader.header.previous != chain_start(identity):
-            raise CorruptLog(f"segment {reader.path} does not start this node's hash chain", reader.path)
+            raise CorruptLog(
+                f"broken hash chain: segment {reader.path} does not start with this node's initial checksum",
+                reader.path,
+            )
         return
     if reader.header.first_index != before.next_index or reader.header.previous != before.chain:
         raise CorruptLog(
-            f"segment {reader.path} does not follow from {before.path}, which ends before index {before.next_index}",
+            f"broken hash chain: segment {reader.path} does not follow {before.path} (expected next index "
+            f"{before.next_index})",
             reader.path,
         )
 
