@@ -43,7 +43,7 @@ T = TypeVar("T")
 class ClientAdmin:
     """Admin requests to individual replicas, available as `Client.admin`.
 
-    Like those of `Client`, the request methods raise `NotReady` unless the client is open in the current event loop.
+    The request methods raise `NotReady` unless the client is open in the current event loop.
 
     Args:
         queries: The table of pending admin requests.

@@ -330,7 +330,7 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """A node's current epoch, and the transitions since the last epoch known to the requester."""
 
     epoch: Number
-    """The epoch that the node is in."""
+    """The node's current epoch."""
     height: Number
     """Height up to which the node has executed the log."""
     phase: ChangePhase | None
@@ -366,9 +366,9 @@ class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """A node's response to `GetBlocks`."""
 
     oldest: Number
-    """The lowest height after the requested one that the node has or will have."""
+    """The first height above `GetBlocks.after` that the node can serve, now or once the block is executed."""
     blocks: Annotated[tuple[BlockSummary, ...], msgspec.Meta(max_length=MAX_SUMMARIES)]
-    """Consecutive blocks, or empty unless the node has the block directly after the requested height."""
+    """Consecutive blocks starting at height `GetBlocks.after` + 1, or empty if the node lacks that block."""
 
 
 BLOCK_LISTS: Codec[BlockList] = Codec(BlockList)

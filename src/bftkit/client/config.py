@@ -235,7 +235,7 @@ def client_parts(
     address, which is that of group 0. `cluster` is the result of `cluster_of`, if the caller already has it.
 
     Raises:
-        ConfigurationError: A file is missing or invalid, or if the address is malformed.
+        ConfigurationError: A file is missing or invalid, or the address is malformed.
     """
     if (problem := optional_address_rule(address)) is not None:
         raise ConfigurationError(f"invalid address {address!r}: {problem}")

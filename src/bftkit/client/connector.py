@@ -50,7 +50,7 @@ class ClientSink(Protocol):
     """The limits of the latest known epoch."""
 
     def use_limits(self, limits: Limits) -> None:
-        """Apply the limits of a later epoch."""
+        """Apply a new epoch's limits."""
         ...
 
     def on_up(self, replica: int) -> None:

@@ -41,7 +41,7 @@ class EqualAnswers:
         self.accepted: AdminResponse | None = None
         """The accepted answer or refusal, if any."""
         self.count: int = 0
-        """How many members have answered."""
+        """Number of members that have responded."""
         self.differ: bool = False
         """Whether members have given different answers."""
         self.is_overloaded: bool = False

@@ -70,7 +70,7 @@ class ClientMemory:
         return self._timed_out.get(command_id)
 
     def forget(self, command_id: CommandId) -> None:
-        """Delete a command that timed out, and its outcome."""
+        """Discard a timed-out command and its outcome."""
         self._timed_out.pop(command_id, None)
         self.used -= self._outcomes.pop(command_id, 0)
 

@@ -31,14 +31,14 @@ LONGEST_RETRY_MS = 4_000
 
 
 class QueryResult(msgspec.Struct, frozen=True):
-    """The answer to a read, and the state that it reflects."""
+    """A query's answer and the height at which it was computed."""
 
     answer: bytes
     """The bytes that the state machine returned."""
     height: int | None
     """The executed height that the answer reflects, or None for a stale read, whose height is unknown."""
     ordered: bool = False
-    """Whether the read went through the log."""
+    """Whether the read was ordered through the log."""
 
 
 class OrderedRead(RequestInFlight, eq=False):

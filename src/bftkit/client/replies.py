@@ -39,7 +39,7 @@ class ReplyHead(ReplyMessage, frozen=True, tag=1):
 AnyReplyHead = SessionOpened | SessionClosed | ReplyHead | Deferred | Refusal | Busy | ReadReply
 
 SessionReply = SessionOpened | SessionClosed | ReplyHead | Deferred | Refusal | Busy
-"""The replies that belong to a session."""
+"""Any reply type that is addressed to a client session."""
 
 _decode_head = msgspec.msgpack.Decoder(AnyReplyHead).decode
 _decode_results: Callable[[msgspec.Raw], Results] = msgspec.msgpack.Decoder(Results).decode

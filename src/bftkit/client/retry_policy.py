@@ -27,7 +27,7 @@ That request has a short timeout, which even a correct replica may miss.
 PROMPT_MS = 20
 """Latency at or below which a replica is never considered slow."""
 SWITCH_FACTOR = 3
-"""Factor by which another replica must be faster before a session switches to it."""
+"""Minimum speedup over a session's current replica that justifies switching replicas."""
 RETURN_FACTOR = 2
 """Latency factor within which a session returns to its configured contact replica.
 
@@ -198,7 +198,7 @@ class ContactTrials:
     def __init__(self, replicas: ReplicaSelector) -> None:
         self._replicas = replicas
         self.contact: int = replicas.preferred
-        """The replica that the session uses as long as that replica is not slow."""
+        """The session's default replica, which is used unless it is slow."""
         self._samples: deque[int] = deque(maxlen=SAMPLES)
         self._measured, self._since = -1, 0
         """The replica being sampled, and the time of the first sample."""

@@ -540,7 +540,7 @@ class ClientRuntime:
             self.use_limits(self._epochs.links[-1].config.limits)
 
     def use_limits(self, limits: Limits) -> None:
-        """Apply the limits of a later epoch."""
+        """Apply a new epoch's limits."""
         self.limits = self._sessions.limits = limits
 
     def _on_availability(self, replica: int, *, is_available: bool) -> None:
@@ -589,7 +589,7 @@ class ClientRuntime:
                 self._listen(replica)
 
     def _listen(self, replica: int) -> None:
-        """Tell a replica which replies this client is waiting for."""
+        """Register this client's reply filter with a replica."""
         self._send_query(replica, AdminRequest(0, Listen(self._tag, self._ordered.quorum.weak == 1)))
 
     def _use_members(self, members: Sequence[Member], changed: Sequence[int]) -> None:

@@ -71,26 +71,26 @@ class RunExecuted(msgspec.Struct, frozen=True, gc=False):
 
 
 class RunRefused(msgspec.Struct, frozen=True, gc=False):
-    """The commands were not executed and never will be."""
+    """The outcome of a command run that was permanently refused without being executed."""
 
     reason: str
 
 
 class NoAnswer(msgspec.Struct, frozen=True, gc=False):
-    """The commands may or may not have been executed, and the replicas can no longer tell."""
+    """The outcome of a command run when the replicas can no longer determine whether it was executed."""
 
     reason: str
 
 
 class NotAccepted(msgspec.Struct, frozen=True, gc=False):
-    """No replica accepted the commands, so the caller may submit them again later."""
+    """The outcome of a command run that no replica accepted, which makes a retry safe."""
 
     reason: Reason
     retry_after_ms: int
 
 
 class Split(msgspec.Struct, frozen=True):
-    """The command run was split into smaller runs, whose commands keep their sequence numbers.
+    """The outcome of a command run that was split into smaller runs, preserving the sequence numbers.
 
     This happens when one command is refused and each must be sent alone, or when a reply has only the first results.
     """
@@ -752,6 +752,6 @@ class ClientSession(RequestSender[CommandRun]):
         return self.quorum.weak == 1 and run.open_sends <= 0 and not run.is_part
 
     def _lose(self, now: int) -> list[Transmit]:
-        """Finish all in-flight command runs with an unknown outcome, because even the session's tombstone is gone."""
+        """Finish all in-flight command runs with an unknown outcome, because the session's tombstone was evicted."""
         self.is_evicted, outcome = True, NoAnswer("the replicas have closed the session")
         return [send for run in list(self._runs.values()) for send in self._finish(run, outcome, now)]

@@ -1,4 +1,4 @@
-"""Find out whether the program records traces, without importing OpenTelemetry."""
+"""Detect whether tracing is enabled, without importing OpenTelemetry."""
 
 import os
 import sys

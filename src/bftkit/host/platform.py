@@ -27,7 +27,7 @@ with suppress(ImportError):  # Windows has none of these modules
 _LINUX, _MACOS, _WINDOWS = (sys.platform == name for name in ("linux", "darwin", "win32"))
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, *(() if _WINDOWS else (signal.SIGHUP,)))
-"""The signals that ask a command to stop."""
+"""The signals that trigger a graceful shutdown."""
 MAX_POOL_WORKERS = 61 if _WINDOWS else sys.maxsize
 """Maximum number of workers that a `ProcessPoolExecutor` supports."""
 HAS_DEFERRED_ACCEPT = _LINUX
@@ -35,7 +35,7 @@ HAS_DEFERRED_ACCEPT = _LINUX
 OPEN_DESCRIPTORS = Path("/proc/self/fd" if _LINUX else "/dev/fd")
 """The directory that lists the open file descriptors of this process (POSIX only)."""
 IN_MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
-"""File system types that keep their data in memory, so that a sync makes nothing durable."""
+"""Memory-backed file system types, which provide no durability."""
 UNKNOWN = "unknown"
 """The result of `file_system` for a path that is not on any listed mount."""
 

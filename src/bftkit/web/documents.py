@@ -52,7 +52,7 @@ def result_json(procedure: Procedure, result: bytes) -> msgspec.Raw:
 
 
 def is_composite(annotation: Any) -> bool:
-    """Return whether a value of this type is written as JSON in a URL, and not as plain text."""
+    """Return whether a value of this type is JSON-encoded in a URL rather than passed as plain text."""
     kind: Any = types.type_info(annotation)
     kind = kind.type if isinstance(kind, types.Metadata) else kind
     return any(isinstance(getattr(each, "type", each), _COMPOSITE) for each in getattr(kind, "types", (kind,)))

@@ -40,7 +40,7 @@ class EpochGate:
         self.lease = lease
         self.is_needed = is_needed
         self.lagging: set[int] = set()
-        """Members that have reported an earlier epoch.
+        """Members whose reported epoch is older than the client's.
 
         Their messages are dropped.
         """

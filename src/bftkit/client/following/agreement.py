@@ -22,7 +22,7 @@ MORE_BLOCKS_S = 0.25
 LAST_MEMBERS_S = 1.0
 """Seconds to wait for the remaining members once a quorum lacks the next block."""
 DOUBT_S = 10.0
-"""Seconds to wait once f + 1 members lack the next block.
+"""Seconds to wait for more responses once f + 1 members report that they lack the next block.
 
 The wait is long because f of them may be lying, in which case other members may still have the block.
 """
@@ -32,7 +32,7 @@ class BlockVerdict(msgspec.Struct, frozen=True):
     """The conclusion drawn from the responses to a `GetBlocks` request."""
 
     blocks: list[tuple[BlockSummary, list[int]]]
-    """The next blocks, each with the members that list it."""
+    """The accepted block summaries, each paired with the members that reported it."""
     wait_s: float = 0.0
     """Seconds to wait for more responses."""
     oldest: int | None = None

@@ -50,7 +50,7 @@ class Feed:
         """
 
     def refuse_later_generation(self, after: int) -> None:
-        """Raise HistoryLost if the height belongs to a later generation, according to the local genesis."""
+        """Raise HistoryLost if the height belongs to a later generation than the local genesis."""
         if self._start is not None and generation_of(after) > generation_of(self._start):
             raise HistoryLost(after + 1, self._start + 1, block_count(self._start))
 

@@ -30,7 +30,7 @@ class Cause(NamedTuple):
 
 
 class Diagnosis(NamedTuple):
-    """The state of a cluster as a whole."""
+    """An assessment of a cluster's overall health."""
 
     can_decide: bool
     """Whether a quorum of members is responsive, connected and able to vote."""
@@ -50,7 +50,7 @@ class Survey:
         self.silent: list[SilentNode] = [status for status in statuses if isinstance(status, SilentNode)]
         self.answering: list[NodeStatus] = [status for status in statuses if isinstance(status, NodeStatus)]
         self.running: dict[str, NodeStatus] = {status.id: status for status in self.answering if status.frozen is None}
-        """The members that answer and are not frozen."""
+        """The members that responded to the status request and are not frozen."""
         self.stalls: dict[str, str] = {name: status.stall for name, status in self.running.items() if status.stall}
         """Stall reasons by member name.
 
@@ -59,7 +59,7 @@ class Survey:
         self.stalls |= {status.id: status.error for status in self.silent if status.cause is Silence.STALLED}
         heard = {peer for status in self.running.values() for peer in set(status.peers) - set(status.silent_peers)}
         self.heard: set[str] = {each.id for each in self.silent if each.id in heard and each.id not in self.stalls}
-        """Members that do not answer the client although their peers still hear from them."""
+        """Members that are responsive to their peers but not to this client."""
         undialled = {each.id for each in self.silent if each.cause is Silence.NOT_DIALLED}
         self.hidden: set[str] = self.heard & undialled
         """Members in `heard` that the client cannot dial, for example behind NAT.

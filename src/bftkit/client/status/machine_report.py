@@ -1,4 +1,4 @@
-"""What a node reports about its machine, for `bftkit doctor`."""
+"""The host information that a node reports to `bftkit doctor`."""
 
 import msgspec
 

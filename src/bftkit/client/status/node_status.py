@@ -18,10 +18,10 @@ TIME_AHEAD_MS = 10_000
 """How far the agreed time may be ahead of a node's clock before a problem is reported."""
 
 Sentences = Annotated[tuple[LongText, ...], _ENTRIES]
-"""Lines of a diagnosis."""
+"""Human-readable diagnostic messages."""
 
 Outcome = Literal["certified", "frozen", "other"]
-"""The state reached by replaying the log: the certified state, the frozen node's state, or a third one."""
+"""The state reached by replaying the log: the certified state, the frozen node's state, or neither."""
 
 
 class Stage(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,7 +58,7 @@ class FirstDifference(msgspec.Struct, frozen=True, kw_only=True):
     key: LongText | None = None
     """The first differing key, if the state machine has `digests`."""
     problem: LongText = ""
-    """Why the outcome is unknown."""
+    """Why the outcome of the log replay is unknown."""
 
     def __str__(self) -> str:
         match self.outcome:

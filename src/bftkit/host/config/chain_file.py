@@ -67,7 +67,7 @@ class ChainVerdict(msgspec.Struct, frozen=True):
     problem: str | None
     """The first verification error, or None if the chain is valid."""
     epoch: int
-    """The newest epoch that the valid epoch transitions reach."""
+    """The latest epoch in the chain's valid prefix."""
     engine: str
     height: int
     """The last height before `epoch` began."""

@@ -19,7 +19,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     column: int = 0
     """1-based column, in characters."""
     width: int = 1
-    """How many characters the caret underlines."""
+    """Width of the underlined span, in characters."""
     source: str = ""
     """The text of the offending line."""
     key: str = ""

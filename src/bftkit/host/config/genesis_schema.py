@@ -307,7 +307,7 @@ _NO_DIGEST = ZERO_DIGEST.hex()
 
 
 class StartSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[start]`: the state that the cluster begins with.
+    """`[start]`: the initial state of a restored cluster.
 
     Only `bftkit snapshot restore` writes this table.
     """

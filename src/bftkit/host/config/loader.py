@@ -109,7 +109,7 @@ class NodeConfig(NodeFile, frozen=True, kw_only=True):
     """Path of the node's configuration file."""
     genesis: GenesisConfig
     warnings: tuple[Problem, ...] = ()
-    """Problems that do not keep the node from starting."""
+    """Non-fatal configuration problems."""
 
 
 @reading_files()

@@ -55,7 +55,7 @@ def _comment(text: str) -> list[str]:
 
 
 def _section(header: str, section: msgspec.Struct, *, comments: bool = True) -> list[str]:
-    """Return the lines of one table.
+    """Render a TOML table as a list of lines.
 
     A key without a value is written as a comment.
     """

@@ -16,17 +16,17 @@ CONFIGURATION_FORMAT: Final = 1
 
 Applies = Literal["reload", "restart", "cluster change", "at its height"]
 RELOAD: Final = "reload"
-"""A change takes effect on SIGHUP or at the next restart."""
+"""Marks a setting that is reloaded on SIGHUP."""
 RESTART: Final = "restart"
-"""A change takes effect when the node restarts."""
+"""Marks a setting that requires a restart to take effect."""
 CLUSTER_CHANGE: Final = "cluster change"
-"""All members must share the value, and refuse to connect to a node whose value differs.
+"""Marks a setting that must be identical on all members, which verify it during the handshake.
 
 In a running cluster, only a reconfiguration can change such a value: see `bftkit engine swap`, `bftkit cluster` and
 `bftkit keys rotate`. Some keys can never be changed.
 """
 AT_HEIGHT: Final = "at its height"
-"""The value may be edited until shortly before the scheduled height or time, when the node reads it."""
+"""Marks a setting that the node reads shortly before its scheduled height or time."""
 
 
 Rule = Callable[[Any], str | None]
@@ -107,7 +107,7 @@ def optional_address_rule(value: str) -> str | None:
 
 
 def is_wildcard(address: str) -> bool:
-    """Return whether the host of "host:port" stands for all interfaces of a machine."""
+    """Return whether the host of "host:port" is a wildcard address, such as 0.0.0.0."""
     return host_key(address.rpartition(":")[0]) in ("*", "0.0.0.0", "::")
 
 

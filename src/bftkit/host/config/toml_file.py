@@ -1,4 +1,4 @@
-"""Check one TOML file against a Struct, and collect all problems instead of stopping at the first."""
+"""Validate a TOML file against a Struct, and collect all problems instead of stopping at the first."""
 
 import re
 import tomllib
@@ -17,7 +17,7 @@ from bftkit.host.config.toml_positions import KeyPath, TomlPositions
 from bftkit.host.storage.plain_file import is_wrong_path
 
 Values = dict[str, Any]
-"""The valid keys of a table, with their values."""
+"""The entries of a TOML table that passed validation."""
 
 
 class ConfigFile:

@@ -13,7 +13,7 @@ from bftkit.host.platform import OPEN_DESCRIPTORS, call_after_fork
 _ancestors: list[int] = []
 """The IDs of the Python processes from which this process was forked."""
 _private: set[tuple[int, int]] = set()
-"""Device and inode of each file that children must not keep open."""
+"""Device and inode of each file to close in forked children."""
 
 
 def fork_count() -> int:

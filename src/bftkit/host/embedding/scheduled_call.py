@@ -59,7 +59,7 @@ class ScheduledCall:
     async def run(self) -> NoReturn:
         """Execute scheduled calls until cancelled.
 
-        Calls that were scheduled earlier are included. Exceptions from the function propagate to the caller.
+        Calls scheduled before `run` started also run. Exceptions from the function propagate to the caller.
         """
         loop = None if is_trio() else asyncio_loop()
         if loop is not None:

@@ -56,7 +56,7 @@ _FRAMES_OF_ROLE: Final[Mapping[str, frozenset[FrameType]]] = {
     "client": CLIENT_FRAMES,
     "admin": ADMIN_FRAMES,
 }
-"""The frames that a replica accepts from each role."""
+"""The frame types that a replica accepts from each role."""
 _REPLICAS: Final = frozenset({"peer", "observer"})
 ADDRESSES_KEPT: Final = 1_024
 """Maximum number of remote addresses tracked per port.
@@ -109,7 +109,7 @@ class Authenticator:
         self.known_hosts: frozenset[str] = frozenset()
         """The latest outbound and inbound address of each member, and the addresses of recent clients."""
         self._hosts: dict[tuple[str, str], str] = {}
-        """The entries of `known_hosts`, keyed by how each became known, oldest first."""
+        """The entries of `known_hosts`, keyed by their source, oldest first."""
         self._accepted_roles = accepted_roles
         self._checks_members = checks_members
         self._newest_runs: dict[bytes, int] = {}

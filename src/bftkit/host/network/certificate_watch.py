@@ -126,7 +126,7 @@ def is_issued_by(certificate_pem: bytes, authorities_pem: bytes) -> bool:
 
 
 def has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
-    """Return whether an authority has signed a certificate."""
+    """Return whether the given CA signed the given certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature):

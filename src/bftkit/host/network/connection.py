@@ -105,7 +105,7 @@ class _Uptime:
         self._clock, self.tick_ms = clock, tick_ms
         self._overdue_ms = math.ceil(2 * tick_ms)
         self.offset_ms = clock.now_ms()
-        """How far the clock was ahead of the uptime at the last tick."""
+        """Offset of the monotonic clock from the uptime, as of the last tick."""
         self.limit_ms = self._overdue_ms
         """The value at which the uptime stops advancing until the next tick."""
 
@@ -143,7 +143,7 @@ class FramedConnection:
         clock: Clock | None = None,
     ) -> None:
         self.peer: PeerIdentity = handshake.result
-        """The authenticated identity of the other side."""
+        """The peer's authenticated identity."""
         self.address = address
         """The peer's network address, for logs and errors."""
         self.reason: str | None = None

@@ -37,7 +37,7 @@ CERTIFICATE_KEY_FILE: Final = "certificate.key"
 """File name of the private key for `CERTIFICATE_FILE`."""
 
 ROLES: Final[tuple[str, ...]] = get_args(CertificateRole)
-"""The roles that a certificate can give its owner."""
+"""The valid certificate roles."""
 SERVER_ROLES: Final = ("node", "observer")
 """The certificate roles that may accept connections."""
 AUTHORITY_DAYS: Final = 3650

@@ -16,7 +16,7 @@ from bftkit.host.network.listener import host_and_port
 
 
 class RedialDelays(msgspec.Struct, frozen=True, kw_only=True):
-    """How long to wait before a lost or unreachable peer is dialled again."""
+    """Backoff settings for reconnecting to a peer."""
 
     first_ms: int = 50
     """Initial retry delay, which doubles after each attempt."""

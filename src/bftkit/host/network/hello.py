@@ -53,7 +53,7 @@ class HelloFactory:
         return msgspec.structs.replace(self._identity, newer_keys=tuple(self._newer_keys()))
 
     def _newer_keys(self) -> Sequence[PrivateKey]:
-        """Return the keys that are newer than the current one, the newest first."""
+        """Return the rotated keys that are newer than the current signing key, newest first."""
         later = self.rotated_keys()
         public_keys = [key.public_key for key in later]
         own = self._identity.key.public_key

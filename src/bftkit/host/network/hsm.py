@@ -179,7 +179,7 @@ class _Address:
         return found[0]
 
     def session(self, pkcs11: Any) -> Any:
-        """Return the session in which this process is logged in to the token."""
+        """Return this process's authenticated PKCS#11 session."""
         wanted = [(field, self._path[name]) for name, field in _OF_TOKEN.items() if name in self._path]
         present = list(pkcs11.lib(self._module).get_tokens(token_flags=pkcs11.TokenFlag.TOKEN_INITIALIZED))
         tokens = [each for each in present if all(os.fsencode(getattr(each, field)) == of for field, of in wanted)]

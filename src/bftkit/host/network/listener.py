@@ -66,15 +66,15 @@ _LAST_PORT: Final = 65_535
 
 
 OnRefused = Callable[[str, str], None]
-"""Called with the address and the reason when either side has refused the other."""
+"""Callback that receives the remote address and the reason when either side refuses a handshake."""
 
 
 class AddressMissing(TemporaryProblem):
-    """A port cannot be opened, because its host name does not resolve or this machine does not have its address."""
+    """Raised when a listen address does not resolve or is not assigned to this machine."""
 
 
 class ConnectionRefusal(msgspec.Struct):
-    """A failure to connect, in either direction."""
+    """A record of a failed inbound or outbound connection attempt."""
 
     address: str
     """The remote host, or the address that was dialled."""

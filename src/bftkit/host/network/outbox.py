@@ -106,7 +106,7 @@ class Outbox:
         return True
 
     def wake(self) -> None:
-        """Wake the writer if it has something to write."""
+        """Wake the writer task if messages are queued."""
         if self.waiting_messages:
             self.wake_now()
 

@@ -49,7 +49,7 @@ class DirectStream:
         self._transport: Any = getattr(stream, "_transport", None)
         self._protocol: Any = getattr(stream, "_protocol", None)
         self.allowance: float = allowance
-        """How many more bytes `receive` may return."""
+        """The remaining read budget of `receive`, in bytes."""
         # A new stream of anyio may read ahead without a limit.
         self.stop_delivery()
 
@@ -99,7 +99,7 @@ class DirectStream:
         return data
 
     decrypt: Callable[[bytes | memoryview], bytes] = staticmethod(bytes)
-    """Returns the bytes unchanged, since this stream is not encrypted."""
+    """Return the bytes unchanged, since this stream is not encrypted."""
 
     async def deliver(self, on_bytes: Callable[[bytes], None]) -> NoReturn:
         """Pass incoming bytes to `on_bytes` until cancelled.

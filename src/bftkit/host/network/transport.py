@@ -42,7 +42,7 @@ class LinkStatistics(msgspec.Struct, kw_only=True):
     dropped_full: int = 0
     """Messages rejected by a full outbox, or discarded as stale after an overflow."""
     dropped_bulk: int = 0
-    """Bulk messages removed from the outbox to make room for others."""
+    """Bulk messages evicted from the outbox to make room for higher-priority messages."""
     dropped_unsent: int = 0
     """Messages that were in the outbox when the connection ended."""
     outbox_messages: int = 0

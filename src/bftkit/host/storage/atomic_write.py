@@ -26,7 +26,7 @@ def join(directory: str, name: str) -> str:
 
 
 def parent(path: str) -> str:
-    """Return the directory of `path`."""
+    """Return the parent directory of `path`."""
     return path.rpartition("/")[0]
 
 

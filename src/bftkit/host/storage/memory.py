@@ -91,7 +91,7 @@ class MemoryStorage:
         return self._databases.setdefault(path, MemoryDatabase())
 
     def remove_database(self, path: str) -> None:
-        """Remove a database, if there is one."""
+        """Remove a database if it exists."""
         self._databases.pop(path, None)
 
     def random_bytes(self, count: int) -> bytes:

@@ -32,7 +32,7 @@ class BlockExcerpt(msgspec.Struct, frozen=True):
 
 
 class LastBlocks:
-    """Fetches the latest blocks on demand, skipping any older ones."""
+    """A cache of excerpts of the latest blocks, which are fetched on demand."""
 
     def __init__(self, source: Client, documents: BlockDocuments) -> None:
         self.excerpts: list[BlockExcerpt] = []

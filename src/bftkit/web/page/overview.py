@@ -24,7 +24,7 @@ SAME_FAILURE_S = 15.0
 Failures are merged because, with rotating leaders, a view fails each time an unavailable member is due to lead.
 """
 MAX_TEXT_LENGTH = 600
-"""Maximum length of a displayed string, since members can report arbitrarily long ones."""
+"""Length at which strings reported by members are truncated for display."""
 
 _JOINING = CATCHING_UP | {ActivityCode.LEARNING}
 
@@ -105,7 +105,7 @@ class TimelineRecorder:
         self._answers: dict[str, NodeStatus] = {}
         """The statuses from the previous survey, by member."""
         self._usual: NodeStatus | None = None
-        """A status with the epoch and the engine that most members report."""
+        """A representative member status, whose epoch and engine match those of most members."""
         self._lead: tuple[int, int, str] | None = None
         """The last epoch, view and leader that a quorum has reported."""
         self._failed: tuple[int, int] | None = None

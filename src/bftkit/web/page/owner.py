@@ -17,7 +17,7 @@ class Tour(msgspec.Struct, frozen=True):
 
 
 class ClusterOwner(Protocol):
-    """Stops and starts members, and changes the engine.
+    """The interface for stopping and starting members and for swapping the engine.
 
     Each action raises a `BftkitError` on failure.
     """

@@ -80,7 +80,7 @@ class ClusterDocument(ClusterOverview, frozen=True, kw_only=True):
     may_control: bool
     tour: Tour | None
     group: int | msgspec.UnsetType = msgspec.UNSET
-    """In a sharded cluster, the group that the preceding fields describe."""
+    """In a sharded cluster, the group that this status describes."""
     groups: list[GroupGlance] | msgspec.UnsetType = msgspec.UNSET
     groups_summary: str | msgspec.UnsetType = msgspec.UNSET
 

@@ -42,9 +42,9 @@ class AddressBook:
         self.cluster = cluster
         """The cluster digest that the signature of each address record covers."""
         self.peers: dict[str, str] = dict(peers or {})
-        """The addresses that an operator has written into `[peers]`, by name."""
+        """The addresses configured in `[peers]`, by member name."""
         self.worked: dict[str, str] = {}
-        """For each member, the address at which it last answered."""
+        """The last working address of each member."""
         self._hints = hints
         self._port = int(for_clients)
         self._records: dict[str, AddressRecord] = {}

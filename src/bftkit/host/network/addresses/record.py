@@ -15,7 +15,7 @@ from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import CAPS, FrameType, frame_header
 
 LAST_COUNTER: Final = LARGEST_NUMBER - 1
-"""Maximum value of a record's counter."""
+"""Maximum sequence number of an address record."""
 # Domain separation: members sign votes and handshakes with the same key.
 _PREFIX: Final = b"bftkit/address\x00"
 _ARRAY_HEADER_BYTES: Final = 5

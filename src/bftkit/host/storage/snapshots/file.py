@@ -45,7 +45,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
 
 
 def encode_end(info: SnapshotInfo) -> bytes:
-    """Return everything that follows the data: manifest, chunk digests and trailer."""
+    """Encode the end of a snapshot file: manifest, chunk digests and trailer."""
     fields = (info.height, info.total_bytes, len(info.manifest), len(info.chunk_digests), info.digest)
     meta = info.manifest + b"".join(info.chunk_digests) + _TRAILER.pack(*fields)
     return meta + hashlib.sha256(meta).digest()

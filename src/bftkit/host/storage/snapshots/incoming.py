@@ -124,7 +124,7 @@ def list_incoming(storage: Storage, directory: str) -> Iterator[tuple[int, str]]
 
 
 def remove_if_exists(storage: Storage, path: str) -> None:
-    """Remove a file, unless another thread has done so already."""
+    """Remove a file if it still exists, tolerating concurrent removal."""
     try:
         storage.remove(path)
     except StorageError:

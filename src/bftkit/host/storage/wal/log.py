@@ -56,7 +56,7 @@ Copying a small buffer is cheaper than passing it to the system call separately.
 
 
 class _Queued(msgspec.Struct, frozen=True, gc=False):
-    """A record that is not durable yet."""
+    """A log record that is waiting to be flushed."""
 
     index: int
     kind: int

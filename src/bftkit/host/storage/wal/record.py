@@ -42,7 +42,7 @@ _CRC_OFFSET = HEADER_BYTES - _CRC.size
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A record of the log."""
+    """A write-ahead log record."""
 
     index: int
     """The record's position in the log, starting at 1."""

@@ -34,7 +34,7 @@ _MARK = struct.Struct(">QQQ")
 
 
 class Mark(NamedTuple):
-    """The log's metadata for recovery, stored in a `DurableMark`."""
+    """The log's recovery metadata, stored in a `DurableMark`."""
 
     first_index: int = 1
     """Low-water mark: the first index of the oldest segment that is still needed."""
@@ -62,7 +62,7 @@ def read_mark(slot: DurableMark) -> Mark | None:
 
 
 class Location(NamedTuple):
-    """Where an indexed record is stored."""
+    """The on-disk location of an indexed log record."""
 
     segment: int
     offset: int
