@@ -357,7 +357,7 @@ class ClientRuntime:
                 return answer
 
     async def _barrier(self, timeout: float) -> QueryResult:
-        """Order a read without a query.
+        """Order an empty read as a barrier.
 
         An observer answers from its own state instead.
         """

@@ -380,7 +380,7 @@ def test_a_file_of_another_campaign_is_refused(tmp_path):
     file.unlink()
     file.mkdir()
     assert "cannot be read" in refusal()
-    assert "cannot be written" in refusal(resume=tmp_path / "none" / "state.json")
+    assert "cannot write" in refusal(resume=tmp_path / "none" / "state.json")
 
 
 @pytest.mark.slow

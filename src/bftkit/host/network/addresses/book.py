@@ -15,9 +15,7 @@ Either address may be empty.
 
 
 class AddressBook:
-    """The addresses of members.
-
-    Records are stored as they arrive, and verified when they are needed.
+    """A store of member addresses that verifies signed address records lazily.
 
     With lazy verification, a record that arrives before its member's epoch is not lost, and a client that reaches every
     member on the first attempt verifies nothing.

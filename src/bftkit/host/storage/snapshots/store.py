@@ -58,8 +58,8 @@ class ServedChunk(NamedTuple):
 class SnapshotStore:
     """The snapshots in one directory.
 
-    Only one thread at a time may add or remove snapshots. Other threads may concurrently serve chunks, and receive the
-    chunks of a different snapshot.
+    Only one thread at a time may add or remove snapshots. Other threads may concurrently serve chunks, and
+    receive chunks of any snapshot except the one being added.
     """
 
     def __init__(self, storage: Storage, directory: str, chunk_bytes: int = CHUNK_BYTES) -> None:
