@@ -142,7 +142,7 @@ def test_a_decision_carries_no_certificate():
 
 
 def test_it_serves_one_member_only():
-    with pytest.raises(ValueError, match="decides alone"):
+    with pytest.raises(ValueError, match="requires exactly one member"):
         SPEC.build(context_of(2), genesis_of(2), CheckpointCertificate(EMPTY_CHECKPOINT, None), [])
 
 

@@ -25,7 +25,7 @@ Settings = tuple[tuple[str, str], ...]
 """Overrides for engine options, as `(name, value)` string pairs."""
 
 LIBRARY_ENGINES = frozenset({"hotstuff", "pbft", "raft", "solo"})
-"""Engines that come with the library."""
+"""Names of the built-in engines."""
 
 _ROUND_ROBIN: Settings = (("leaders", "round_robin"),)
 """Disables reputation-based leader selection in engines that support it."""
@@ -53,7 +53,7 @@ def named(engine: str | EngineSpec) -> tuple[str, EngineSpec | None]:
 
 @lru_cache
 def library_specs() -> tuple[EngineSpec, ...]:
-    """Return the engines that come with the library, sorted by name.
+    """Return the specifications of the built-in engines, sorted by name.
 
     Third-party engines are ignored, so that a seed produces the same run on every machine.
     """
@@ -122,4 +122,4 @@ def expect_accepted(settings: ReplicaSettings) -> None:
     try:
         spec.build(settings.context, settings.genesis, CheckpointCertificate(EMPTY_CHECKPOINT, None), ())
     except ValueError as error:
-        raise ConfigurationError(f"{spec.name} refuses a group of {members}: {error}") from error
+        raise ConfigurationError(f"cannot build {spec.name} for a group of {members}: {error}") from error

@@ -34,7 +34,7 @@ class Operation(msgspec.Struct, frozen=True, gc=False):
     client: int
     called: int
     returned: int | None
-    """When the call returned, or None if its outcome is unknown."""
+    """Completion time of the call, or None if its outcome is unknown."""
     input: Any
     output: Any = None
     """The reply, or None if the outcome is unknown."""
@@ -70,7 +70,7 @@ class HistoryVerdict(msgspec.Struct, frozen=True):
     None must not be treated as success.
     """
     key: Hashable = None
-    """The object whose history has no valid order."""
+    """The key whose history failed the check."""
     reason: str = ""
     prefix: tuple[Operation, ...] = ()
     """The longest valid sequence of operations that the search found for `key`."""

@@ -164,7 +164,8 @@ class Sandbox:
             blocks = blocks + 1 if due_ms <= self._header.time_ms else 0
             if blocks > MAX_BLOCKS_AT_ONE_TIME:
                 raise RuntimeError(
-                    f"timers have run for {MAX_BLOCKS_AT_ONE_TIME:,} blocks at {self.now}: schedule them later"
+                    f"timer loop detected: timers have run for {MAX_BLOCKS_AT_ONE_TIME:,} blocks at {self.now}; "
+                    "schedule them later"
                 )
             self._run_block(max(due_ms, self._header.time_ms), [])
 

@@ -70,7 +70,7 @@ IDLE_MS = 4_000
 """How long a crash-tolerant group may keep sending messages other than heartbeats after its work is done."""
 
 TIMERS_MS = 1_500
-"""Length of the period after recovery for which the simulator checks that due application timers run."""
+"""Look-ahead window after recovery; application timers that fall due within it must run."""
 
 HEARTBEATS_PER_S = 50
 """Maximum number of messages per second between two idle members, for protocols with heartbeats."""
@@ -450,7 +450,10 @@ def _read_back(world: World) -> None:
             checkers.log_root(node.index, height, node.replica.commits.log_root)
         checkers.roots(node.index, height, node.executor.roots())
         if not world.may_halt and height < max(client.height for client in world.clients):
-            raise Violation(f"n{node.index} ends at height {height}, below a height that a client has seen in a reply")
+            raise Violation(
+                f"acknowledged commands lost: n{node.index} ends at height {height}, "
+                "below a height that a client has seen in a reply"
+            )
 
 
 def _expect_requests_to_end(world: World) -> None:
@@ -474,7 +477,10 @@ def _expect_requests_to_end(world: World) -> None:
 
     while not world.may_halt and (before := waiting()):
         if not _advance(world, 2 * liveness_bound_ms(world), lambda: waiting() < before):
-            raise Violation(f"{before} application requests are still pending in a healed group: " + _describe(world))
+            raise Violation(
+                f"reconfiguration timed out: {before} application requests are still pending in a healed group: "
+                + _describe(world)
+            )
 
 
 def _expect_timers_to_run(world: World) -> None:
@@ -494,11 +500,13 @@ def _expect_timers_to_run(world: World) -> None:
     bound_ms = TIMERS_MS + SKEW_MS + STEP_MS + liveness_bound_ms(world)
     # A reconfiguration that was in progress may have removed a good clock.
     if not _advance(world, bound_ms, have_run) and has_good_clocks():
-        raise Violation(f"a timer due at {min(_timers(world))} ms has not run in a healed group: " + _describe(world))
+        raise Violation(
+            f"overdue timer: a timer due at {min(_timers(world))} ms has not run in a healed group: " + _describe(world)
+        )
 
 
 def _timers(world: World) -> list[int]:
-    """Return when the next application timer is due on each correct member, in Unix milliseconds."""
+    """Return the due time of each correct member's next application timer, in Unix milliseconds."""
     return [time_ms for node in _correct_members(world) if (time_ms := node.executor.next_due_ms) is not None]
 
 
@@ -522,6 +530,7 @@ def _expect_silence(world: World) -> None:
     waiting = any(node.replica.status().waiting_for for node in world.nodes)
     if messages > (HEARTBEATS_PER_S * len(world.nodes) ** 2 if beats else 0) and not waiting:
         raise Violation(
+            "excessive idle traffic: "
             f"the group sent {messages} messages in {observed_ms // 1_000} s with nothing to do: " + _describe(world)
         )
 

@@ -45,7 +45,7 @@ from bftkit.core.statement import MemberSignature
 from bftkit.plugins import hookimpl
 
 WINDOW_CHECKPOINTS = 2
-"""Length of the window of positions, in checkpoint intervals."""
+"""Size of the ordering window, in checkpoint intervals."""
 
 
 class SoloOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -174,7 +174,7 @@ class SoloEngine:
         return out
 
     def _on_received(self, event: Received) -> list[EngineOutput]:
-        """Commit the positions that are durable now."""
+        """Commit the positions whose records have become durable."""
         out: list[EngineOutput] = []
         while self._committed < event.message.position and self._committed < self._top:
             self._committed += 1
@@ -239,7 +239,7 @@ def build(
     """
     if len(context.membership) != 1:
         raise ValueError(
-            f"the solo engine decides alone: a group of {len(context.membership)} members needs another engine"
+            f"the solo engine requires exactly one member, got {len(context.membership)}; use another engine"
         )
     return SoloEngine(context, checkpoint, records)
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
 
 MAX_SEED = 2**32 - 1
-"""The highest seed that is drawn."""
+"""Maximum seed that the `schedules` strategy generates."""
 
 MAX_COMMANDS = 16
 """Default maximum number of distinct commands per run."""
@@ -27,7 +27,7 @@ class OneOf(msgspec.Struct, frozen=True):
     commands: tuple[bytes, ...]
 
     def __call__(self, random: Random) -> bytes:
-        """Return one of the commands."""
+        """Return a randomly chosen command."""
         return random.choice(self.commands)
 
 

@@ -49,7 +49,7 @@ def test_a_tidy_package_is_written(name, capsys):
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        *((name, "is not a valid name") for name in ("", "Big", "1st", "a/b", "..", "a b", "a-", "é", "a\n", "a" * 33)),
+        *((name, "invalid engine name") for name in ("", "Big", "1st", "a/b", "..", "a b", "a-", "é", "a\n", "a" * 33)),
         ("raft", "the engine 'raft' is already installed"),
         ("taken", "the package bftkit_taken already exists"),
         *((name, f"{name} already exists") for name in ("directory", "file", "link")),

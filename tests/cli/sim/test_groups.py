@@ -62,10 +62,10 @@ def test_a_violation_exits_with_4_and_names_the_replay_command(capsys, broken, m
         (["sim", "run", "--seeds", "x"], "A:B"),
         (["sim", "run", "--shard", "3/2", "--seeds", "0:1"], "I/N"),
         (["sim", "run", "--engine", "paxos", "--seeds", "0:1"], "not installed"),
-        (["sim", "run", "--profile", "stormy", "--seeds", "0:1"], "no profile"),
+        (["sim", "run", "--profile", "stormy", "--seeds", "0:1"], "unknown profile"),
         (["sim", "replay", "1", "--profile", "stormy"], "unknown profile"),
         (["sim", "replay", "1", "--replicas", "32"], "32"),
-        (["sim", "replay", "1", "--engine", "solo", "--replicas", "4"], "solo refuses a group of 4"),
+        (["sim", "replay", "1", "--engine", "solo", "--replicas", "4"], "cannot build solo for a group of 4"),
         (["sim", "replay", "1", "--engine", "pbft", "--replicas", "3"], "must have 4 to 31 replicas, not 3"),
         (["sim", "shrink", "1", "--engine", "solo", "--profile", "calm"], "does not reproduce"),
     ],
@@ -123,7 +123,7 @@ def test_a_failing_schedule_is_made_small_and_replays_from_its_file(capsys, tmp_
 def test_a_file_that_holds_no_case_is_refused(capsys, tmp_path):
     (tmp_path / "no.json").write_text("[]")
     assert run(["sim", "replay", "1", "--decisions", str(tmp_path / "no.json")]) == 2
-    assert "is not a recorded case" in capsys.readouterr().err
+    assert "cannot load a recorded case" in capsys.readouterr().err
     RecordedCase(1, "solo", 1, Profile(), []).write(tmp_path / "yes.json")
     assert run(["sim", "replay", "1", "--decisions", str(tmp_path / "yes.json")]) == 0
 

@@ -112,8 +112,8 @@ def test_a_violation_in_a_file_is_reported(capsys, tmp_path):
         (["--range", "7:7"], "expected integers A:B"),
         (["--members", "3"], "needs at least 4 members"),
         (["--members", "12"], "honest members"),
-        (["--engine", "solo"], "decides alone"),
-        (["--twins", "5"], "are not a valid group"),
+        (["--engine", "solo"], "requires exactly one member"),
+        (["--twins", "5"], "twins must be between 0 and 4"),
         (["--twins", "2", "--change"], "at most 1 twins of 4 members"),
         (
             ["--change", "--trace", "--scenario", str(SCENARIOS / "zyzzyva.txt")],

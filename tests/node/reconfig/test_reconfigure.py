@@ -191,7 +191,7 @@ async def test_an_impossible_or_unauthorized_swap_is_rejected_with_the_reason():
             await swap_engine(node, "nonsense")
         with pytest.raises(Rejected, match="options for hotstuff"):
             await swap_engine(node, SwapRequest(engine="hotstuff", options={"view_timeout_ms": 0}))
-        with pytest.raises(Rejected, match="decides alone"):
+        with pytest.raises(Rejected, match="requires exactly one member"):
             await swap_engine(node, SwapRequest(engine="solo", allow_downgrade=True))
         with pytest.raises(Rejected, match="nothing would change"):
             await swap_engine(node, SwapRequest(engine="pbft", options=OPTIONS["pbft"]))

@@ -26,12 +26,12 @@ def says_nothing(to, message):
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        ({"byzantine": {0: "silent", 1: "silent"}}, "pbft tolerates 1 Byzantine of 4 members, not 2"),
-        ({"byzantine": dict.fromkeys(range(3), says_all), "replicas": 7}, "tolerates 2 Byzantine of 7 members, not 3"),
-        ({"byzantine": {0: "silent"}, "engine": "raft"}, "raft tolerates 0 Byzantine"),
-        ({"byzantine": {0: "silent"}, "engine": "solo", "replicas": 1}, "solo tolerates 0 Byzantine"),
-        ({"byzantine": {4: "silent"}}, "member 4 cannot be Byzantine: the group has members 0 to 3"),
-        ({"byzantine": {-1: "silent"}}, "member -1 cannot be Byzantine"),
+        ({"byzantine": {0: "silent", 1: "silent"}}, "pbft tolerates 1 of 4, got 2"),
+        ({"byzantine": dict.fromkeys(range(3), says_all), "replicas": 7}, "tolerates 2 of 7, got 3"),
+        ({"byzantine": {0: "silent"}, "engine": "raft"}, "raft tolerates 0 of"),
+        ({"byzantine": {0: "silent"}, "engine": "solo", "replicas": 1}, "solo tolerates 0 of"),
+        ({"byzantine": {4: "silent"}}, "index must be between 0 and 3, got 4"),
+        ({"byzantine": {-1: "silent"}}, "index must be between 0 and 3, got -1"),
         ({"byzantine": {1: "polite"}}, "unknown behaviour 'polite': use one of "),
     ],
 )

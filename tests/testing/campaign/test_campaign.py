@@ -188,14 +188,14 @@ def test_only_the_first_findings_are_kept_and_all_are_counted():
         ({"replicas": 32}, "4 to 31 replicas, not 32"),
         ({"replicas": (4, 3)}, "not 3"),
         ({"replicas": ()}, "`replicas` is empty"),
-        ({"engine": "solo", "replicas": 4}, "solo refuses a group of 4"),
-        ({"profile": "rain"}, "there is no profile 'rain': choose one of calm, "),
+        ({"engine": "solo", "replicas": 4}, "cannot build solo for a group of 4"),
+        ({"profile": "rain"}, "unknown profile 'rain': choose one of calm, "),
         ({"seeds": range(0, 10, 2)}, "consecutive"),
         ({"seeds": range(-1, 10)}, "non-negative"),
-        ({"seeds": range(5, 5)}, "part 1 of 1 of the seeds 5:5 is empty"),
+        ({"seeds": range(5, 5)}, "shard 1/1 of seed range 5:5 is empty"),
         ({"shard": (3, 2)}, "invalid shard 3/2"),
         ({"shard": (0, 2)}, "invalid shard 0/2"),
-        ({"shard": (1, 9)}, "part 1 of 9 of the seeds 0:4 is empty"),
+        ({"shard": (1, 9)}, "shard 1/9 of seed range 0:4 is empty"),
     ],
 )
 def test_invalid_arguments_are_rejected_before_anything_starts(how, words):
@@ -255,7 +255,7 @@ def test_an_own_engine_machine_and_profile_run_in_any_executor():
 
 def test_an_engine_that_processes_cannot_import_is_rejected():
     own = {**OWN, "workload": Workload(lambda: Sum())}
-    with pytest.raises(ConfigurationError, match=r"cannot be sent to a worker process: .*an executor with threads"):
+    with pytest.raises(ConfigurationError, match=r"cannot pickle .* for a worker process: .*an executor with threads"):
         run_campaign(range(2), **own)
     with ThreadPoolExecutor(1) as threads:
         assert run_campaign(range(2), **own, executor=threads).ok
@@ -265,7 +265,7 @@ def test_an_engine_that_processes_cannot_import_is_rejected():
         "run_campaign(range(2), engine='solo', workload=Workload(Mine), jobs=1)\n"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
-    assert "is not in a file that a worker process can import" in done.stderr
+    assert "cannot import an interactively defined engine" in done.stderr
 
 
 def test_a_resume_file_accepts_an_own_profile_but_no_own_engine_or_workload(tmp_path):
@@ -376,10 +376,10 @@ def test_a_file_of_another_campaign_is_refused(tmp_path):
     file.write_text(json.dumps({**document, "format": 9}))
     assert "its format is 9" in refusal()
     file.write_text("{}")
-    assert "is not a campaign state" in refusal()
+    assert "invalid campaign state" in refusal()
     file.unlink()
     file.mkdir()
-    assert "cannot be read" in refusal()
+    assert "cannot read" in refusal()
     assert "cannot write" in refusal(resume=tmp_path / "none" / "state.json")
 
 

@@ -191,7 +191,7 @@ def test_workers_with_another_program_are_named():
     ):
         pass
     text = str(caught.value)
-    assert text.startswith(f"2 of 3 workers do not run the same program as this process, {installation()}: tcp://")
+    assert text.startswith(f"version mismatch on 2 of 3 workers: expected {installation()}, but tcp://")
     assert "lacks the module bftkit" in text
     assert "sources other" in text
 

@@ -52,9 +52,9 @@ def test_a_recorded_case_replays_event_by_event_also_from_its_file(tmp_path, see
 
 def test_a_file_that_holds_no_case_is_refused(tmp_path):
     (tmp_path / "case.json").write_text("{}")
-    with pytest.raises(ConfigurationError, match="is not a recorded case"):
+    with pytest.raises(ConfigurationError, match="cannot load a recorded case"):
         RecordedCase.read(tmp_path / "case.json")
-    with pytest.raises(ConfigurationError, match="is not a recorded case"):
+    with pytest.raises(ConfigurationError, match="cannot load a recorded case"):
         RecordedCase.read(tmp_path / "none.json")
 
 

@@ -161,7 +161,7 @@ def test_one_command_is_executed_for_each_sequence_of_a_session():
     checkers.submitted(b"another 1", SESSION, 1)
     checkers.submitted(b"another session's", (2, 0), 1)
     apply(checkers, 0, 1, [b"1", b"another session's"], [b"", b""])
-    with pytest.raises(Violation, match=r"were both executed as sequence 1 of \(1, 0\)"):
+    with pytest.raises(Violation, match=r"were both executed as sequence 1 of session \(1, 0\)"):
         apply(checkers, 0, 2, [b"another 1"], [b""])
 
 
@@ -253,7 +253,7 @@ def test_a_read_includes_every_height_known_before_it():
     assert checkers.known_height == 4
     checkers.read(b"q", answer_to(b"q", machine_after(b"1")), 2, 2)
     assert checkers.known_height == 4
-    with pytest.raises(Violation, match="sees height 4, but a client already knew height 5"):
+    with pytest.raises(Violation, match="served at height 4, but a client already knew height 5"):
         checkers.read(b"q", state, 4, 5)
     checkers.read(b"q", state, 6, 5)
     assert checkers.known_height == 6, "a read height counts as known to clients"
@@ -362,7 +362,7 @@ def test_a_decision_needs_the_votes_of_a_quorum_truly_given():
     judge(votes, voters=2, suspects=(2,))
     with pytest.raises(Violation, match="accepts only 2 votes"):
         judge({index: votes[index] for index in (0, 1)})
-    with pytest.raises(Violation, match="an invalid signature of n2"):
+    with pytest.raises(Violation, match="an invalid signature from n2"):
         judge({**votes, 2: bytes(64)})
 
 

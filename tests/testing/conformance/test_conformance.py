@@ -102,7 +102,7 @@ def test_a_run_that_depends_on_the_interpreter_is_found(tmp_path):
 
 
 def test_an_interpreter_that_is_not_there_is_a_clear_error():
-    with pytest.raises(ConfigurationError, match="interpreter /nowhere/python does not exist"):
+    with pytest.raises(ConfigurationError, match="interpreter not found: /nowhere/python"):
         conformance_cases("solo", interpreters=["/nowhere/python"])
 
 
@@ -209,5 +209,5 @@ def test_invalid_arguments_are_a_clear_error():
         conformance_cases("solo", properties=["perfect"])
     with pytest.raises(ConfigurationError, match="solo supports 1 members, not 3"):
         conformance_cases("solo", members=[3])
-    with pytest.raises(ConfigurationError, match="cannot be built for 2 members"):
+    with pytest.raises(ConfigurationError, match="cannot build broken for 2 members"):
         conformance_cases(broken(solo_spec(), min_members=2))

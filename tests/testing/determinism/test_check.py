@@ -108,5 +108,5 @@ def test_what_cannot_be_tried_is_refused():
         check_application(wrong.Leaving)
     with pytest.raises(ConfigurationError, match="cannot load the application"):
         check_application("tests.testing.determinism.wrong_applications:Missing")
-    with pytest.raises(ConfigurationError, match="move it to a module"):
+    with pytest.raises(ConfigurationError, match="move the class to an importable module"):
         check_application("__main__:Mine")

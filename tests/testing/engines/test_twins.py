@@ -175,8 +175,8 @@ AIMED = TwinsPlan("pbft", losses=("", VOTES), aimed=True, seed=5)
         (oldest_certificate, AIMED, "against what view|another instance"),
         (second_vote, SHUFFLED, "forbidden signature"),
         (forgetful_restart, RESTARTS, "forbidden signature|another instance|decreased"),
-        (no_timers, SHUFFLED, "not everything is ordered"),
-        (lonely_suspicion, SHUFFLED, "not everything is ordered"),
+        (no_timers, SHUFFLED, "with undecided batches"),
+        (lonely_suspicion, SHUFFLED, "with undecided batches"),
     ],
     ids=lambda value: value.__name__ if callable(value) else "",
 )
@@ -303,10 +303,10 @@ def test_a_plan_returns_why_it_cannot_be_run():
     assert SMALL.problem() is None
     problems = {
         "needs at least 4 members": TwinsPlan("pbft", members=3),
-        "decides alone": TwinsPlan("solo"),
-        "not a valid group": TwinsPlan("pbft", twins=5),
+        "requires exactly one member": TwinsPlan("solo"),
+        "twins must be between": TwinsPlan("pbft", twins=5),
         "honest members": TwinsPlan("pbft", members=9),
-        "not a kind of message": TwinsPlan("pbft", losses=("all",)),
+        "unknown message kind": TwinsPlan("pbft", losses=("all",)),
     }
     for says, plan in problems.items():
         assert says in str(plan.problem())

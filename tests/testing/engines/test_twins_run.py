@@ -189,7 +189,7 @@ def test_what_is_never_ordered_is_a_violation(monkeypatch):
     monkeypatch.setattr(pbft_engine, "arm_timers", lambda state, out: None)
     case = run_twins_case("pbft", parse_scenario(CALM))
     assert case.problem is not None
-    assert case.problem.startswith("not everything is ordered after 60000 ms")
+    assert case.problem.startswith("timed out after 60000 ms with undecided batches")
     assert "n0' EngineStatus" in case.problem
 
 

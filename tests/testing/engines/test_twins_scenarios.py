@@ -116,7 +116,7 @@ def test_invalid_spaces_are_rejected():
     for arguments in ((4, 5, 1), (4, 1, 0), (8, 1, 1), (0, 0, 1)):
         with pytest.raises(ValueError, match=r"."):
             ScenarioSpace(*arguments)
-    with pytest.raises(ValueError, match="not a kind of message"):
+    with pytest.raises(ValueError, match="unknown message kind"):
         ScenarioSpace(4, 1, 1, losses=("everything",))
 
 

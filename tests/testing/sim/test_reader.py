@@ -121,7 +121,7 @@ def test_a_read_from_one_member_is_retried_until_answered():
 def test_a_read_refused_for_good_is_a_violation():
     watched = Watched("solo")
     watched.reader.read()
-    with pytest.raises(Violation, match="was not answered: it raised"):
+    with pytest.raises(Violation, match="read failed: it raised"):
         watched.reader.answered(0, AdminResponse(1, refusal=Reason.invalid("it raised")))
 
 
@@ -239,7 +239,7 @@ def test_a_machine_that_raises_on_a_query_is_a_violation():
     for node in world.nodes:
         node.start = Failing(node)
     (violation,) = finish(world).violations
-    assert "a read was not answered: the state machine raised ZeroDivisionError" in violation
+    assert "read failed: the state machine raised ZeroDivisionError" in violation
 
 
 class Failing:

@@ -77,7 +77,7 @@ def test_only_custom_queries_must_have_an_answer():
 
     assert simulate(Strict, faults=READS, engine="solo", replicas=1).ok
     outcome = simulate(Strict, faults=READS, engine="solo", replicas=1, queries=lambda random: b"sum")
-    assert "a read was not answered" in outcome.violations[0]
+    assert "read failed" in outcome.violations[0]
 
 
 class Checked(Sum):

@@ -60,7 +60,7 @@ def test_a_run_is_recorded_and_replayed():
     [
         ({"profile": "stormy"}, ConfigurationError, "unknown profile 'stormy'"),
         ({"engine": "paxos"}, EngineError, "not installed"),
-        ({"engine": "solo"}, ConfigurationError, "solo refuses a group of 4"),
+        ({"engine": "solo"}, ConfigurationError, "cannot build solo for a group of 4"),
         ({"replicas": 0}, ConfigurationError, "not 0"),
     ],
 )
@@ -265,11 +265,11 @@ def test_damage_beyond_the_atlas_is_rejected():
     world.start()
     world.events.run(2_000_000)
     for member in others:
-        with pytest.raises(ConfigurationError, match=f"on n{member} may not be damaged"):
+        with pytest.raises(ConfigurationError, match=f"cannot damage .* on n{member}:"):
             world.damage(member, next(iter(world.nodes[member].disk.contents())))
     assert not any(node.disk_damaged for node in world.nodes)
     alone = World(1, KEPT, engine=PBFT, byzantine={0: "silent"})
-    with pytest.raises(ConfigurationError, match="members that may lose any file: none"):
+    with pytest.raises(ConfigurationError, match="unprotected members: none"):
         alone.damage(1, "log/1")
 
 
@@ -333,5 +333,5 @@ def test_a_byzantine_member_may_flood_and_then_propose_an_invented_batch():
 
 
 def test_options_and_settings_are_mutually_exclusive() -> None:
-    with pytest.raises(ConfigurationError, match="either `options` or `settings`"):
+    with pytest.raises(ConfigurationError, match="mutually exclusive"):
         World(0, Profile(), options=PBFT.options_type(), settings=(("view_timeout_ms", "500"),))

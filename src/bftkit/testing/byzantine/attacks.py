@@ -102,7 +102,7 @@ class Attacker:
         return self.timeout_us // 12 if is_held else 0
 
     def batch(self, ahead: int, requests: Sequence[bytes], count: int, origin: int | None = None) -> BatchBody:
-        """Return a batch signed by this member, numbered `ahead` above the origin's low watermark."""
+        """Return a batch signed by this member, whose number is the origin's low watermark plus `ahead`."""
         replica, origin = self.node.replica, self.node.index if origin is None else origin
         number, signer = replica.commits.used.low[origin] + ahead, self.node.batch_signer()
         return make_batch(replica.settings.epoch, origin, requests, count, number=number, signer=signer)
@@ -113,7 +113,7 @@ class Attacker:
         return () if newest is None else newest.refs
 
     def later(self, part: float, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Send a message after the fraction `part` of the engine's view timeout."""
+        """Send a message after a delay of `part` times the engine's view timeout."""
         self.node.later(int(part * self.timeout_us), self.node.send_signed, (to,), message)
         return []
 

@@ -126,7 +126,7 @@ class UniformState:
     def __init__(self, position: int, chunk_bytes: int) -> None:
         self.position = position
         self.number: int = 0
-        """The number of the next chunk."""
+        """Index of the next chunk to send."""
         self._data = bytes(chunk_bytes)
         node, path = sha256(self._data).digest(), []
         # All chunks are equal, so at each level of the tree a node equals its sibling.
@@ -138,7 +138,7 @@ class UniformState:
         self.head: MerkleRoot = MerkleRoot(size, chunk_bytes, data_root(node, size, chunk_bytes))
 
     def next_chunks(self, count: int) -> Iterator[SnapshotChunk]:
-        """Yield the next chunks."""
+        """Yield the next `count` chunks of the fake snapshot."""
         for _ in range(count):
             yield SnapshotChunk(self.position, self.head, self.number, self._data, self._path)
             self.number += 1

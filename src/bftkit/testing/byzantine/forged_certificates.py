@@ -1,4 +1,4 @@
-"""Byzantine behaviours that attach other members' signatures to a different statement.
+"""Byzantine behaviours that reuse other members' signatures for statements that those members never signed.
 
 A signature covers the kind, view and position of its statement. If one of them were not covered, votes for one
 statement would prove another: a PREPARE could prove a commit, or a vote of one round count in the next. Only the
@@ -25,7 +25,7 @@ MAX_FORGED = 24
 
 
 def relabel(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
-    """Send the message, a copy with one forged certificate, and the commits that forged certificates would prove.
+    """Send the message along with a copy that has a forged certificate, and commits backed by forged certificates.
 
     The forgeries are sent only once per message and receiver.
     """

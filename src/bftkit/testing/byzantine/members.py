@@ -73,15 +73,15 @@ def choose_byzantine_members(
 def _expect_possible(given: ByzantineMembers, spec: EngineSpec, members: int, tolerated: int) -> None:
     if len(given) > tolerated:
         raise ConfigurationError(
-            f"{spec.name} tolerates {tolerated} Byzantine of {members} members, not {len(given)}: "
-            "use fewer Byzantine members or a larger group"
+            f"too many Byzantine members: {spec.name} tolerates {tolerated} of {members}, got {len(given)}; "
+            "use fewer or enlarge the group"
         )
     for index, how in given.items():
         if not 0 <= index < members:
-            raise ConfigurationError(f"member {index} cannot be Byzantine: the group has members 0 to {members - 1}")
+            raise ConfigurationError(f"Byzantine member index must be between 0 and {members - 1}, got {index}")
         if isinstance(how, str) and how not in BEHAVIOURS and how not in (TWINS, FALSE_TIMES):
             raise ConfigurationError(
-                f"unknown behaviour {how!r}: use one of {', '.join(sorted(BEHAVIOURS))}, or attacks in a tuple"
+                f"unknown behaviour {how!r}: use one of {', '.join(sorted(BEHAVIOURS))}, or a tuple of attack names"
             )
         if isinstance(how, tuple) and (unknown := [name for name in how if name not in ATTACKS]):
             raise ConfigurationError(f"unknown attack {unknown[0]!r}: choose from {', '.join(sorted(ATTACKS))}")

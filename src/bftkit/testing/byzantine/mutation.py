@@ -147,7 +147,7 @@ def alterations(message: Any) -> Iterator[Any]:
 
 
 def exchanges(value: msgspec.Struct, donor: msgspec.Struct) -> Iterator[Any]:
-    """Yield the message with one field taken from another message of the same type."""
+    """Yield copies of `value`, each with one field taken from `donor`, a message of the same type."""
     for name in value.__struct_fields__:
         other = getattr(donor, name)
         if other != getattr(value, name):

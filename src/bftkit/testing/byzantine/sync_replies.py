@@ -19,7 +19,7 @@ CHUNKS_PER_MESSAGE = 4
 
 
 def cut_answers(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
-    """Reply with fewer commits than requested, in another order, or with corrupted chunks."""
+    """Truncate or reorder the commits in a sync reply, or corrupt its snapshot chunks."""
     match message:
         case Commits() if message.entries:
             entries = member.random.choice((message.entries[1:], message.entries[:-1], message.entries[::-1]))
@@ -53,7 +53,7 @@ def withhold_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> 
 
 
 def feed_enormous_states(member: ByzantineMember, to: ReplicaIndex, message: Any) -> Outgoing:
-    """Offer snapshots too large to hold, and send their chunks along with every message."""
+    """Offer oversized snapshots, and send their chunks along with every message."""
     outgoing = [(to, message)]
     if isinstance(message, SnapshotAvailable):
         state = UniformState(message.certificate.position, message.head.chunk_bytes)

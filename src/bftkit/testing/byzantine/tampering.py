@@ -92,18 +92,18 @@ class ByzantineMember:
         self.random = random
         order = random.sample(self.others, len(self.others))
         self.half: frozenset[int] = frozenset(order[: (len(order) + 1) // 2])
-        """Members that receive different messages from the rest."""
+        """The half of the group that is targeted by equivocation and selective message drops."""
         self.one: int = order[0]
-        """The member that is treated differently from all others."""
+        """The target of behaviours that single out one member."""
         self.victim: int = random.randrange(members)
         """The member whose batches are censored."""
         self.held: list[tuple[ReplicaIndex, Any]] = []
         self.before: dict[type, Any] = {}
-        """The previous message of each type."""
+        """The second most recent outgoing message of each type."""
         self.last: dict[type, Any] = {}
-        """The current message of each type."""
+        """The most recent outgoing message of each type."""
         self.old: dict[type, Any] = {}
-        """The first message of each type."""
+        """The first outgoing message of each type."""
         self.variants: dict[Any, Any] = {}
         self.replaced_contents: dict[bytes, bytes] = {}
         """Maps the content digest of a proposal to the conflicting digest that half of the members receive."""
@@ -114,7 +114,7 @@ class ByzantineMember:
         self.extra_bodies: dict[bytes, list[BatchBody]] = {}
         """Fabricated batches, by the digest of the original batch."""
         self.flooded: set[bytes] = set()
-        """Digests of batches that were fabricated from others."""
+        """Digests of the batches that this member fabricated."""
         self.endless_snapshots: dict[ReplicaIndex, UniformState] = {}
         """The oversized fake snapshot that is being sent to each lagging member."""
         self.current_behaviour: str = ""
@@ -216,7 +216,7 @@ class ByzantineMember:
         return [(to, self.variant(message) if to in self.half else message)]
 
     def contradict(self, to: ReplicaIndex, message: Any) -> Outgoing:
-        """Send both conflicting messages to one member."""
+        """Send both the message and a conflicting variant to the targeted member."""
         return [(to, message), (to, self.variant(message))] if to == self.one else [(to, message)]
 
     def deceive_one(self, to: ReplicaIndex, message: Any) -> Outgoing:

@@ -201,7 +201,7 @@ def make_plan(
     """
     spec_of(engine)
     if isinstance(profile, str) and profile not in PROFILES:
-        raise ConfigurationError(f"there is no profile {profile!r}: choose one of {', '.join(PROFILES)}")
+        raise ConfigurationError(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
     if replicas is None:
         replicas = default_size(engine, settings)
     sizes = (replicas,) if isinstance(replicas, int) else tuple(replicas)
@@ -233,7 +233,7 @@ def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:
     if file is None:
         return CampaignState(plan)
     if plan.is_custom:
-        raise ConfigurationError(f"{file} cannot store a custom engine or workload: omit `resume`")
+        raise ConfigurationError(f"cannot store a custom engine or workload in {file}: omit `resume`")
     return read_state(file, plan, installation(), seeds)
 
 
@@ -246,12 +246,12 @@ def _expect_portable(plan: Plan) -> None:
         data = pickle.dumps(plan)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         raise ConfigurationError(
-            f"the engine or the workload cannot be sent to a worker process: {error}; {advice}"
+            f"cannot pickle the engine or workload for a worker process: {error}; {advice}"
         ) from error
     main = sys.modules["__main__"]
     if b"__main__" in data and getattr(main, "__spec__", None) is None and not hasattr(main, "__file__"):
         raise ConfigurationError(
-            f"the engine or the workload is not in a file that a worker process can import; {advice}"
+            f"cannot import an interactively defined engine or workload in a worker process; {advice}"
         )
 
 
@@ -269,7 +269,7 @@ def shard_of(seeds: range, part: int, parts: int) -> range:
     beyond = seeds.start + len(seeds) * part // parts
     if first == beyond:
         raise ConfigurationError(
-            f"part {part} of {parts} of the seeds {seeds.start}:{seeds.stop} is empty: use more seeds or fewer shards"
+            f"shard {part}/{parts} of seed range {seeds.start}:{seeds.stop} is empty: use more seeds or fewer shards"
         )
     return range(first, beyond)
 

@@ -99,8 +99,8 @@ def _run(expected: str, function: Callable[..., T], args: tuple[Any, ...], kwarg
     """
     if installation() != expected:
         raise ConfigurationError(
-            f"a worker on {platform.node()} runs {installation()}, but this process runs {expected}: "
-            "install the same code on every worker"
+            f"version mismatch: a worker on {platform.node()} runs {installation()}, "
+            f"but this process runs {expected}: install the same code on every worker"
         )
     return function(*args, **kwargs)
 
@@ -121,8 +121,8 @@ def _expect_same_program(client: Any) -> None:
     if different:
         more = f"; {len(different) - SHOWN_WORKERS} more" if len(different) > SHOWN_WORKERS else ""
         raise ConfigurationError(
-            f"{len(different)} of {len(answers)} workers do not run the same program as this process, {here}: "
-            f"{'; '.join(different[:SHOWN_WORKERS])}{more}"
+            f"version mismatch on {len(different)} of {len(answers)} workers: expected {here}, "
+            f"but {'; '.join(different[:SHOWN_WORKERS])}{more}"
         )
 
 

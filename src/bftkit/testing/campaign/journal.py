@@ -43,9 +43,9 @@ class JournalEntry(msgspec.Struct, frozen=True, omit_defaults=True):
     to: int | None = None
     """The receiver of a message."""
     sent_us: int | None = None
-    """When the message was sent."""
+    """Send time of the message, in virtual microseconds."""
     what: str = ""
-    """The type of a message, the name of a timer, or the event of a report."""
+    """The message type, timer name or report name, depending on `kind`."""
     text: str = ""
     """Details, such as a summary of the message's fields."""
 

@@ -1,4 +1,4 @@
-"""Have one Byzantine member try every single-field mutation of every message type, on a fixed schedule.
+"""Test every single-field mutation of a Byzantine member's messages on a fixed schedule.
 
 Random behaviours find likely bugs, whereas a sweep covers all small deviations. Each field is given a slightly wrong or
 stale value, swapped, or removed, and each message type is also dropped entirely. Byzantine-fault-tolerant engines must

@@ -43,7 +43,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
     decisions: list[tuple[Name, int]]
     """Every random decision that is not the default, in order."""
     violation: str = ""
-    """The text of the violation."""
+    """The violation message."""
     settings: Settings = ()
     """Overrides for engine options."""
     spec: EngineSpec | None = None
@@ -82,7 +82,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         try:
             case = msgspec.json.decode(Path(path).read_bytes(), type=cls)
         except (OSError, *DECODE_ERRORS) as error:
-            raise ConfigurationError(f"{path} is not a recorded case: {error}") from error
+            raise ConfigurationError(f"cannot load a recorded case from {path}: {error}") from error
         whole = msgspec.structs.replace(case, spec=engine, workload=workload, needs=())
         missing = [name for name in case.needs if name not in whole.data().needs]
         if missing:
@@ -115,7 +115,7 @@ class Shrunk(msgspec.Struct, frozen=True):
 
     case: RecordedCase
     runs: int
-    """Number of simulations that shrinking took."""
+    """Number of simulations run during shrinking."""
     decisions_before: int
 
 
@@ -209,7 +209,7 @@ class _Attempts:
         return True
 
     def have_fewer_members(self) -> None:
-        """Try smaller groups, the smallest first, with new random decisions from the same seed."""
+        """Try to reproduce the failure with fewer members, drawing new random decisions from the same seed."""
         best, spec = self.best, spec_of(self.best.spec_or_name)
         for replicas in range(spec.min_members, best.replicas):
             if self.runs >= self._max_runs:

@@ -59,7 +59,7 @@ class Plan(msgspec.Struct, frozen=True):
         return self.replicas[seed % len(self.replicas)]
 
     def replay(self, seed: int) -> str:
-        """Return the command or the Python call that runs one seed again."""
+        """Return the shell command or Python call that reproduces the run for `seed`."""
         size = self.replicas_of(seed)
         return replay_line(seed, self.spec_or_name, size, self.profile, settings=self.settings, workload=self.workload)
 
@@ -70,7 +70,7 @@ class Finding(msgspec.Struct, frozen=True, order=True):
     seed: int
     replicas: int
     property: str
-    """The text of the violation."""
+    """The violation message."""
     replay: str
     """The shell command or Python call that reproduces the violation."""
 
@@ -139,7 +139,7 @@ class CampaignState(msgspec.Struct):
         self.done = ranges
 
     def missing(self, seeds: range) -> list[range]:
-        """Return the parts of a range that are not completed, in order."""
+        """Return the subranges of `seeds` that have not been run yet, in ascending order."""
         parts, start = [], seeds.start
         for first, beyond in self.done:
             if start < min(first, seeds.stop):
@@ -169,9 +169,9 @@ def read_state(path: Path, plan: Plan, program: str, seeds: range) -> CampaignSt
     except FileNotFoundError:
         return CampaignState(plan, program)
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
     except DECODE_ERRORS as error:
-        raise ConfigurationError(f"{path} is not a campaign state file: {error}") from error
+        raise ConfigurationError(f"invalid campaign state file {path}: {error}") from error
     problem = _difference(state, plan, program, seeds)
     if problem is not None:
         raise ConfigurationError(f"{path} belongs to another campaign: {problem}; use a different resume file")

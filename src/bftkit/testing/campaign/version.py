@@ -51,5 +51,5 @@ def _roots(package: str) -> list[str]:
     """Return a package's directories, or its file if it is a single module."""
     spec = find_spec(package)
     if spec is None or (spec.origin is None and not spec.submodule_search_locations):
-        raise EngineError(f"the sources of {package} cannot be found: reinstall the package")
+        raise EngineError(f"cannot find the source files of {package}: reinstall the package")
     return list(spec.submodule_search_locations or [spec.origin or ""])

@@ -40,13 +40,19 @@ class DurabilityAudit:
                 continue
             elif (kind is Send or kind is Broadcast) and output.early:
                 if isinstance(output.message, SignedMessage):
-                    raise Violation(f"n{self._member} sends a signed message before it is durable: {output.message}")
+                    raise Violation(
+                        f"durability violation: n{self._member} sends a signed message before it is durable: "
+                        f"{output.message}"
+                    )
             elif self._barrier > durable_index:
                 # By identity, because equal outputs may have different barriers.
                 self.owed[id(output)] = self._barrier
 
     def performing(self, output: Any, durable_index: int) -> None:
-        """Raise `Violation` if an output is performed before its record is durable."""
+        """Raise `Violation` if an output is performed before the log record that it depends on is durable."""
         owed = self.owed.pop(id(output), 0)
         if owed > durable_index:
-            raise Violation(f"n{self._member} performs {type(output).__name__} before record {owed} is durable")
+            raise Violation(
+                "durability violation: "
+                f"n{self._member} performs {type(output).__name__} before record {owed} is durable"
+            )

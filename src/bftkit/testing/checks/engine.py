@@ -1,4 +1,4 @@
-"""Decide when a simulated run checks the invariants that an engine's package supplies."""
+"""Schedule the checks of engine-specific invariants during a simulated run."""
 
 from collections import defaultdict
 from typing import Any

@@ -122,7 +122,7 @@ def _classes() -> dict[str, Any]:
         try:
             found[point.name] = point.load()
         except Exception as error:
-            raise EngineError(f"the invariants of engine {point.name!r} cannot be loaded: {error}") from error
+            raise EngineError(f"cannot load the invariants of engine {point.name!r}: {error}") from error
     return found
 
 

@@ -35,7 +35,7 @@ LOST_SNAPSHOTS = 2
 """Maximum number of consecutive snapshots that may be dropped, delayed by a full disk, or skipped during catch-up."""
 
 RECORDS_PER_POSITION = 16
-"""Log records per decided position and batch: the body, the decision, and the votes."""
+"""Maximum number of log records per decided position and batch, covering the body, the decision and the votes."""
 
 STORED_WINDOWS = 4
 CHECKPOINTS_COUNTED = 8

@@ -43,7 +43,7 @@ class Group(NamedTuple):
 
 
 class Command(NamedTuple):
-    """A reconfiguration command in the log, at one height."""
+    """A reconfiguration command in the log."""
 
     height: int
     what: str
@@ -63,7 +63,7 @@ class EpochInLog(NamedTuple):
     """The reconfigurations that the log records for one epoch."""
 
     prepared: set[tuple[str, int]]
-    """Each change that was in progress, with the height of its PREPARE."""
+    """The reconfigurations that were started in the epoch, each with the height of its PREPARE command."""
     end: tuple[int, str] | None
     """The epoch's last height and the reconfiguration that ended the epoch, or None if it has not ended."""
 

@@ -74,7 +74,7 @@ def _signers(
     keys: Sequence[bytes],
     verify: VerifySignature,
 ) -> set[bytes]:
-    """Return the keys with a valid signature for a statement."""
+    """Return the public keys that have validly signed `statement` in `certificate`."""
     signed = statement_bytes(settings.domain, statement)
     pairs = zip(certificate.signers, certificate.signatures, strict=False)
     return {
@@ -133,7 +133,7 @@ class ChangeWatch:
         return problem or self.problem(member, state, node.executor.height)
 
     def ends(self, epoch: int, last: tuple[int, int]) -> str | None:
-        """Check that an epoch ends at the same position and height at all members."""
+        """Check that all members agree on an epoch's last position and height."""
         first = self._ends.setdefault(epoch, last)
         return None if first == last else f"ends epoch {epoch} at {last}, but another member ended it at {first}"
 

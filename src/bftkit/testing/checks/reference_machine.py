@@ -96,7 +96,8 @@ class ReferenceMachine:
         last = sorted_by_name(first.members)[-1]
         if any({*request.add, *request.remove} - {last, last.name} for request in calls.requests):
             raise ConfigurationError(
-                f"in a simulation, an application can only remove the last member, {last.name}, and add it again"
+                "unsupported membership change: a simulated application can only remove the last member, "
+                f"{last.name}, or re-add it"
             )
 
     def root_at(self, height: int) -> bytes:
@@ -106,7 +107,7 @@ class ReferenceMachine:
         return self._roots[bisect_right(self._heights, height) - 1]
 
     def accepts(self, request: bytes, answer: bytes, height: int) -> bool:
-        """Return whether an answer to a read matches the state after a height."""
+        """Return whether `answer` is the correct response to `request` in the state at `height`."""
         self._note_root()
         place = bisect_right(self._heights, height) - 1
         expected = answer_to(request, self._roots[place])

@@ -96,9 +96,9 @@ class Checkers:
         self._verify = verify
         self._bounds = None if settings is None else Bounds(settings)
         self.suspects: dict[ReplicaIndex, str] = {}
-        """Members that may break rules, with the reason: Byzantine members, and those with a damaged disk."""
+        """Maps each member that is Byzantine or has a damaged disk to the reason why it is exempt from checks."""
         self.rolled_back: dict[ReplicaIndex, str] = {}
-        """Correct members whose disk may hold an older state than they had saved, with the reason."""
+        """Maps each correct member whose disk may have been rolled back to the reason."""
         self._submitted: dict[bytes, tuple[SessionId, int] | None] = {}
         """Session and sequence number of each submitted command."""
         self._executed: dict[tuple[SessionId, int], bytes] = {}
@@ -154,7 +154,8 @@ class Checkers:
         first = self._verdicts.setdefault(commands, problem)
         if first != problem:
             raise Violation(
-                f"`check` returns {problem!r} for {commands!r} on n{member}, but {first!r} on another member"
+                f"nondeterministic check: `check` returns {problem!r} for {commands!r} on n{member}, "
+                f"but {first!r} on another member"
             )
 
     def asks_for_session(self, nonce: bytes) -> None:
@@ -182,7 +183,7 @@ class Checkers:
                 return
         first = self._replies.setdefault(key, reply)
         if first != reply:
-            raise Violation(f"n{member} answers {reply}, but another member answered {first}")
+            raise Violation(f"reply mismatch: n{member} answers {reply}, but another member answered {first}")
 
     def _compare_session(self, member: ReplicaIndex, reply: SessionOpened) -> None:
         """Check that a session was requested by a client and opened only once.
@@ -190,14 +191,16 @@ class Checkers:
         Members may reply differently if the session could have been evicted or closed.
         """
         if reply.nonce not in self._requested_nonces:
-            raise Violation(f"n{member} opens session {reply.session}, which no client has requested")
+            raise Violation(
+                f"unsolicited session: n{member} opens session {reply.session}, which no client has requested"
+            )
         nonce = self._sessions.setdefault(reply.session, reply.nonce)
         if nonce != reply.nonce:
-            raise Violation(f"n{member} opens session {reply.session} for two clients")
+            raise Violation(f"session ID collision: n{member} opens session {reply.session} for two clients")
         first = self._replies.setdefault((nonce,), reply)
         gone = self._settings is not None and len(self._sessions) > self._settings.limits.max_sessions
         if first != reply and not gone and not self._requested_nonces[nonce]:
-            raise Violation(f"n{member} answers {reply}, but another member answered {first}")
+            raise Violation(f"reply mismatch: n{member} answers {reply}, but another member answered {first}")
 
     def acknowledged(self, reply: AnyReply, versions: tuple[tuple[bytes, ...], ...]) -> None:
         """Check a reply that a client has accepted against what was executed.
@@ -207,7 +210,10 @@ class Checkers:
         if isinstance(reply, Reply):
             executed = [commands for commands in versions if self._height_of.get(commands[0]) == reply.height]
             if len(executed) != 1:
-                raise Violation(f"{versions!r} was acknowledged at height {reply.height}, but was not executed there")
+                raise Violation(
+                    f"invalid acknowledgement: {versions!r} was acknowledged at height {reply.height}, "
+                    "but was not executed there"
+                )
             self._compare_results(reply, executed[0])
             self._compare_places(reply, executed[0])
             self._expect_durable(reply.height)
@@ -215,19 +221,21 @@ class Checkers:
         elif isinstance(reply, Refusal) and not reply.executed:
             for command in (command for commands in versions for command in commands):
                 if command in self._height_of:
-                    raise Violation(f"{command!r} was permanently refused, but was executed")
+                    raise Violation(f"invalid refusal: {command!r} was permanently refused, but was executed")
                 self._refused.add(command)
         elif isinstance(reply, Refusal):
             for commands in versions:
                 for command, place in ((command, self._submitted.get(command)) for command in commands):
                     if place is not None and place not in self._executed:
                         raise Violation(
-                            f"{command!r} is reported as executed, "
+                            f"invalid reply: {command!r} is reported as executed, "
                             f"but no command was executed under its sequence number {place[1]}"
                         )
         elif isinstance(reply, SessionOpened):
             if self._sessions.get(reply.session) != reply.nonce:
-                raise Violation(f"a client accepts {reply}, but no honest member has opened that session")
+                raise Violation(
+                    f"unknown session: a client accepts {reply}, but no honest member has opened that session"
+                )
             self.note_known_height(reply.session[0])
 
     def _compare_places(self, reply: Reply, commands: tuple[bytes, ...]) -> None:
@@ -237,7 +245,8 @@ class Checkers:
             place not in (None, (reply.session, reply.first + offset)) for offset, place in enumerate(places)
         ) or reply.count != len(commands):
             raise Violation(
-                f"{commands!r} were sent with sessions and sequence numbers {places}, but the reply is {reply}"
+                f"sequence number mismatch: {commands!r} were sent as {places} (session, sequence number), "
+                f"but the reply is {reply}"
             )
 
     def note_known_height(self, height: int) -> None:
@@ -250,9 +259,11 @@ class Checkers:
         `floor` is the greatest height known to any client when the read began.
         """
         if height < floor:
-            raise Violation(f"a read sees height {height}, but a client already knew height {floor}")
+            raise Violation(f"stale read: served at height {height}, but a client already knew height {floor}")
         if self.reference is not None and not self.reference.accepts(request, answer, height):
-            raise Violation(f"a read at height {height} does not match the state after that height")
+            raise Violation(
+                f"incorrect query result: a read at height {height} does not match the state after that height"
+            )
         if height:
             self._expect_durable(height)
         self.note_known_height(height)
@@ -275,7 +286,8 @@ class Checkers:
         }
         if settings is not None and len(unaware) > len(settings.membership) - settings.membership.quorum.quorum:
             raise Violation(
-                f"position {position} is decided, but members {sorted(unaware)} would serve a quorum read without it"
+                f"unsafe quorum read: position {position} is decided, "
+                f"but members {sorted(unaware)} would serve a quorum read without it"
             )
 
     def _compare_results(self, reply: Reply, commands: tuple[bytes, ...]) -> None:
@@ -283,16 +295,23 @@ class Checkers:
         held, commands = self._commands[reply.height], commands[: max(1, len(reply.results))]
         first = held.index(commands[0])
         if held[first : first + len(commands)] != commands:
-            raise Violation(f"{commands!r} were acknowledged at height {reply.height}, but not executed together")
+            raise Violation(
+                f"non-contiguous execution: {commands!r} were acknowledged at height {reply.height}, "
+                "but not executed together"
+            )
         if self._results[reply.height][first : first + len(commands)] != reply.results:
-            raise Violation(f"the client received incorrect results for {commands!r} at height {reply.height}")
+            raise Violation(
+                f"result mismatch: the client received incorrect results for {commands!r} at height {reply.height}"
+            )
 
     def _expect_durable(self, height: int) -> None:
         """Check that an acknowledged batch is durable on a quorum, counting possibly faulty members as holders."""
         if self._settings is None:
             return
         if height not in self._heights:
-            raise Violation(f"height {height} was acknowledged, but no member has decided it")
+            raise Violation(
+                f"premature acknowledgement: height {height} was acknowledged, but no member has decided it"
+            )
         quorum = self._watch.least_quorum
         mask = self._bodies.get(self._heights[height], 0)
         unreliable = {**self.suspects, **self.rolled_back}
@@ -302,7 +321,9 @@ class Checkers:
             if member not in unreliable and (mask >> member & 1 or self._saved.get(member, 0) >= height)
         )
         if holders < quorum - len(unreliable):
-            raise Violation(f"height {height} was acknowledged, but only {holders} honest members hold it")
+            raise Violation(
+                f"durability violation: height {height} was acknowledged, but only {holders} honest members hold it"
+            )
 
     # -- deciding and executing -------------------------------------------------------------------
 
@@ -318,14 +339,17 @@ class Checkers:
         if first is None:
             self._decide(execute)
         elif first != mine:
-            raise Violation(f"n{member} decides {mine} at position {position}, but another member decided {first}")
+            raise Violation(
+                f"agreement violation: n{member} decides {mine} at position {position}, "
+                f"but another member decided {first}"
+            )
         if position <= self._taken_over.get(member, 0):
             return  # the member has installed a snapshot that includes it
         last = self._executing.get(member)
         if last is not None and (position != last[0] + 1 or execute.first_height != last[1]):
             raise Violation(
-                f"n{member} executes position {position} at height {execute.first_height} after position {last[0]}, "
-                f"but position {last[0] + 1} at height {last[1]} was expected"
+                f"out-of-order execution: n{member} executes position {position} at height {execute.first_height} "
+                f"after position {last[0]}, but position {last[0] + 1} at height {last[1]} was expected"
             )
         self._executing[member] = (position, execute.first_height + len(execute.refs))
 
@@ -336,16 +360,18 @@ class Checkers:
             return
         signers = certificate.signers
         if len(signers) < settings.membership.quorum.quorum or len(signers) != len(certificate.signatures):
-            raise Violation(f"n{member} accepts only {len(signers)} votes for {what}")
+            raise Violation(f"invalid certificate: n{member} accepts only {len(signers)} votes for {what}")
         signed = statement_bytes(settings.domain, certificate.statement)
         for signer, signature in zip(signers, certificate.signatures, strict=True):
             if not verify(settings.membership.public_key(signer), signed, signature):
-                raise Violation(f"n{member} accepts an invalid signature of n{signer} for {what}")
+                raise Violation(
+                    f"invalid certificate: n{member} accepts an invalid signature from n{signer} for {what}"
+                )
             # A valid signature is not enough: the signed bytes may omit a field. So compare with what the member
             # signed.
             signed_there = self._signed.get((signer, settings.epoch, certificate.statement.slot))
             if signer not in self.suspects and signed_there != certificate.statement.content:
-                raise Violation(f"n{member} accepts a vote that n{signer} never cast for {what}")
+                raise Violation(f"forged vote: n{member} accepts a vote that n{signer} never cast for {what}")
 
     def _prove_checkpoint(self, member: ReplicaIndex, proof: CheckpointCertificate) -> None:
         """Check a stable checkpoint that a member relies on to trim its log or to install a snapshot."""
@@ -354,7 +380,7 @@ class Checkers:
         if proof.certificate is not None and proof.matches_checkpoint():
             self._prove(member, proof.certificate, what, checkpoint.position)
         elif not self._watch.starts_from(checkpoint):
-            raise Violation(f"n{member} accepts {what} without its certificate")
+            raise Violation(f"unproven checkpoint: n{member} accepts {what} without its certificate")
         self.roots(member, checkpoint.height, (checkpoint.state_root, checkpoint.sessions_root))
         self.log_root(member, checkpoint.height, checkpoint.log_root)
 
@@ -371,9 +397,11 @@ class Checkers:
             height = execute.first_height + offset
             known = self._heights.setdefault(height, ref.digest)
             if known != ref.digest:
-                raise Violation(f"two different batches are decided at height {height}")
+                raise Violation(f"agreement violation: two different batches are decided at height {height}")
             if self._numbered.setdefault((ref.epoch, ref.origin, ref.number), height) != height:
-                raise Violation(f"batch number {ref.number} of n{ref.origin} takes effect again at height {height}")
+                raise Violation(
+                    f"duplicate batch: batch number {ref.number} of n{ref.origin} takes effect again at height {height}"
+                )
 
     def entered(self, member: ReplicaIndex, settings: ReplicaSettings) -> None:
         """Record that a member has entered an epoch."""
@@ -401,7 +429,7 @@ class Checkers:
         self._watch.restarted(member)
 
     def applied(self, member: ReplicaIndex, batch: CommittedBatch, results: list[Result]) -> None:
-        """Check the commands of one executed height."""
+        """Check the commands and results of a batch that a member has executed."""
         commands, outcome = tuple(batch.commands), tuple(results)
         known = self._commands.get(batch.height)
         if known is None:
@@ -415,29 +443,35 @@ class Checkers:
             for command in unique:
                 self._execute_once(command, batch.height)
             if len(set(unique)) != len(unique):
-                raise Violation(f"a command was executed twice at height {batch.height}")
+                raise Violation(f"duplicate execution: a command was executed twice at height {batch.height}")
             self._execute_on_reference(member, batch, results)
         elif known != commands:
             raise Violation(
-                f"n{member} executes {commands} at height {batch.height}, but another member executed {known}"
+                f"execution diverged: n{member} executes {commands} at height {batch.height}, "
+                f"but another member executed {known}"
             )
         elif self._results[batch.height] != outcome:
-            raise Violation(f"n{member} and another member have different results at height {batch.height}")
+            raise Violation(
+                f"result mismatch: n{member} and another member have different results at height {batch.height}"
+            )
 
     def _execute_once(self, command: bytes, height: int) -> None:
         """Check that a command was submitted by a client and is executed only once, under a unique sequence number."""
         if command not in self._submitted:
-            raise Violation(f"{command!r} was executed, but never submitted")
+            raise Violation(f"validity violation: {command!r} was executed, but never submitted")
         earlier = self._height_of.setdefault(command, height)
         if earlier != height:
-            raise Violation(f"{command!r} was executed at heights {earlier} and {height}")
+            raise Violation(f"duplicate execution: {command!r} was executed at heights {earlier} and {height}")
         if command in self._refused:
-            raise Violation(f"{command!r} is executed at height {height}, but was permanently refused")
+            raise Violation(f"invalid refusal: {command!r} is executed at height {height}, but was permanently refused")
         place = self._submitted[command]
         if place is not None:
             other = self._executed.setdefault(place, command)
             if other != command:
-                raise Violation(f"{other!r} and {command!r} were both executed as sequence {place[1]} of {place[0]}")
+                raise Violation(
+                    "sequence number reused: "
+                    f"{other!r} and {command!r} were both executed as sequence {place[1]} of session {place[0]}"
+                )
 
     def _execute_on_reference(self, member: ReplicaIndex, batch: CommittedBatch, results: list[Result]) -> None:
         """Execute the batch on the reference machine too, and compare the results."""
@@ -445,28 +479,36 @@ class Checkers:
             return
         if batch.height <= self.reference.height:
             raise Violation(
-                f"n{member} executes height {batch.height} after {self.reference.height}, which is out of order"
+                f"out-of-order execution: n{member} executes height {batch.height} after height {self.reference.height}"
             )
         if self.reference.execute(batch) != results:
-            raise Violation(f"n{member} and the reference machine have different results at height {batch.height}")
+            raise Violation(
+                f"result mismatch: n{member} and the reference machine have different results at height {batch.height}"
+            )
         if batch.group is not None and (evidence := batch.group.evidence) is not None and self._settings is not None:
             if self._settings.membership.index(evidence.member) not in {*self.suspects, *self.rolled_back}:
                 raise Violation(
-                    f"the application receives evidence against {evidence.member}, which is a correct member"
+                    f"false accusation: the application receives evidence against {evidence.member}, "
+                    "which is a correct member"
                 )
             if (
                 sum((each.member, each.epoch) == (evidence.member, evidence.epoch) for each in self.reference.evidence)
                 > 1
             ):
-                raise Violation(f"the application receives evidence against {evidence.member} twice in one epoch")
+                raise Violation(
+                    "duplicate evidence: "
+                    f"the application receives evidence against {evidence.member} twice in one epoch"
+                )
 
     def roots(self, member: ReplicaIndex, height: int, roots: tuple[bytes, bytes]) -> None:
         """Check that a member's state and session roots at `height` match the expected roots."""
         first = self._roots.setdefault(height, roots)
         if first != roots:
-            raise Violation(f"n{member} and another member have different roots at height {height}")
+            raise Violation(f"state diverged: n{member} and another member have different roots at height {height}")
         if self.reference is not None and self.reference.root_at(height) != roots[0]:
-            raise Violation(f"n{member} and the reference machine have different states at height {height}")
+            raise Violation(
+                f"state diverged: n{member} and the reference machine have different states at height {height}"
+            )
 
     def roots_at_position(self, member: ReplicaIndex, position: int, roots: tuple[bytes, bytes]) -> None:
         """Compare the roots that a member reports for a checkpoint."""
@@ -480,7 +522,9 @@ class Checkers:
         while top < height:
             top += 1
             if top not in self._heights:
-                raise Violation(f"n{member} is at height {height}, but no member has executed height {top}")
+                raise Violation(
+                    f"invalid height: n{member} is at height {height}, but no member has executed height {top}"
+                )
             chain = self._log_roots[top] = extend_log_root(chain, top, self._heights[top])
         if height and self._log_roots[height] != root:
             raise Violation(f"n{member} has an incorrect log root at height {height}")
@@ -492,7 +536,7 @@ class Checkers:
         first = self._signed.setdefault((member, epoch, statement.slot), statement.content)
         # An application may request several changes in an epoch, and their statements name no height.
         if first != statement.content and statement.kind != REQUEST_KIND:
-            raise Violation(f"n{member} signs conflicting statements for {statement.slot}")
+            raise Violation(f"equivocation: n{member} signs conflicting statements for {statement.slot}")
         self._raise_if(member, self._watch.signs(member, statement, epoch))
 
     def reported(self, member: ReplicaIndex, report: Report) -> None:
@@ -526,7 +570,7 @@ class Checkers:
         self._watch.recorded(node)
 
     def _begins(self, node: WatchedMember) -> None:
-        """Check that a restart or snapshot installation does not move a member back before its durable state."""
+        """Check that a member has not regressed behind its durable state after a restart or snapshot installation."""
         if self._bounds is not None:
             self._bounds.begins(node)
         replica = node.replica
@@ -537,8 +581,8 @@ class Checkers:
         position = min(position, now[1]) if replica.epoch_end.position is not None else position
         if not unreliable and (now[0] < epoch or (now[0] == epoch and (now[1] < position or now[2] < stable))):
             raise Violation(
-                f"n{node.index} begins at {now}, but {epoch, position, stable} was durable "
-                "(epoch, decided position, stable checkpoint)"
+                f"durable state regressed: n{node.index} begins at epoch {now[0]}, position {now[1]}, "
+                f"checkpoint {now[2]}, but epoch {epoch}, position {position}, checkpoint {stable} was durable"
             )
         if not node.disk_damaged:
             self._raise_if(node.index, self._watch.begins(node))
@@ -559,7 +603,8 @@ class Checkers:
         unreliable = member in self.suspects or member in self.rolled_back
         if not unreliable and height < self._saved.get(member, 0):
             raise Violation(
-                f"n{member} starts at height {height}, but had saved a snapshot at height {self._saved[member]}"
+                f"snapshot lost: n{member} starts at height {height}, "
+                f"but had saved a snapshot at height {self._saved[member]}"
             )
         self._saved[member] = height
 
@@ -581,11 +626,14 @@ class Checkers:
         ):
             forgotten = self._watch.forgotten(node)
             if forgotten is not None:
-                raise Violation(f"n{member} has {forgotten}")
+                raise Violation(f"stalled work: n{member} has {forgotten}")
         if before is None or position != before[0] or height != before[1]:
-            now = self._reached[member] = (position, height)
+            self._reached[member] = (position, height)
             if before is not None and (height < before[1] or (position < before[0] and not _has_cut(node.replica))):
-                raise Violation(f"n{member} goes back from {before} to {now} (decided position, executed height)")
+                raise Violation(
+                    f"n{member} regressed from decided position {before[0]}, "
+                    f"executed height {before[1]} to position {position}, height {height}"
+                )
         is_ahead = height > commits.height and height != node.application.unreported_snapshot
         if is_ahead or not commits.executed <= commits.executing <= position:
             raise Violation(
@@ -598,7 +646,7 @@ class Checkers:
         if steps % MEMORY_CHECK_STEPS == 0 and self._bounds is not None:
             problem = self._bounds.problem(node)
             if problem is not None:
-                raise Violation(f"n{member} keeps {problem}")
+                raise Violation(f"bound exceeded: n{member} keeps {problem}")
 
 
 def _bad_report(report: Report, suspects: Mapping[ReplicaIndex, str]) -> str | None:

@@ -29,7 +29,7 @@ class TaggedMachine:
     def __init__(self, machine: StateMachine, *, must_answer: bool = False) -> None:
         self.__wrapped__: StateMachine = machine
         self.machine: StateMachine = machine
-        """The wrapped machine."""
+        """The wrapped state machine."""
         self._must_answer = must_answer
         self.snapshot: Callable[[], bytes] = machine.snapshot
         self.restore: Callable[[bytes], None] = machine.restore
@@ -54,7 +54,7 @@ class TaggedMachine:
         return self.machine.apply(command[TAG_BYTES:])
 
     def query(self, request: bytes) -> bytes:
-        """Return a digest of query and state, followed by the machine's own answer.
+        """Return the wrapped state machine's answer, prefixed with a digest of the query and the state.
 
         The digest makes answers unique, so that a stale read is always noticed.
         """

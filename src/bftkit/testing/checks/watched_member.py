@@ -21,7 +21,7 @@ class _ApplyLoop(Protocol):
 
     @property
     def kept(self) -> Collection[int]:
-        """The positions whose states are in memory."""
+        """The log positions for which the application state is kept in memory."""
 
 
 class WatchedMember(Protocol):

@@ -44,7 +44,7 @@ def once_when_repeated(trial: Trial) -> None:
 
 @promise("admitted", "order", rough)
 def admitted(trial: Trial) -> None:
-    """A member that may have contributed to a decision reports `has_voted`, also after a restart.
+    """A member that may have contributed to a decision reports `has_voted`, even after a restart.
 
     Run the scenario, and check at each decision that a quorum of members reports `has_voted`.
     """
@@ -82,7 +82,9 @@ def proofs(trial: Trial) -> None:
         for entry in log[:: max(1, len(log) // 6)]:
             for other in _forgeries(entry, log):
                 if _is_proved(trial, group, other):
-                    raise Violation(f"the proof of {entry} is accepted for the forged entry {other}")
+                    raise Violation(
+                        f"unsound commit proof: the proof of {entry} is accepted for the forged entry {other}"
+                    )
 
 
 def _is_proved(trial: Trial, group: EngineGroup, entry: CommitEntry) -> bool:

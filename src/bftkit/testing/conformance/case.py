@@ -21,7 +21,7 @@ from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.engines.scenario import BEGIN_OF_TRACE, Scenario, ScenarioError
 
 BOUND_MS = 60_000
-"""Default time within which a healed group must decide everything."""
+"""Default timeout for deciding all submitted batches after the faults end."""
 
 _LONGEST_PROBLEM = 2_000
 _LONG_BYTES = re.compile(r"""b(['"])((?:\\x..|\\[^x]|(?!\1)[^\\]){4})(?:\\.|(?!\1)[^\\]){12,}\1""")
@@ -88,7 +88,7 @@ class Settings(msgspec.Struct, frozen=True):
     """Settings that all cases share."""
 
     bound_ms: int = BOUND_MS
-    """Time within which a healed group must decide everything."""
+    """Timeout for deciding all submitted batches after the faults end."""
     interpreters: tuple[str, ...] = ()
     """Additional Python interpreters that must produce identical runs."""
 
@@ -255,7 +255,7 @@ class _Shrinking:
         self._runs_left = max_runs
 
     def smallest(self) -> list[str]:
-        """Return the smallest scenario found that still breaks the same rule."""
+        """Return the smallest scenario found that violates the same rule as the original."""
         lines = list(self._trial.lines)
         begin = lines[:1]
         rest = minimal(lines[1:], lambda some: self._fails([*begin, *some]), lambda: self._runs_left > 0)

@@ -17,7 +17,7 @@ from bftkit.testing.engines.instance import membership_of
 _NAME = re.compile(r"[a-z][a-z0-9_-]*")
 _LONGEST_KIND = 64
 _NONSENSE = (-1, 2**62)
-"""Numbers that are invalid for every option."""
+"""Out-of-range values that every numeric engine option must reject."""
 
 
 @promise("declared", "declarations", once=True)

@@ -58,7 +58,7 @@ def hash_seeds(trial: Trial) -> None:
     try:
         work = pickle.dumps((trial.spec, trial.property.name, trial.members, trial.seed, tuple(trial.lines)))
     except (pickle.PicklingError, AttributeError) as error:
-        raise Violation(f"another process cannot import the specification: {error}") from error
+        raise Violation(f"cannot pickle the engine specification for another process: {error}") from error
     digests = {f"hash seed {seed}": _digest_under(sys.executable, sys.path, seed, work) for seed in _HASH_SEEDS}
     expect(len(set(digests.values())) == 1, f"runs under several hash seeds differ: {digests}")
     for interpreter in trial.interpreters:

@@ -54,7 +54,7 @@ def claims(trial: Trial) -> None:
             expect(message.statement() in [claim.statement for claim in own], f"{message} is not claimed by its sender")
         for broken in _with_flipped_signatures(message):
             if not _refuses(group, SentMessage(sender, broken)):
-                raise Violation(f"no claim covers the invalid signature in {broken}")
+                raise Violation(f"unverified signature: no claim covers the invalid signature in {broken}")
 
 
 def _with_flipped_signatures(message: Any) -> list[Any]:
@@ -78,7 +78,9 @@ def sealed_fields(trial: Trial) -> None:
         if isinstance(sent.message, SignedMessage):
             for other in alterations(sent.message):
                 if not _refuses(recording.group, SentMessage(sent.sender, other)):
-                    raise Violation(f"{sent.message} can be changed to {other}, and its signature stays valid")
+                    raise Violation(
+                        f"malleable message: {sent.message} can be changed to {other}, and its signature stays valid"
+                    )
 
 
 def _one_of_each_shape(recording: Recording) -> list[SentMessage]:

@@ -22,7 +22,7 @@ def _submits(random: Random, members: int, names: Iterator[str], count: int) -> 
 
 
 def names() -> Iterator[str]:
-    """Return the names of batches: b0, b1, ..."""
+    """Return an iterator over the batch names b0, b1, ..."""
     return (f"b{number}" for number in itertools.count())
 
 

@@ -77,7 +77,7 @@ def sizes_of(spec: EngineSpec) -> tuple[int, ...]:
     """
     refusal = _refusal(spec, spec.min_members)
     if refusal is not None:
-        raise ConfigurationError(f"{spec.name} cannot be built for {spec.min_members} members: {refusal}")
+        raise ConfigurationError(f"cannot build {spec.name} for {spec.min_members} members: {refusal}")
     sizes = range(spec.min_members, max(LARGEST_GROUP, spec.min_members) + 1)
     return tuple(members for members in sizes if _refusal(spec, members) is None)
 
@@ -121,16 +121,16 @@ def conformance_cases(
     settings = Settings(bound_ms, tuple(interpreters))
     for interpreter in settings.interpreters:
         if shutil.which(interpreter) is None:
-            raise ConfigurationError(
-                f"the interpreter {interpreter} does not exist: pass the path to a Python executable"
-            )
+            raise ConfigurationError(f"interpreter not found: {interpreter}; pass the path to a Python executable")
     chosen = _chosen(properties)
     possible = sizes_of(spec)
     given = None if seeds is None else tuple(seeds)
     sizes = possible if members is None else tuple(members)
     for size in sizes:
         if size not in possible:
-            raise ConfigurationError(f"{spec.name} supports {', '.join(map(str, possible))} members, not {size}")
+            raise ConfigurationError(
+                f"unsupported group size: {spec.name} supports {', '.join(map(str, possible))} members, not {size}"
+            )
     return [
         Case(spec, each, size, seed, settings)
         for each in chosen

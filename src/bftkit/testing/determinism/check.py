@@ -44,7 +44,7 @@ UNNAMED_CALLERS = (b"\x01" * 32, b"\x02" * 32)
 
 
 class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
-    """The first command that behaves differently in two executions, or that always halts the node."""
+    """The first command found to be nondeterministic or to halt the node."""
 
     effect: str
     """The kind of difference: "result", "event", "state" or "exception".
@@ -119,7 +119,7 @@ def check_application(
     """
     name = application if isinstance(application, str) else f"{application.__module__}:{application.__qualname__}"
     if name.startswith("__main__:"):
-        raise ConfigurationError(f"{name} cannot be imported by other processes: move it to a module")
+        raise ConfigurationError(f"cannot import {name} in a subprocess: move the class to an importable module")
     if problem := missing_extra("checking an application", "time_machine"):
         raise ConfigurationError(problem)
     random, arguments = Random(seed), encode_arguments(genesis_arguments)
@@ -251,7 +251,7 @@ def _shown(result: Result) -> str:
 def _describe(
     batches: Sequence[list[bytes]], usual: Trace, other: Trace, place: int, cause: str = ""
 ) -> ApplicationFinding:
-    """Return the difference between two executions of a batch."""
+    """Create an `ApplicationFinding` from two executions that diverge at batch index `place`."""
     here, there, batch = usual.steps[place], other.steps[place], batches[place]
     before = sum(map(len, batches[:place]))
     first, together = 0, len(batch)

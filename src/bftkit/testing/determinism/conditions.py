@@ -38,7 +38,7 @@ For "chance", nothing is changed.
 NOW, LATER = 1_767_225_600.0, 1_801_900_000.0
 """Two Unix timestamps that differ in year, hour and minute."""
 FAR_AWAY = "NPT-5:45"
-"""An unusual time zone."""
+"""A time zone with an unusual UTC offset, used to expose dependencies on local time."""
 INTERRUPTED, RESTARTED = 0.3, 0.02
 """Probabilities that a batch is followed by a snapshot and by a restart, respectively."""
 

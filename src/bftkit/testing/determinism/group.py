@@ -29,7 +29,7 @@ def first_config() -> EpochConfig:
 
 
 def next_view(config: EpochConfig, requests: Sequence[RequestedChange], height: int) -> GroupView:
-    """Return the group at the start of a block, given the previous block's configuration and requests."""
+    """Return the application's view of the group at `height`, given the previous block's configuration and requests."""
     problem = None if height % EXPIRY_INTERVAL else "the request expired before enough members were ready"
     for request in requests if problem is None else ():
         config = config_with(config, request)

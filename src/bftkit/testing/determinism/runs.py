@@ -37,7 +37,7 @@ _LENGTH_BYTES = 4
 _FIRST_BLOCK_MS = 1_700_000_000_000
 
 Interruption = Literal["snapshot", "restore"]
-"""An action between two batches, which either takes a snapshot or also restores it into a new instance."""
+"""An action between two batches: taking a snapshot, optionally followed by restoring it into a new instance."""
 
 
 class ApplicationRun(msgspec.Struct, kw_only=True):

@@ -416,7 +416,7 @@ class EngineGroup:
         if self.settings.thorough:
             record = _reencoded(self._records, record)
             if record != output.record:
-                raise Violation(f"{instance.name} persists a record that does not round-trip: {output.record}")
+                raise Violation(f"encoding error: {instance.name}'s record does not round-trip: {output.record}")
         instance.records = [record] if output.replaces_earlier else [*instance.records, record]
 
     def _on_set_timer(self, instance: Instance, output: SetTimer) -> None:
@@ -462,9 +462,9 @@ class EngineGroup:
         if not instance.honest:
             return
         if not evidence.proves_equivocation or not all(self.signing.is_signed(claim) for claim in evidence.claims()):
-            raise Violation(f"{instance.name} accuses n{evidence.signer} without proof: {evidence}")
+            raise Violation(f"invalid evidence: {instance.name} accuses n{evidence.signer} without proof: {evidence}")
         if all(one.honest for one in self.of_identity[evidence.signer]):
-            raise Violation(f"{instance.name} accuses n{evidence.signer}, who is honest: {evidence}")
+            raise Violation(f"false accusation: {instance.name} accuses n{evidence.signer}, who is honest: {evidence}")
 
     def _on_reject(self, instance: Instance, output: Reject) -> None:
         if self.traced:
@@ -491,7 +491,7 @@ class EngineGroup:
         if self.settings.thorough:
             original, message = message, _reencoded(self._messages, message)
             if message != original:
-                raise Violation(f"{sender.name} sends a message that does not round-trip: {original}")
+                raise Violation(f"encoding error: {sender.name} sends a message that does not round-trip: {original}")
             tuple(self.spec.references(message))
             self.spec.routing_key(message)
         problem = self.signing.claims_problem(sender.identity, message)
@@ -589,7 +589,7 @@ class EngineGroup:
                 raise Violation(f"{instance.name} decides position {position} twice, with different batches")
             return None
         if position != len(instance.log) + 1:
-            raise Violation(f"{instance.name} commits position {position} after {len(instance.log)}, leaving a gap")
+            raise Violation(f"log gap: {instance.name} commits position {position} after {len(instance.log)}")
         entry = CommitEntry(position, output.refs, output.proof)
         problem = self._proof_problem(instance, entry)
         if problem is not None:

@@ -87,7 +87,7 @@ class Scenario:
         return self._group
 
     def take_trace(self) -> list[str]:
-        """Return the trace since the last call."""
+        """Return the trace lines recorded since the previous call."""
         trace = list(self.group.trace)
         self.group.trace.clear()
         return trace
@@ -103,11 +103,11 @@ class Scenario:
         word, *words = line.split()
         command = _COMMANDS.get(word)
         if command is None:
-            raise ScenarioError(f"no such command: {line}; use one of {', '.join(_COMMANDS)}")
+            raise ScenarioError(f"unknown command: {line}; use one of {', '.join(_COMMANDS)}")
         form, pattern, execute = command
         found = re.fullmatch(pattern, " ".join(words))
         if found is None:
-            raise ScenarioError(f"{line!r} does not have the form: {form}")
+            raise ScenarioError(f"invalid syntax: {line!r}; expected {form}")
         try:
             execute(self, *found.groups())
         except ScenarioError as error:
@@ -178,7 +178,9 @@ class Scenario:
         messages = get_args(self._spec.messages) or (self._spec.messages,)
         kinds = [one.__name__ for one in (*messages, *_HOSTED)]
         if kind not in kinds:
-            raise ScenarioError(f"{self._spec.name} has no message {kind!r}, only {', '.join(kinds)}")
+            raise ScenarioError(
+                f"unknown message type for {self._spec.name}: {kind!r}; expected one of {', '.join(kinds)}"
+            )
         (loser,) = self._instances(member)
         self._losses.append((kind, loser, self._instances(deaf)))
 

@@ -38,7 +38,7 @@ class TwinsPlan(msgspec.Struct, frozen=True):
     losses: tuple[str, ...] = ("",)
     """The message kinds that a view may drop, from `twins_scenarios.LOSSES`."""
     aimed: bool = False
-    """Whether messages may also be lost at a single instance."""
+    """Whether to include scenarios in which message loss affects only one instance."""
     restarts: bool = False
     """Whether an instance may restart in each view."""
     seed: int | None = None
@@ -94,7 +94,7 @@ def _space(members: int, twins: int, views: int, losses: tuple[str, ...], aimed:
 
 
 class TwinsViolation(msgspec.Struct, frozen=True):
-    """A scenario that violates a rule."""
+    """A Twins scenario in which the engine violated safety or liveness."""
 
     index: int
     """The scenario's index in the scenario space."""
@@ -178,7 +178,7 @@ def run_twins(
     size = plan.space().size
     chosen = range(size) if places is None else places
     if chosen and not 0 <= min(chosen[0], chosen[-1]) <= max(chosen[0], chosen[-1]) < size:
-        raise IndexError(f"{chosen} is out of bounds: there are {size} scenarios, numbered 0 to {size - 1}")
+        raise IndexError(f"scenario indices must be between 0 and {size - 1}, got {chosen}")
     total, result = len(chosen), TwinsResult()
     slices = (chosen[begin : begin + CHUNK] for begin in range(0, total, CHUNK))
     for part in map_ordered(run_slice, plan, slices, executor):

@@ -42,7 +42,7 @@ TIMEOUT_US = 4_000_000
 """Timeout that applies to preparing the next epoch, and again to running the scenario."""
 
 BOUND_US = 30_000_000
-"""How long all members may take to enter the next epoch after the network has healed."""
+"""Timeout for all members to enter the next epoch after the network has healed."""
 
 LOOKING_AHEAD = 2
 """How many views in advance an engine may look up the leader."""
@@ -152,7 +152,9 @@ def _play(world: DividedWorld) -> None:
     world.start()
     events.after(ASKED_US, world.operators.request, genesis, change)
     if not events.run(TIMEOUT_US, lambda: all(node.alive and node.replica.changes.open for node in honest)):
-        raise Violation(f"not all honest members prepared for the next epoch within {TIMEOUT_US // 1_000} ms")
+        raise Violation(
+            f"timed out after {TIMEOUT_US // 1_000} ms waiting for all honest members to prepare for the next epoch"
+        )
     world.begin()
     events.run(events.now_us + TIMEOUT_US, lambda: len(world.entered_at) > len(world.scenario.views))
     # From here on every message is delivered, and no view of the scenario restarts a member.
@@ -160,5 +162,7 @@ def _play(world: DividedWorld) -> None:
     world.heal()
     if not events.run(events.now_us + BOUND_US, lambda: all(node.replica.settings.epoch == 1 for node in honest)):
         epochs = [node.replica.settings.epoch for node in honest]
-        raise Violation(f"honest members are still in epochs {epochs} after the network has healed")
+        raise Violation(
+            f"epoch transition timed out: honest members are still in epochs {epochs} after the network has healed"
+        )
     settle(world)

@@ -34,7 +34,7 @@ class TwinsTiming(msgspec.Struct, frozen=True):
     """The timing of a Twins scenario, in virtual milliseconds."""
 
     delay_ms: tuple[int, int] = (1, 3)
-    """The shortest and the longest delay of a message."""
+    """Minimum and maximum message delay."""
     slice_ms: int = 40
     """How long a leader's messages are delivered, measured from its first message in the view."""
     wait_ms: int = 600
@@ -42,7 +42,7 @@ class TwinsTiming(msgspec.Struct, frozen=True):
     timeout_ms: int = 30_000
     """Maximum duration of a view before the scenario ends early."""
     bound_ms: int = 60_000
-    """How long it may take to decide everything after the network has healed."""
+    """Timeout for deciding all batches after the network has healed."""
     seed: int = 0
     """Seed for the random message delays."""
 
@@ -137,7 +137,7 @@ class _Play:
         self.frontier = -1
         """The highest view seen in any message."""
         self._entered_at = 0
-        """When the `frontier` view was first seen."""
+        """Virtual time at which the `frontier` view was first seen."""
         self._named = [-1] * scenario.instances
         """The highest view in which each instance has sent a message."""
         self._ended = [False] * len(scenario.views)
@@ -162,7 +162,9 @@ class _Play:
         end = group.now + timing.bound_ms
         while not self._all_ordered():
             if group.now >= end:
-                raise Violation("\n".join([f"not everything is ordered after {timing.bound_ms} ms:", *group.states()]))
+                raise Violation(
+                    "\n".join([f"timed out after {timing.bound_ms} ms with undecided batches:", *group.states()])
+                )
             group.run(timing.slice_ms)
 
     def _all_ordered(self) -> bool:

@@ -69,34 +69,28 @@ class TwinsScenario(msgspec.Struct, frozen=True):
     views: tuple[View, ...]
 
     def __post_init__(self) -> None:
-        if self.members < 1 or not 0 <= self.twins <= self.members:
-            raise ValueError(
-                f"{self.members} members with {self.twins} twins are not a valid group: "
-                "use at least one member and at most one twin per member"
-            )
+        if self.members < 1:
+            raise ValueError(f"members must be at least 1, got {self.members}")
+        if not 0 <= self.twins <= self.members:
+            raise ValueError(f"twins must be between 0 and {self.members}, got {self.twins}")
         for number, view in enumerate(self.views):
             if not 0 <= view.leader < self.members:
-                raise ValueError(
-                    f"view {number} has the leader {view.leader}, who is not a member: use 0 to {self.members - 1}"
-                )
+                raise ValueError(f"invalid leader in view {number}: {view.leader}; expected 0 to {self.members - 1}")
             if len(view.blocks) != self.instances:
                 raise ValueError(
-                    f"view {number} has {len(view.blocks)} entries in `blocks` for {self.instances} instances: "
-                    "give one entry per instance"
+                    f"invalid `blocks` in view {number}: expected {self.instances} entries, one per instance, "
+                    f"got {len(view.blocks)}"
                 )
             if view.lost not in LOSSES:
-                raise ValueError(
-                    f"view {number} loses {view.lost!r}, which is not a kind of message: use one of {LOSSES}"
-                )
+                raise ValueError(f"unknown message kind in view {number}: {view.lost!r}; expected one of {LOSSES}")
             if any(one is not None and not 0 <= one < self.instances for one in (view.at, view.restart)):
                 raise ValueError(
-                    f"view {number} names an instance that does not exist (at={view.at}, restart={view.restart}): "
-                    f"use 0 to {self.instances - 1}"
+                    f"instance out of range in view {number}: at={view.at}, restart={view.restart}; "
+                    f"expected 0 to {self.instances - 1}"
                 )
             if view.at is not None and not view.lost:
                 raise ValueError(
-                    f"view {number} names an instance that loses messages, but no kind of message: "
-                    f"set `lost`, or remove at={view.at}"
+                    f"invalid view {number}: at={view.at} requires a message kind; set `lost` or remove `at`"
                 )
 
     @property
@@ -211,7 +205,7 @@ class ScenarioSpace:
             IndexError: If the index is out of range.
         """
         if not 0 <= index < self.size:
-            raise IndexError(f"there are {self.size} scenarios, numbered from 0: {index} is out of range")
+            raise IndexError(f"scenario index must be between 0 and {self.size - 1}, got {index}")
         group, views = self._all, []
         for left in range(self.views, 0, -1):
             branches = self._branches(group, left)
@@ -302,14 +296,16 @@ def _parse_view(line: str, places: dict[str, int]) -> View:
             )
         words[word] = rest
     if not {"leader", "blocks"} <= set(words):
-        raise ValueError(f"{line!r} needs a leader and blocks, as in 'leader n0, blocks n0 n1 | n2 n3'")
+        raise ValueError(
+            f"incomplete view {line!r}: expected a leader and blocks, as in 'leader n0, blocks n0 n1 | n2 n3'"
+        )
     blocks: dict[int, int] = {}
     for number, names in enumerate(words["blocks"].split("|")):
         for name in names.split():
             if blocks.setdefault(_place(name, places), number) != number:
-                raise ValueError(f"{line!r} puts {name} in two blocks: list each instance only once")
+                raise ValueError(f"duplicate instance {name} in {line!r}: list each instance in only one block")
     if len(blocks) != len(places):
-        raise ValueError(f"{line!r} does not assign each instance to a block: list all of {', '.join(places)}")
+        raise ValueError(f"incomplete partition in {line!r}: assign each of {', '.join(places)} to a block")
     ordered = tuple(blocks[instance] for instance in range(len(places)))
     lost, _, where = words.get("lost", "").partition(" at ")
     at = _place(where, places) if where else None

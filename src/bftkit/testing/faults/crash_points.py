@@ -64,7 +64,7 @@ class CrashPlan:
         self._armed[failpoint] = (hits, fault)
 
     def reached(self, failpoint: str) -> None:
-        """Raise SimulatedCrash if this failpoint is armed and has been passed often enough."""
+        """Raise SimulatedCrash if `failpoint` is armed and has reached its planned hit count."""
         if failpoint in self._armed:
             hits, fault = self._armed.pop(failpoint)
             # Not yet: the failpoint must be passed `hits` times.

@@ -327,7 +327,7 @@ class SimulatedDisk:
         return taken
 
     def fill(self, free_bytes: int = 0, *, then: Then | None = None) -> None:
-        """Leave only `free_bytes` of space.
+        """Limit the disk's free space to `free_bytes`.
 
         `then` is called when the first operation fails for lack of space.
         """
@@ -335,7 +335,7 @@ class SimulatedDisk:
         self._at_refusal = then
 
     def make_room(self) -> None:
-        """Remove the limit that `fill` set."""
+        """Remove the capacity limit set by `fill`."""
         self.capacity_bytes = None
 
     def end_faults(self) -> None:
@@ -539,7 +539,7 @@ class SimulatedFile:
 
     def _enter(self, operation: str) -> None:
         if self._generation != self._disk.generation:
-            raise SimulatedCrash(f"the handle for {self._path!r} was opened before a crash: reopen the file")
+            raise SimulatedCrash(f"stale file handle: {self._path!r} was opened before a crash; reopen the file")
         self._disk.enter(operation, self._path)
         if self._poisoned or self._closed:
             reason = "an earlier sync failed" if self._poisoned else "the file is closed"

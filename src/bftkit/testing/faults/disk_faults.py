@@ -54,7 +54,7 @@ class FlippedBit(NamedTuple):
     then: Callable[[], None]
 
     def is_read(self, file: FileOnDisk, offset: int, length: int) -> bool:
-        """Return whether a read returns this bit."""
+        """Return whether a read of the given byte range includes the flipped bit."""
         if file is not self.file or not offset <= self.offset < offset + length:
             return False
         return self.offset < len(file.content) and file.content[self.offset] == self.byte
@@ -103,7 +103,7 @@ class DiskFaults:
             self._slow.append((operation, part, latency_us))
 
     def latency_us(self, operation: str, path: str) -> int:
-        """Return how long an operation takes."""
+        """Return the injected latency for an operation on `path`, in microseconds."""
         return sum([took for slow, part, took in self._slow if slow == operation and _fits(part, path)])
 
     def process_died(self) -> None:

@@ -255,7 +255,9 @@ class DirectoryTree:
     def rename(self, source: str, destination: str) -> None:
         """Rename a file within its directory."""
         if parent(source) != parent(destination):
-            raise StorageError(f"cannot rename {source!r} into another directory as {destination!r}", source)
+            raise StorageError(
+                f"cannot rename {source!r} to {destination!r}: the destination is in another directory", source
+            )
         self._change(_NameChange(destination, self.require(source), source))
 
     def remove(self, path: str) -> None:

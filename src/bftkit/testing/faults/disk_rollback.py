@@ -130,7 +130,7 @@ class DiskRollbacks:
         self._separate(node.index, known, fault.lasts_us + WITH_UNAWARE_US)
 
     def _is_witnessed(self, node: SimulatedNode) -> bool:
-        """Return whether a member has durably recorded that enough peers know its log for the member to vote."""
+        """Return whether a member has durably recorded that its log was witnessed by enough peers to allow voting."""
         log = self._read_log(node, self._durable(node.disk))
         return log is not None and log[0] is not None and log[0].is_witnessed
 
@@ -234,5 +234,8 @@ def _expect_no_votes(member: ReplicaIndex, outputs: list[Any]) -> list[Any]:
     """
     for output in outputs:
         if type(output) in (Send, Broadcast) and type(output.message) not in _UNSIGNED:
-            raise Violation(f"n{member} sends {output.message}, though its peers can prove that its log lacks votes")
+            raise Violation(
+                f"undetected disk rollback: n{member} sends {output.message}, "
+                "though its peers can prove that its log lacks votes"
+            )
     return outputs

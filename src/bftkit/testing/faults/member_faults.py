@@ -28,7 +28,7 @@ LONGEST_LEAP_MS = 10_000
 """Maximum size of a forward clock jump."""
 
 STALLED = (("sync",), ("write",), ("read",), ("sync", "write", "read"))
-"""Disk operations that stall together."""
+"""The combinations of operations that a disk stall can affect."""
 
 FAILING = ("read", "write", "rename", "remove", "sync_directory", "open_append")
 """Disk operations that an I/O error can affect.

@@ -127,7 +127,7 @@ class Profile(msgspec.Struct, frozen=True):
     flood: int = 1
     """Number of messages that a flooding attack sends to each member every 10 ms."""
     down_ms: tuple[int, int] = (20, 800)
-    """How long a member stays down, or a link stays cut."""
+    """Duration of a member's downtime or of a link failure, in milliseconds."""
     crash_modes: tuple[CrashMode, ...] = (CrashMode.TORN,)
     """Crash modes to draw from, which determine the unsynced writes that survive a crash."""
     sync_us: tuple[int, int] = (100, 400)
@@ -341,7 +341,7 @@ def draw_profile(name: str, random: Random) -> Profile:
 
 
 def _draw_bounds(random: Random, rate: float) -> dict[str, Any]:
-    """Draw small limits for some of the runs, so that code at the limits is exercised."""
+    """Randomly choose small resource limits, so that some runs exercise boundary conditions."""
     small = random.random() < rate
     return {name: random.choice(values) for name, values in _BOUNDS.items() if small and random.random() < 0.5}
 
@@ -439,7 +439,7 @@ _BOUNDS = {
     "open_batches": (1, 2, 4, 8),
     "collect_requests": (1, 2),
 }
-"""The small limits to draw from."""
+"""Candidate values for each limit that a random profile may lower."""
 
 _RATES = {
     "loss": 0.25,

@@ -118,7 +118,7 @@ class Choices:
     def __init__(self, seed: int, *, record: bool = False, decisions: Mapping[Name, int] | None = None) -> None:
         self.seed: int = seed
         self.recorded: Decisions | None = {} if record else None
-        """The decisions so far, if they are recorded."""
+        """The random decisions made so far, if recording is enabled."""
         self.network: Stream = self._stream("network", decisions)
         self.links: Stream = self._stream("links", decisions)
         self.disk: Stream = self._stream("disk", decisions)

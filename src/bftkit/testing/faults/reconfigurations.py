@@ -93,7 +93,7 @@ class SimulatedOperators:
         self._newest_version = newest_version
         """The newest version that the application supports."""
         self._tolerated = tolerated
-        """How many Byzantine members the run may have."""
+        """Maximum number of Byzantine members in the run."""
         self._random = context.choices.random("swap")
         self._times = context.choices.random("times of day")
         self._raises = context.choices.random("raised limits")
@@ -110,7 +110,7 @@ class SimulatedOperators:
     # -- submitting requests -----------------------------------------------------------------------
 
     def _request_random(self) -> None:
-        """Request a random reconfiguration from the latest epoch that any member is in."""
+        """Request a random reconfiguration of the newest epoch that any member has entered."""
         newest = self._newest()
         if newest is None:
             return
@@ -146,7 +146,7 @@ class SimulatedOperators:
         return ProposeChange(genesis.config.epoch, ChangeRequest(change, self.signed(genesis, change.statement())))
 
     def _submit_once(self, genesis: Genesis, change: Change) -> None:
-        """Submit a reconfiguration once, even if another is in progress or committed."""
+        """Submit a reconfiguration without retries, even if another reconfiguration is in progress or committed."""
         running = [node for node in self._nodes if node.alive and node.replica.settings.has_vote]
         if running:
             node = self._random.choice(running)

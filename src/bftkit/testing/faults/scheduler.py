@@ -43,7 +43,7 @@ class AdversarialHeap(EventHeap):
     __slots__ = ("_changes_at", "_hits", "_latest_due_us", "_longest_us", "_over", "_stream", "_waits", "changes")
 
     def __init__(self, stream: Stream, duration_us: int, hits: Counter[str]) -> None:
-        """Draw the longest delay of this run, and the moments within `duration_us` at which priorities change."""
+        """Randomly choose the run's maximum delay and its priority change points within `duration_us`."""
         super().__init__()
         self._stream = stream
         self._hits = hits

@@ -102,13 +102,17 @@ class SimulatedSigner:
     def _check(self, request: SignRequest, answer: SignAnswer) -> None:
         """Raise Violation if the signer contradicts anything that it has ever signed."""
         if request.epoch < self._epoch:
-            raise Violation(f"the signer of {self._name} goes back from epoch {self._epoch} to epoch {request.epoch}")
+            raise Violation(f"the signer of {self._name} regressed from epoch {self._epoch} to epoch {request.epoch}")
         if request.epoch > self._epoch:
             self._epoch, self._signed = request.epoch, {}
         for statement, result in zip(request.statements, answer.results, strict=True):
             if isinstance(result, SignRefusal) or statement.kind in UNGUARDED_KINDS:
                 continue
             if (HANDOFF_KIND, 0, 0) in self._signed and statement.slot not in self._signed:
-                raise Violation(f"the signer of {self._name} signs {statement.slot} after the end of its epoch")
+                raise Violation(
+                    f"forbidden signature: the signer of {self._name} signs {statement.slot} after the end of its epoch"
+                )
             if self._signed.setdefault(statement.slot, statement.content) != statement.content:
-                raise Violation(f"the signer of {self._name} signs conflicting statements for {statement.slot}")
+                raise Violation(
+                    f"equivocation: the signer of {self._name} signs conflicting statements for {statement.slot}"
+                )

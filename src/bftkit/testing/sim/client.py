@@ -135,7 +135,7 @@ class SimulatedClient:
         self.height: int = 0
         """Greatest height in any accepted reply."""
         self.latencies_us: list[int] = []
-        """For each request, the virtual time until its reply was accepted."""
+        """Latency of each answered request, in virtual microseconds."""
         self._sent_us: dict[int, int] = {}
         """Send time of each unanswered request, by first sequence number."""
 
@@ -153,7 +153,7 @@ class SimulatedClient:
 
     @property
     def done(self) -> bool:
-        """Return whether every request was answered, or this client has left."""
+        """Return whether all requests have been answered or the client has closed its session."""
         session = self._session
         return self._has_left or (session is not None and not session.pending and not self._left and self.reader.idle)
 
@@ -174,7 +174,7 @@ class SimulatedClient:
             self._session, self._left = None, 0
 
     def start(self) -> None:
-        """Request a session."""
+        """Start the client by requesting a session."""
         self._context.checkers.asks_for_session(self._nonce)
         contact = self._below("contact", self._members)
         self._session = session = ClientSession(
@@ -194,7 +194,7 @@ class SimulatedClient:
         self._tick_later()
 
     def enter_epoch(self, settings: ReplicaSettings) -> None:
-        """Adopt the quorum of a later epoch, without lowering the number of matching replies required."""
+        """Switch to a new epoch's quorum rules, without lowering the number of matching replies required."""
         if settings.epoch > self._epoch:
             # Members of the earlier epoch may still answer, and more of them may be Byzantine.
             weak = max(self._quorum.weak, settings.membership.quorum.weak)

@@ -32,7 +32,7 @@ class LinkedClient(Protocol):
         """Handle a change in `ClientLinks.unavailable`."""
 
     def enter_epoch(self, settings: ReplicaSettings) -> None:
-        """Adopt the quorum of a later epoch."""
+        """Switch to the quorum rules of a newly announced epoch."""
 
     def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
         """Handle a member's reply to a request."""
@@ -117,7 +117,7 @@ class ClientLinks:
                 client.on_availability()
 
     def enter_epoch(self, settings: ReplicaSettings) -> None:
-        """Pass the quorum of a later epoch to all clients."""
+        """Notify all clients of a new epoch's quorum rules."""
         self._epoch = max(self._epoch, settings.epoch)
         for client in self.clients:
             client.enter_epoch(settings)

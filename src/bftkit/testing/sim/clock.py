@@ -31,12 +31,12 @@ class EventHeap:
         return len(self._heap)
 
     def after(self, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a function after a delay."""
+        """Schedule a call to `function` after `delay_us` virtual microseconds."""
         self._order += 1
         heappush(self._heap, (self.now_us + delay_us, self._order, function, arguments))
 
     def due(self, kind: str, where: int, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
-        """Call a function after a delay.
+        """Schedule a call to `function` after `delay_us` virtual microseconds.
 
         `kind` and `where` identify the source of the event. `AdversarialHeap` assigns a priority to each source.
         """
@@ -47,7 +47,7 @@ class EventHeap:
         """Do nothing, because only the `AdversarialHeap` subclass reorders events."""
 
     def hasten(self, function: Callable[..., None], most_us: int) -> None:
-        """Move all pending calls of a function forward, so that each runs within `most_us`.
+        """Reschedule all pending calls to `function` to run within `most_us`.
 
         Calls that were due later keep the order in which they were scheduled.
         """
@@ -93,7 +93,7 @@ class VirtualClock:
         return (self._events.now_us * self._per_mille // 1_000 + self._offset_us) // 1_000
 
     def wall_time(self) -> datetime:
-        """Return this clock's reading as a date.
+        """Return this clock's reading as a `datetime`.
 
         The date need not be accurate, because simulated members do not check TLS certificates.
         """
@@ -104,5 +104,5 @@ class VirtualClock:
         self._offset_us += ms * 1_000
 
     def virtual_us(self, delay_ms: int) -> int:
-        """Return how much virtual time passes while this clock counts `delay_ms`."""
+        """Convert a delay of `delay_ms` on this clock to virtual microseconds."""
         return delay_ms * 1_000_000 // self._per_mille

@@ -97,7 +97,9 @@ class SimulatedFrontend:
 
     def _disconnect(self, effect: effects.Disconnect) -> None:
         if effect.connection.public_key not in self._node.context.checkers.hostile_clients:
-            raise Violation(f"n{self._node.index} disconnects a correct client: {effect.reason}")
+            raise Violation(
+                f"unexpected disconnection: n{self._node.index} disconnects a correct client: {effect.reason}"
+            )
 
     def read(self, read: Read) -> None:
         """Queue a read for the member to process.

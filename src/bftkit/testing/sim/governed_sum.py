@@ -62,7 +62,7 @@ class GovernedSum(Sum):
         else:
             change_members(add=[self._last], lasts=lasts)
         if random.random() < 0.2:
-            raise Rejected("a command that raises requests nothing")
+            raise Rejected("injected failure after a reconfiguration request")
         return super().apply(b"%d" % len(members()))
 
     def on_change(self, outcome: ChangeOutcome) -> None:

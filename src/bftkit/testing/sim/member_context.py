@@ -35,7 +35,7 @@ class SimulatedMemberContext(ABC):
     def __init__(self, context: RunContext, member: ReplicaIndex, instance: int) -> None:
         self.context = context
         self.index = member
-        """The member whose key this instance holds."""
+        """Index of the member whose key this instance holds."""
         self.instance = instance
         """The instance's index in the network, which distinguishes a twin from its sibling."""
         self.honest: bool = True

@@ -172,7 +172,7 @@ class SimulatedMembers(Generic[NodeT]):
             context.checkers.reported(node.index, report)
 
     def remove(self, node: NodeT) -> None:
-        """Switch off a member that the group has removed."""
+        """Shut down a member that has been removed from the group."""
         node.set_left(left=True)
         self.switch_off(node)
 

@@ -142,7 +142,7 @@ class Network:
             archive[self.sent % ARCHIVED] = (sender, receiver, message)
 
     def _send_again(self, link: int, sender: int, receiver: int, message: Any) -> None:
-        """Resend an old message over its own link, or from a Byzantine member to any receiver."""
+        """Replay an archived message over its original link, or from a Byzantine member to any receiver."""
         kind = "replay"
         if self._byzantine and self._stream.chance("resent", link, RESENT):
             kind = "replay by a liar"

@@ -76,7 +76,7 @@ from bftkit.testing.sim.signing import Signatures
 from bftkit.testing.sim.workload import Workload
 
 LOADING_US = 500
-"""How long it takes to load an engine."""
+"""Simulated time to load an engine, in microseconds."""
 
 MEMORY_BYTES = 8_192
 """Size of the batch body cache in bytes.
@@ -210,7 +210,7 @@ class SimulatedNode(SimulatedMemberContext):
         self._codec = self._codec_in(self.replica.settings)
         self._notices = deque[tuple[str, bool]]()
         self._unread: dict[str, list[Any]] = {}
-        """Messages received from paused peers."""
+        """Messages buffered while reading from their sender is paused."""
         self._wakes_at, self._turned_us, self._is_turn_planned, self._has_results = 0, 0, False, False
         world = Environment(
             verifier=self.processor,
@@ -407,7 +407,9 @@ class SimulatedNode(SimulatedMemberContext):
         # Twins share an index but may be in different epochs: a message for one can be invalid for the other.
         is_excused = sender in self.context.checkers.suspects or len(self.members.instances[self.index]) > 1
         if isinstance(result, WireError) and not is_excused:
-            raise Violation(f"n{self.index} rejects a message from correct member n{sender}: {result}: {carried}")
+            raise Violation(
+                f"false rejection: n{self.index} rejects a message from correct member n{sender}: {result}: {carried}"
+            )
 
     def channel(self, peer: int, up: bool) -> None:
         """Record that the connection to a peer has opened or closed."""
@@ -633,7 +635,7 @@ class SimulatedNode(SimulatedMemberContext):
         if any(ref.time_ms for ref in output.refs):
             shown_ms = {node.index: node.wall_clock.latest_ms() for node in self.members.nodes if node.honest}
             if problem := early_batch(self._codec.settings, output.refs, shown_ms):
-                raise Violation(f"n{self.index} executes {problem}")
+                raise Violation(f"invalid timestamp: n{self.index} executes {problem}")
 
     def _load_engine(self, output: LoadEngine) -> None:
         self.later(LOADING_US, self.turn, EngineLoaded(0, output.name, self.find_engine(output.name)))

@@ -109,7 +109,7 @@ class SimulatedReader:
         self._ask(number, read)
 
     def enter_epoch(self, settings: ReplicaSettings, quorum: Quorum) -> None:
-        """Adopt a later epoch's settings, using `quorum` to count replies to ordered reads."""
+        """Switch to a new epoch's settings, using `quorum` to count replies to ordered reads."""
         self._settings, self._ordered.quorum = settings, quorum
 
     # -- through the log --------------------------------------------------------------------------
@@ -145,7 +145,7 @@ class SimulatedReader:
         ordered = self._open[number].ordered
         reply = None if ordered is None else ordered.outcome
         if isinstance(reply, Busy):
-            raise Violation(f"a read was not answered: the members refused it with {reply}")
+            raise Violation(f"read failed: the members refused it with {reply}")
         if reply is None:
             self._start(number, self._open[number])
         else:
@@ -215,9 +215,9 @@ class SimulatedReader:
 
     def _finish(self, number: int, way: str, answer: Result, height: int, problem: Reason | None) -> None:
         if isinstance(answer, CommandFailure):
-            raise Violation(f"a read was not answered: the state machine raised {answer.exception}")
+            raise Violation(f"read failed: the state machine raised {answer.exception}")
         if problem:
-            raise Violation(f"a read was not answered: {problem.text}")
+            raise Violation(f"read failed: {problem.text}")
         read = self._open.pop(number)
         self._context.counters["reads"] += 1
         self._context.counters[f"reads: {way}"] += 1

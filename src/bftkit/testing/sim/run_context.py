@@ -26,7 +26,7 @@ class RunContext:
         self.profile: Profile = profile
         """The active fault profile, which changes from `drawn` to `CALM` when the faults end."""
         self.healed: bool = False
-        """Whether the faults are over."""
+        """Whether the fault phase has ended."""
         self.hits: Counter[str] = Counter()
         """Number of faults that actually took effect, by kind."""
         self.counters: Counter[str] = Counter()

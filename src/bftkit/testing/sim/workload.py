@@ -76,7 +76,7 @@ class LateSum(Sum):
         return super().apply(command)
 
     def next_due(self) -> datetime | None:
-        """Return when the earliest timer is due, or None if no timer is set."""
+        """Return the due time of the earliest timer, or None if no timer is set."""
         return self._timers[0][0] if self._timers else None
 
     def on_time(self) -> None:
@@ -134,7 +134,7 @@ class RequestSource:
         self._commands = 0
 
     def command(self) -> bytes:
-        """Return a command that differs from all others in this run."""
+        """Generate a command that is unique within this run."""
         self._commands += 1
         return tagged(self._commands, self._workload.make_command(self._random))
 

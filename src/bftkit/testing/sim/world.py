@@ -147,7 +147,9 @@ class World:
     ) -> None:
         """Build the cluster without running any events."""
         if options is not None and settings:
-            raise ConfigurationError(f"pass either `options` or `settings`: move {dict(settings)} into `options`")
+            raise ConfigurationError(
+                f"`options` and `settings` are mutually exclusive: move {dict(settings)} into `options`"
+            )
         spec = spec_of(engine)
         expect_possible(spec, replicas, self.max_members)
         arguments = (seed, engine, replicas, profile, settings, workload, options)
@@ -352,7 +354,9 @@ class World:
         """
         if not self.atlas.may_damage(member, path):
             may = ", ".join(f"n{victim}" for victim in self.atlas.victims) or "none"
-            raise ConfigurationError(f"{path} on n{member} may not be damaged; members that may lose any file: {may}")
+            raise ConfigurationError(
+                f"cannot damage {path} on n{member}: the fault atlas protects this file; unprotected members: {may}"
+            )
         node, random = self.nodes[member], self.choices.random("damage", member, self.events.now_us)
         node.disk.flip_bit(path, random=random, then=partial(self.hits.update, ["bit_flips"]))
         self.members.mark_damaged(node, path)

@@ -31,8 +31,8 @@ def write_engine_package(name: str, directory: Path) -> list[Path]:
     """
     if not _NAME.fullmatch(name) or len(name) > LONGEST_NAME:
         raise ConfigurationError(
-            f"{name!r} is not a valid name: use up to {LONGEST_NAME} lower-case letters and digits, with single - or _ "
-            "between them, and begin with a letter"
+            f"invalid engine name {name!r}: expected up to {LONGEST_NAME} lower-case letters and digits, "
+            "starting with a letter and optionally separated by a single - or _"
         )
     package = _package_of(name)
     for engine in installed_engines():
