@@ -60,7 +60,7 @@ class BlockTree:
         self.anchor: Header | None = first_block(start) if low == start else None
         """The header of the block at `low`, if it is known."""
         self.committed: int = low
-        """Height up to which everything is committed."""
+        """Height of the last committed block."""
         self.tip: Header | None = self.anchor
         """The header of the last committed block, or None if that header is unknown after a state transfer."""
         self.nodes: dict[bytes, BlockNode] = {}
@@ -196,7 +196,7 @@ class BlockTree:
         return len(branch) if branch and self.is_joined(branch[-1]) else 0
 
     def forget_through(self, height: int) -> None:
-        """Discard everything up to a stable checkpoint, keeping only the header at the checkpoint."""
+        """Discard all blocks up to a stable checkpoint, keeping only the header at the checkpoint."""
         if height <= self.low:
             return
         known = self.nodes.get(self.decided.get(height, b""))

@@ -73,7 +73,7 @@ class Ed25519Certificates:
     def share_problem(
         self, context: EngineContext, signer: ReplicaIndex, statement: Statement, share: bytes
     ) -> str | None:
-        """Reject any share, since this scheme uses none."""
+        """Reject any signature share, because this scheme does not use shares."""
         return "the vote has a signature share, which Ed25519 certificates do not use" if share else None
 
     def votes(self, members: int) -> Votes:

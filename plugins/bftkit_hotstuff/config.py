@@ -24,7 +24,7 @@ class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rules: Literal["jolteon", "three_chain"] = "jolteon"
     """Voting and commit rules: Jolteon's two-chain rules (FC'22) or HotStuff's three-chain rules (PODC'19)."""
     leaders: Literal["reputation", "round_robin"] = "reputation"
-    """Whether all members lead in turn, or only those that voted for recently committed blocks.
+    """Leader election policy: round-robin among all members, or by reputation among recent voters.
 
     In both modes, a member that is down rarely costs a full timeout. Election by reputation skips such a member.
     """
@@ -66,7 +66,7 @@ class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def retransmit_delay_ms(self) -> int:
-        """Return the delay before a message is sent again."""
+        """Return the retransmission delay, in milliseconds."""
         return self.view_timeout_ms // 4 if self.retransmit_ms is None else self.retransmit_ms
 
     @property

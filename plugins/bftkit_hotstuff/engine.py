@@ -103,7 +103,7 @@ def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
 
 
 def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
-    """Record which members are away, and resend messages that may have been lost.
+    """Record which members are unavailable, and resend messages that may have been lost.
 
     If the vote collector has gone away, this replica broadcasts its last vote. Newly connected members receive the
     current round's messages again.
@@ -290,7 +290,7 @@ def status(state: State) -> EngineStatus:
 
 
 def _has_voted(state: State) -> bool:
-    """Return whether this replica may have helped to commit a block."""
+    """Return whether this replica has cast a vote that may have contributed to a commit."""
     # A first vote commits nothing: that takes certified blocks on top of it.
     return round_of(state.high_qc) > 0 or state.committed > state.context.start.position
 

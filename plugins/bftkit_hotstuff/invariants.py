@@ -88,7 +88,7 @@ class HotStuffInvariants:
         return "batches for the leader" if state.tracked and RELAY not in running else None
 
     def stepped(self, member: ReplicaIndex, engine: Any) -> str | None:
-        """Check that a member's rounds never decrease, its commits agree with others, and its tables stay bounded."""
+        """Check that a member's rounds never decrease, its commits match other members', and its tables are bounded."""
         state: State = engine.state
         marks = marks_of(state)
         if not marks.are_not_below(self._marks[member]):
@@ -171,7 +171,7 @@ def _has_work(state: State) -> bool:
 
 
 def _tc_problem(state: State) -> str | None:
-    """Return an error message if a member's TC lacks a quorum of TIMEOUTs or the newest QC that they report."""
+    """Return an error message if a member's TC lacks a quorum of TIMEOUTs or omits their highest QC."""
     tc = state.tc
     if tc is None:
         return None

@@ -69,7 +69,7 @@ def _is_deciding(state: State, block: bytes) -> bool | None:
 
 
 def _decided_by(state: State, block: bytes) -> int:
-    """Return the highest height that a QC for `block` commits, assuming that the commit rule is satisfied."""
+    """Return the maximum height that a QC for `block` commits, assuming that the commit rule is satisfied."""
     header = state.tree.header(block)
     return 0 if header is None else header.height - state.chain_length + 1
 

@@ -145,7 +145,7 @@ class TimeoutVote(WireStruct, frozen=True):
 
 
 class TimeoutCertificate(WireStruct, frozen=True):
-    """A quorum of TIMEOUTs for one round, together with the newest QC that they report."""
+    """A quorum of TIMEOUT messages for one round, together with the highest QC reported in those messages."""
 
     round: Positive
     votes: Annotated[tuple[TimeoutVote, ...], Meta(max_length=MAX_MEMBERS)]
@@ -174,7 +174,7 @@ class Proposal(SignedMessage, tag="proposal", frozen=True):
 
     @property
     def round(self) -> int:
-        """Return the round that the block is for."""
+        """Return the round of the proposed block."""
         return self.block.round
 
     def statement(self) -> Statement:
@@ -248,7 +248,7 @@ class Blocks(WireStruct, tag="blocks", frozen=True):
     block: Digest
     """Id of the requested block."""
     committed: Number
-    """Height up to which the sender has committed."""
+    """Height of the sender's last committed block."""
     blocks: Annotated[tuple[Block, ...], Meta(max_length=MAX_BLOCKS)]
 
 
@@ -281,7 +281,7 @@ class TimedOutRound(WireStruct, tag="gave-up", frozen=True):
 
 
 class LeaderRecord(WireStruct, frozen=True):
-    """The author of a committed block and its parent's voters, as used for leader reputation."""
+    """A leader reputation entry, which records who proposed a committed block and who voted for its parent."""
 
     height: int
     author: ReplicaIndex
@@ -307,7 +307,7 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     blocks: tuple[Block, ...]
     """The blocks above the checkpoint, parents first."""
     history: tuple[LeaderRecord, ...]
-    """Records of the latest committed blocks up to the checkpoint."""
+    """Leader reputation records for the latest committed blocks up to the checkpoint."""
 
 
 HotStuffRecord = Voted | TimedOutRound | CompactedState

@@ -145,7 +145,7 @@ def on_round_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def skip_round(state: State, out: list[EngineOutput]) -> None:
-    """Time out immediately if the leader is away or too few voters remain.
+    """Time out immediately if the leader is unavailable or the remaining voters cannot form a quorum.
 
     Called after each step while any member is away.
     """
@@ -194,7 +194,7 @@ def time_out(state: State, out: list[EngineOutput]) -> None:
 
 
 def send_timeout(state: State, timed_out: TimedOutRound, out: list[EngineOutput]) -> None:
-    """Broadcast the recorded TIMEOUT, with the same content each time."""
+    """Broadcast this replica's persisted TIMEOUT, so that every retransmission is identical."""
     state.timeout_sent_for = timed_out.round
     out.append(Broadcast(state.own_timeout or Timeout(timed_out.round, timed_out.high_qc, timed_out.tc)))
 

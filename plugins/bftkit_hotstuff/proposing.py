@@ -43,7 +43,7 @@ def propose(state: State, out: list[EngineOutput]) -> None:
 
 
 def may_propose(state: State) -> bool:
-    """Return whether this replica is the current leader, has not proposed yet, and has the branch to extend."""
+    """Return whether this replica leads the round, has not proposed yet, and has stored the certified branch."""
     return (
         state.sealed is None
         and state.voted_round < state.round

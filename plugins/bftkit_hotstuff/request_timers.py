@@ -1,4 +1,4 @@
-"""Timers that make sure every pending batch is ordered, and forwarding of batches to the leader.
+"""Request timers, which forward pending batches to the leader and detect when they are not ordered in time.
 
 If the leader does not propose a batch in time, the replica forwards the batch and only then starts the round timeout. A
 correct leader is therefore not blamed for a batch it never received. Leaders rotate every round, so a batch that one

@@ -38,7 +38,7 @@ class SlowLeaderTracker:
         self.since: int | None = None
         """Start time of the current latency measurement, or None if no proposal is expected."""
         self.until: int = 0
-        """Time at which the last of the current penalties expires."""
+        """Time at which all current leader penalties will have expired."""
         self._own = own
         self._quorum = quorum
         self._timeout_ms = timeout_ms
@@ -141,7 +141,7 @@ class SlowLeaderTracker:
 
     @property
     def _usual_ms(self) -> int:
-        """Return how long proposals take when two leaders in a row are correct.
+        """Return the typical proposal latency between two consecutive correct leaders, in milliseconds.
 
         A Byzantine member can delay both its own proposal and the next, so use the fastest pair of consecutive leaders.
         """

@@ -62,10 +62,7 @@ class TrackedBatch:
     """Bit mask of the members to which this replica has forwarded the batch."""
 
     def offer_to(self, member: ReplicaIndex) -> bool:
-        """Mark the batch as forwarded to a member.
-
-        Return False if it was already marked.
-        """
+        """Mark the batch as forwarded to a member, and return whether it was newly marked."""
         before, self.offered = self.offered, self.offered | 1 << member
         return self.offered != before
 
@@ -158,9 +155,9 @@ class State(TimerState):
     connected: tuple[ReplicaIndex, ...] = ()
     """Peers that are connected to this replica."""
     repeated_to: set[ReplicaIndex] = field(default_factory=set)
-    """Members that connected during the current round and have been resent the round's messages."""
+    """Members that connected during the current round and to which the round's messages were resent."""
     given_up: int = 0
-    """The last round in which this replica timed out immediately because members were away."""
+    """The last round that this replica abandoned early because other members were unavailable."""
     skipped_rounds: int = 0
     """Number of rounds since the last commit that ended early because the leader was away or skipped."""
     waiting_since: int | None = None
@@ -170,7 +167,7 @@ class State(TimerState):
     settled: int = 0
     """A height up to which f + 1 correct members are known to have committed."""
     behind_reported_at: int = -LONG_AGO_MS
-    """When this replica last asked to catch up."""
+    """Time of this replica's last catch-up request."""
 
     def report_equivocation(self, evidence: Evidence, out: list[EngineOutput]) -> None:
         """Report an equivocating member, at most once per statement kind and round."""
@@ -191,7 +188,7 @@ class State(TimerState):
 
     @property
     def committed(self) -> int:
-        """Return the height up to which everything is committed."""
+        """Return the height of the last committed block."""
         return self.tree.committed
 
     @property
@@ -265,7 +262,7 @@ class State(TimerState):
 
 
 def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> State:
-    """Return the state of a replica that has persisted nothing since a checkpoint."""
+    """Create the initial engine state at a stable checkpoint, before any records are replayed."""
     options: HotStuffOptions = context.options
     members = len(context.membership)
     return State(

@@ -51,7 +51,7 @@ def check(context: EngineContext, sender: ReplicaIndex, message: HotStuffMessage
 
 
 def block_refs_problem(context: EngineContext, refs: Sequence[BatchRef]) -> str | None:
-    """Return why a block may not contain these batches, or None."""
+    """Return why a block's batch references are invalid, or None if they are valid."""
     most: int = context.options.batches_per_block
     return refs_problem("a block", refs, most, len(context.membership), context.limits.max_batch_bytes)
 

@@ -52,7 +52,7 @@ class PbftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def retransmit_delay_ms(self) -> int:
-        """Return the delay before a message is sent again."""
+        """Return the retransmission delay, in milliseconds."""
         return self.view_timeout_ms // 4 if self.retransmit_ms is None else self.retransmit_ms
 
     @property

@@ -126,11 +126,11 @@ class PbftInvariants:
         return None
 
     def recorded(self, member: ReplicaIndex, engine: Any) -> None:
-        """Note that a member has persisted its view and water mark, so that no restart may lower them (PBFT §4.4)."""
+        """Record a member's persisted view and water mark, which must not regress after a restart (PBFT §4.4)."""
         self._recorded[member] = (engine.state.view, engine.state.low)
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Reset the expected state of a restarted member to what it had persisted."""
+        """Reset a restarted member's expected state to its last persisted state."""
         self._view[member], self._low[member] = self._recorded[member]
 
 

@@ -264,7 +264,7 @@ class CompactedState(WireStruct, tag="snapshot", frozen=True):
     active: bool
     stable: CheckpointCertificate
     view_change: ViewChange | None
-    """This replica's VIEW-CHANGE for `view`, while the NEW-VIEW is missing."""
+    """This replica's VIEW-CHANGE for `view`, or None if no view change is in progress."""
     new_view: NewView | None
     """The NEW-VIEW of the last view that this replica entered, or None in view 0."""
     prepared: tuple[PreparedProof, ...]

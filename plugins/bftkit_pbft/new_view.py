@@ -135,7 +135,7 @@ def find_vote(state: State, candidate: PendingNewView, name: ViewChangeName) -> 
 
 
 def keep_named(state: State, signer: ReplicaIndex, vote: ViewChange) -> None:
-    """Keep a VIEW-CHANGE that a NEW-VIEW refers to, even if its signer sent this replica a different one.
+    """Store a VIEW-CHANGE that a NEW-VIEW refers to, even if it conflicts with another from the same signer.
 
     Otherwise, a Byzantine member could keep this replica out of the view by equivocating in its VIEW-CHANGE.
     """

@@ -388,7 +388,7 @@ def just_entered(state: State) -> bool:
 
 
 def may_resend(state: State, peer: ReplicaIndex, signer: ReplicaIndex | None = None) -> bool:
-    """Return whether a member may now be sent a signer's VIEW-CHANGE, or the NEW-VIEW if `signer` is None.
+    """Return whether the rate limit allows resending `signer`'s VIEW-CHANGE, or the NEW-VIEW if `signer` is None.
 
     A small request can trigger a large reply, so each message is resent at most once per retransmission delay.
     """

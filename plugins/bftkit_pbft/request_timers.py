@@ -1,4 +1,4 @@
-"""Timers that make sure every pending batch is ordered, and the deadline after which a backup suspects the primary.
+"""Request timers, which make a backup suspect a primary that does not order pending batches in time.
 
 In PBFT §4.4, a backup starts its timer as soon as it knows of an unexecuted request. This engine first forwards the
 batch to the primary and starts the timeout then, so a correct primary is not suspected over a batch it never received.

@@ -30,7 +30,7 @@ CANDIDATE_ROUNDS = 16
 
 
 def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
-    """Retransmit unanswered messages and fetch missing ones."""
+    """Retransmit unanswered messages, and request missing messages from peers."""
     out: list[EngineOutput] = []
     if state.unsettled_since is None:
         return out
@@ -71,7 +71,7 @@ def on_retransmit_timeout(state: State, event: TimerFired) -> list[EngineOutput]
 
 
 def repeat_position(state: State, position: int, slot: Slot | None, out: list[EngineOutput]) -> None:
-    """Send the votes for a position again, or fetch what this replica needs to vote."""
+    """Retransmit this replica's votes for a log position, or fetch the data that it needs in order to vote."""
     if slot is None or slot.refs is None:
         others = state.others
         asked = (state.primary, others[state.retransmissions % len(others)]) if others else ()

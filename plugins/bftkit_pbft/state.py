@@ -115,7 +115,7 @@ class PendingNewView:
     new_view: NewView
     arrived: int
     named: dict[ReplicaIndex, ViewChange] = field(default_factory=dict)
-    """Fetched VIEW-CHANGEs that differ from the ones that their signers sent to this replica."""
+    """Fetched VIEW-CHANGE messages that conflict with the versions received directly from their signers."""
 
 
 @dataclass(slots=True)
@@ -157,9 +157,9 @@ class State(TimerState):
     suspected: list[tuple[int, int]]
     """The view and arrival time of each member's latest `Suspect` message."""
     seen_view: list[int]
-    """For each member, the highest view in which it was seen proposing or voting ahead of this replica."""
+    """The highest future view in which each member has been seen proposing or voting."""
     fetched_at: list[int]
-    """For each member, when it was last asked for a NEW-VIEW."""
+    """Time of the last NEW-VIEW request sent to each member."""
     resent_at: list[dict[ReplicaIndex | None, int]]
     """Time of the last retransmission to each member, keyed by VIEW-CHANGE signer or by None for the NEW-VIEW."""
 
@@ -195,7 +195,7 @@ class State(TimerState):
     view_change_sent_at: int = 0
     """When this replica last broadcast its VIEW-CHANGE."""
     own_view_change: ViewChange | None = None
-    """This replica's VIEW-CHANGE for `view`, unsigned, while `active` is False."""
+    """This replica's unsigned VIEW-CHANGE for `view`, or None if no view change is in progress."""
     new_view: NewView | None = None
     """The NEW-VIEW of the last view that this replica entered, or None in view 0."""
     new_view_votes: dict[ReplicaIndex, ViewChange] = field(default_factory=dict)
@@ -213,9 +213,9 @@ class State(TimerState):
     follows_again_at: int = 0
     """Earliest time at which this replica may again abandon a view to join members that have left it."""
     behind_reported: int = 0
-    """Highest position for which this replica asked to catch up."""
+    """Highest log position for which this replica has requested catch-up."""
     unsettled_since: int | None = None
-    """Start of the current period with unanswered messages, or None if there are none."""
+    """Time since which messages have been awaiting a reply, or None if no reply is outstanding."""
     retransmissions: int = 0
 
     # --- Notation from the paper ---
@@ -261,7 +261,7 @@ class State(TimerState):
 
     @property
     def others(self) -> tuple[ReplicaIndex, ...]:
-        """List the other members in the order of the schedule, beginning with the primary."""
+        """List the other members in leader rotation order, beginning with the primary."""
         members = self.quorum.members
         order = ((self.primary + step) % members for step in range(members))
         return tuple(index for index in order if index != self.own)
@@ -282,7 +282,7 @@ class State(TimerState):
         return slot
 
     def place(self, slot: Slot, refs: tuple[BatchRef, ...], digest: bytes) -> None:
-        """Assign a proposal to a slot that has none in the current view."""
+        """Assign a proposal to a slot that is still empty in the current view."""
         slot.refs, slot.digest = refs, digest
         if self.top <= self.committed:
             self.progress_at = self.now
@@ -381,7 +381,7 @@ class State(TimerState):
 
 
 def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> State:
-    """Return the state of a replica that has persisted nothing since a checkpoint."""
+    """Create the initial engine state at a stable checkpoint, before any records are replayed."""
     options: PbftOptions = context.options
     members = len(context.membership)
     bound = 2 * window_length(context) + options.in_flight

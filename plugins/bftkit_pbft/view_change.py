@@ -61,7 +61,7 @@ def on_suspect_leader(state: State, event: SuspectLeader) -> list[EngineOutput]:
 
 
 def on_members_away(state: State, event: MembersAway) -> list[EngineOutput]:
-    """Record which members are away, and resend missed messages to members that have reconnected."""
+    """Record which members are unavailable, and resend missed messages to members that have reconnected."""
     out: list[EngineOutput] = []
     for member in state.unreachable:
         if member in event.unreachable or state.sealed is not None:

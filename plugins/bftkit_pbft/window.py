@@ -18,7 +18,7 @@ HEAD_BYTES = 512
 
 
 def window_length(context: EngineContext) -> int:
-    """Return L, the number of positions above the stable checkpoint that may get votes (PBFT §4.3)."""
+    """Return the window length L, which is the distance between the low and high water marks (PBFT §4.3)."""
     options: PbftOptions = context.options
     # A VIEW-CHANGE contains a prepared certificate for each position of the window and must fit one message, or no
     # replica could leave a view with a full window. A NEW-VIEW is never longer: it contains the same batches without

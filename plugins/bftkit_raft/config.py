@@ -69,7 +69,7 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def relay_after_ms(self) -> int:
-        """Return how long a batch waits before it is forwarded to the leader, and the interval between checks."""
+        """Return the delay before a pending batch is forwarded to the leader, in milliseconds."""
         delay = self.election_timeout_ms // 4 if self.relay_delay_ms is None else self.relay_delay_ms
         return max(delay, self.heartbeat_ms)
 

@@ -24,7 +24,7 @@ def on_election_timeout(state: State, event: TimerFired) -> list[EngineOutput]:
 
 
 def election_delay_ms(state: State) -> int:
-    """Return the number of milliseconds until an election may start, which is at most 0 if an election is due."""
+    """Return the time until the election timeout in milliseconds, which is zero or negative once it has expired."""
     remaining = state.quiet_since + state.options.election_timeout_ms - state.now
     return max(remaining, state.no_vote_until - state.now)
 
@@ -56,7 +56,7 @@ def start_election(state: State, *, transfer: bool) -> list[EngineOutput]:
 
 
 def on_request_vote(state: State, event: Received) -> list[EngineOutput]:
-    """Grant at most one vote per term, and only to a candidate whose log is at least as up-to-date.
+    """Grant at most one vote per term, and only if the candidate's log is at least as up-to-date as the local log.
 
     A member that has a live leader refuses to vote.
     """

@@ -102,7 +102,7 @@ def depose_stale_leader(state: State, out: list[EngineOutput]) -> None:
 
 
 def matches_before(state: State, message: AppendEntries) -> bool:
-    """Return whether the log, including deferred entries, matches up to `previous_position` (Raft §3.5)."""
+    """Return whether the log and deferred entries match the leader's log up to `previous_position` (Raft §3.5)."""
     previous, log = message.previous_position, state.log
     if previous <= max(state.commit, state.matched):
         return True  # committed entries are the same at all members

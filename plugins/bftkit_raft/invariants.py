@@ -51,7 +51,7 @@ class RaftInvariants:
         self._term = [0] * members
         self._commit = [0] * members
         self._recorded = [0] * members
-        """For each member, its persisted term."""
+        """The last persisted term of each member."""
 
     def signs(self, member: ReplicaIndex, statement: Statement) -> str | None:
         """Report a violation if a member is about to sign anything other than a checkpoint."""
@@ -168,13 +168,13 @@ class RaftInvariants:
         return None
 
     def recorded(self, member: ReplicaIndex, engine: Any) -> None:
-        """Note that a member has persisted its term and vote, so that no restart may lower them (Raft §3.8)."""
+        """Record a member's persisted term and vote, which must survive a restart (Raft §3.8)."""
         state: State = engine.state
         self._recorded[member] = state.term
         if state.vote is not None and self._votes.setdefault((member, state.term), state.vote) != state.vote:
             self._doubled = f"n{member} has voted twice in term {state.term}"
 
     def restarted(self, member: ReplicaIndex) -> None:
-        """Reset the expected state of a restarted member to what it had persisted."""
+        """Reset a restarted member's expected state to its last persisted state."""
         self._term[member], self._commit[member] = self._recorded[member], 0
         self._led.pop(member, None)

@@ -61,7 +61,7 @@ class RequestVoteReply(WireStruct, tag="vote", frozen=True):
     The candidate adopts a higher term even if the vote is refused.
     """
     asked: Number
-    """The term in the request."""
+    """The term of the `RequestVote` that this message answers."""
     granted: bool
     pre: bool = False
 

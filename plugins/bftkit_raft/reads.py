@@ -67,7 +67,7 @@ def serve_reads(state: State, out: list[EngineOutput]) -> None:
 
 
 def may_read(state: State) -> bool:
-    """Return whether the leader knows the newest commit index."""
+    """Return whether the leader's commit index is known to be current, so that reads may be served."""
     # Raft §6.4, step 1: at the start of its term a leader may not know which entries are committed. It does once it
     # has committed the entry that begins its term.
     return state.commit >= state.term_begin

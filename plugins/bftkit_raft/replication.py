@@ -54,7 +54,7 @@ def propose(state: State, out: list[EngineOutput]) -> None:
 
 
 def record(state: State, first: int, entries: tuple[LogEntry, ...], out: list[EngineOutput]) -> None:
-    """Persist newly appended entries, then acknowledge them to this leader as a follower would."""
+    """Persist the leader's newly appended entries, then send the leader its own acknowledgement."""
     out.append(Persist(Appended(first, state.log.term_at(first - 1), entries)))
     out.append(Send(state.own, AppendAccepted(state.term, first + len(entries) - 1, 0)))
 
@@ -150,7 +150,7 @@ def note_reply(state: State, sender: ReplicaIndex, term: int, round_: int) -> Pr
 
 
 def on_append_accepted(state: State, event: Received) -> list[EngineOutput]:
-    """Record an acknowledgement, and commit the entries that a quorum holds now (Raft §3.6.2)."""
+    """Record a follower's acknowledgement, and commit the entries that are replicated on a quorum (Raft §3.6.2)."""
     out: list[EngineOutput] = []
     message: AppendAccepted = event.message
     progress = note_reply(state, event.sender, message.term, message.round)

@@ -234,7 +234,7 @@ class State(TimerState):
 
 
 def initial_state(context: EngineContext, position: int) -> State:
-    """Return the state of a member that has persisted nothing since a checkpoint."""
+    """Create the initial engine state at a stable checkpoint, before any records are replayed."""
     options: RaftOptions = context.options
     members = len(context.membership)
     return State(

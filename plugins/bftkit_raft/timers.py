@@ -1,4 +1,4 @@
-"""Raft's timers, and forwarding of pending batches to the leader.
+"""Raft's election, heartbeat, batch forwarding and read timers.
 
 Timers are not reset for every message. Instead, each handler checks whether it still has work when its timer fires.
 """

@@ -332,7 +332,7 @@ async def test_a_group_of_one_without_its_snapshot_files_keeps_its_database(tmp_
             await cluster.stop("n0")
             (tmp_path / "n0/snapshots").rename(tmp_path / "aside")
             before = disks.database("n0").read_bytes()
-            with pytest.raises(StorageError, match=r"no other member has a copy; restore a backup|does not follow"):
+            with pytest.raises(StorageError, match=r"no other member has a copy; restore a backup|out-of-order commit"):
                 await cluster.start("n0")
             assert disks.database("n0").read_bytes() == before
             (tmp_path / "aside").replace(tmp_path / "n0/snapshots")

@@ -283,7 +283,7 @@ def test_a_signature_of_a_non_member_is_rejected():
     settings = settings_of(spec=spec)
     stage = Stage(settings)
     assert stage.through(2, frame_of(Note("x"), PeerCodec(settings))) == []
-    assert "not a member" in stage.ingress.last_rejection
+    assert "signer index must be between" in stage.ingress.last_rejection
 
 
 # --- More than the work of a turn -------------------------------------------------------------------------------------

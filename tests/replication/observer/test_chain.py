@@ -64,7 +64,7 @@ def executed(chain) -> list:
 @pytest.mark.parametrize("kind", [RecordKind.RUN, RecordKind.EPOCH_TRANSITION, RecordKind.STABLE])
 def test_a_record_that_cannot_be_read_is_named(kind):
     records = [LoggedRecord(7, kind, 0, b"nonsense")]
-    with pytest.raises(CorruptLog, match="record 7 of the log cannot be read"):
+    with pytest.raises(CorruptLog, match="cannot decode log record 7"):
         chain_of(CRASH).recover(CheckpointCertificate(CRASH.start, None), None, ChangeState(), records, 8)
 
 

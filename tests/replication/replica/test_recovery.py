@@ -337,16 +337,16 @@ def test_no_batch_waits_after_a_restart_behind_the_end_of_its_epoch():
 
 
 def test_records_of_an_epoch_to_which_nothing_leads_are_corruption():
-    with pytest.raises(CorruptLog, match="record 1 is from epoch 7"):
+    with pytest.raises(CorruptLog, match="missing transition to epoch 7 before log record 1"):
         Host(settings_of(), records=[LoggedRecord(1, RecordKind.COMMIT, 7, b"junk")])
 
 
 def test_a_log_that_leads_to_an_epoch_whose_engine_is_another_one_here_is_a_matter_of_configuration():
     records = [LoggedRecord(1, RecordKind.EPOCH_TRANSITION, 0, canonical(link_from(governed())))]
     newer = msgspec.structs.replace(SPECS["other"], version=99)
-    with pytest.raises(ConfigurationError, match="cannot run epoch 1 from its log: other 99 is installed here"):
+    with pytest.raises(ConfigurationError, match="cannot recover epoch 1 from the log: other 99 is installed here"):
         recover(place(0), None, records, 2, find_engine=lambda name: newer)
-    with pytest.raises(ConfigurationError, match="no engine can be found"):
+    with pytest.raises(ConfigurationError, match="cannot load the engine"):
         recover(place(0), None, records, 2)
 
 

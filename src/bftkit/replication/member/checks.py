@@ -26,7 +26,7 @@ class _Held(msgspec.Struct):
     requests: Sequence[bytes]
     then: Callable[[Sequence[Reason | None]], None]
     refusals: Sequence[Reason | None] = ()
-    """The results of the first round of checks, which are empty until that round has finished."""
+    """The results of the first round of checks, or an empty sequence while that round is running."""
 
 
 class Checks:

@@ -167,7 +167,7 @@ class PeerCodec:
         if envelope.group != self._group:
             return None
         if envelope.kind not in _FRAMES:
-            raise MalformedMessage(f"the envelope has unknown kind {envelope.kind}; expected one of {sorted(_FRAMES)}")
+            raise MalformedMessage(f"unknown envelope kind: {envelope.kind}; expected one of {sorted(_FRAMES)}")
         if frame.type not in _FRAMES[envelope.kind]:
             raise MalformedMessage(f"envelope kind {envelope.kind} is not allowed in a frame of type {frame.type.name}")
         if envelope.kind == REPLICA_KIND:

@@ -45,7 +45,7 @@ class Environment(msgspec.Struct, frozen=True, kw_only=True):
     first_read_token: int
     """The initial token for read index requests: a random number with `read_index.TOKEN_BITS` bits."""
     secret: bytes
-    """Random bytes for the nonces of the epoch lease."""
+    """Secret random bytes from which epoch lease nonces are derived."""
     read_clock: Callable[[], int]
     """Returns the wall-clock time in Unix milliseconds."""
     codec_in: Callable[[ReplicaSettings], MessageCodec] = PeerCodec
@@ -91,7 +91,7 @@ class TurnContext(Protocol):
 
 
 class MemberContext:
-    """The mutable state that a member's components share during a turn."""
+    """The mutable state that a member's components share while processing input."""
 
     __slots__ = ("codec", "counters", "effects", "inputs", "now", "settings", "timers")
 
@@ -106,7 +106,7 @@ class MemberContext:
         self.codec: MessageCodec = codec
         self.effects: list[Any] = []
         self.inputs: deque[Any] = deque()
-        """Replica inputs generated during this turn, such as the member's own votes."""
+        """Replica inputs generated during the current `turn` call, such as the member's own votes."""
         self.timers: TimerHeap[str | Callable[[], None]] = TimerHeap()
         """Pending timers.
 

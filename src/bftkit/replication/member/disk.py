@@ -59,9 +59,9 @@ class Disk:
         self._syncing_bytes = 0
         self._trim_below = self._trimming_below = 0
         self._is_due = False
-        """Whether a timer has requested a sync in this turn."""
+        """Whether a timer has requested a log sync during the current `turn` call."""
         self._idle_since: int | None = None
-        """The time at which the first record since the last sync was appended."""
+        """Time at which the oldest unsynced record was appended."""
 
     def _append(self, output: Append) -> int:
         self._context.effects.append(output)
@@ -108,7 +108,7 @@ class Disk:
         self._context.effects.append(Sync(self._trimming_below))
 
     def synced(self, index: int | None) -> list[ReplicaOutput]:
-        """Handle the result of a sync, and return the outputs that it releases."""
+        """Handle the result of a log sync, and return the outputs that were waiting for the sync."""
         context = self._context
         if self.is_full != (index is None):
             self.is_full = index is None

@@ -100,7 +100,7 @@ class Disconnect(msgspec.Struct, frozen=True):
 
 
 class RunQueries(msgspec.Struct, frozen=True):
-    """Run the queries for `readers`, now that the state is recent enough.
+    """Run the queries for `readers`, whose consistency requirements the local state now satisfies.
 
     The driver responds with `Queried`.
     """
@@ -271,7 +271,7 @@ class SignerConnection(msgspec.Struct, frozen=True, gc=False):
 
 
 class HandedOver(msgspec.Struct, frozen=True, gc=False):
-    """The member may shut down, because the handover has completed or timed out."""
+    """Notification that the leadership handover has completed or timed out, so the member may shut down."""
 
 
 Result = (

@@ -1,4 +1,4 @@
-"""Sign and encode outgoing peer messages, and delay those that would slow the group down.
+"""Sign, encode and pace outgoing peer messages.
 
 Every protocol tolerates late and lost messages, so these delays do not affect safety.
 """
@@ -34,10 +34,10 @@ The delay is long enough for the other members to form a quorum, but shorter tha
 """
 
 PORTION_BYTES = 524_288
-"""Maximum size of a burst of old batch bodies, after which the driver gets time for other work."""
+"""Maximum number of bytes of committed batch bodies to send in one burst before yielding to other work."""
 
 PORTION_PAUSE_MS = 5
-"""Pause between bursts of old batch bodies."""
+"""Pause between bursts of committed batch bodies sent to lagging peers."""
 
 MAX_QUEUED_BODIES = 8_192
 """Maximum number of batch bodies queued for one peer.
@@ -65,7 +65,7 @@ def with_signature(message: Any, settings: ReplicaSettings, sign: Callable[[byte
 
 
 class Egress:
-    """Turns the replica's messages into effects."""
+    """Converts the replica's outgoing messages into effects for the driver."""
 
     def __init__(
         self, context: MemberContext, world: Environment, bodies: BodyIndex, rate_limiter: RateLimiter
@@ -80,7 +80,7 @@ class Egress:
         self._old_bodies: dict[str, dict[bytes, SendBody]] = {}
         """The queued bodies by peer and digest, with the peers in round-robin order."""
         self._sent_bytes = 0
-        """Total size of the old batch bodies sent in the current burst."""
+        """Total size of the committed batch bodies sent in the current burst."""
         self.enter_epoch()
 
     def enter_epoch(self) -> None:

@@ -34,7 +34,7 @@ STOPPING = "the node is stopping"
 
 
 class Handover:
-    """Prepares the group to continue without this member, as far as the engine supports it."""
+    """Hands over this member's leadership, if the engine supports leadership transfer or skipping."""
 
     def __init__(self, context: MemberContext, replica: Replica, disk: Disk) -> None:
         self._context = context
@@ -140,13 +140,13 @@ def _leads(replica: Replica) -> bool:
 
 
 def _staying(replica: Replica) -> list[ReplicaIndex]:
-    """List the other members that are connected and not away."""
+    """List the other members that are connected and have not announced their unavailability."""
     peers, name = replica.peers, replica.settings.membership.name
     return [peer for peer in replica.settings.other_members if peers.connected[peer] and name(peer) not in peers.away]
 
 
 def _lags(replica: Replica) -> bool:
-    """Return whether a correct member's stable checkpoint is more than half a window ahead.
+    """Return whether this member's stable checkpoint trails a correct peer's by more than half a window.
 
     A leader proposes at most one window above its own stable checkpoint. The next leader is ahead by half a window, so
     leadership cannot oscillate; and if all members are equally slow, the leader stays.

@@ -61,7 +61,7 @@ class PeerSilentReport(Report, frozen=True, tag="peer silent"):
 
 
 class QuorumLostReport(Report, frozen=True, tag="quorum lost"):
-    """The member can reach too few peers to decide or to lead."""
+    """The member cannot reach a quorum, so it can neither commit nor lead."""
 
 
 class CatchingUp:
@@ -158,7 +158,7 @@ class Health:
         """The current epoch and view at the last health check, or None if this member was not the leader."""
 
     def check(self, sample: Sampled) -> None:
-        """Report what has changed since the last check, and notify the clients."""
+        """Run a health check, report any changes since the previous check, and notify the clients."""
         effects, stall = self._context.effects, sample.stall
         # A member that is stalled sends no status, and so cannot expect any.
         self._check_peers(expects_answers=not stall and not self._replica.halted)

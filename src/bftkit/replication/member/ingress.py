@@ -36,7 +36,7 @@ TRUSTED_PORTION = 256
 """Maximum number of frames taken from a peer's inbox at a time in a crash-tolerant epoch."""
 
 PORTION_FRAMES, PORTION_BYTES = 32, 32_768
-"""Frame and byte limits between two rate limit checks for a peer, in a Byzantine fault-tolerant epoch."""
+"""Maximum frames and bytes processed per peer between rate limit checks in a Byzantine fault-tolerant epoch."""
 
 PORTIONS_PER_TURN = 4
 """Maximum number of passes over the peer inboxes in one call to `take`.
@@ -171,7 +171,7 @@ class Ingress:
             del self.waiting[peer]
 
     def enter_epoch(self, before: Membership) -> None:
-        """Requeue the frames that arrived before the new epoch began."""
+        """Requeue the frames that were buffered for the new epoch."""
         self._newest_batch.clear()
         for sender, frame in self._early.release():
             self.receive(before.name(sender), (frame,))  # by name: the sender may have another index now

@@ -210,7 +210,7 @@ class Leadership:
 
     @property
     def lacks_choice(self) -> bool:
-        """Whether this member is healthy but backs no leader, because the leader is silent or unhealthy."""
+        """Whether this member is healthy but supports no leader, because its candidate is silent or unhealthy."""
         return self._own.is_fit and self._own.backs is None
 
     def _takes_part(self) -> bool:

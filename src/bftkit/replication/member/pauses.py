@@ -1,4 +1,4 @@
-"""Measure how long a reconfiguration keeps this member's clients waiting.
+"""Measure the client-visible pause that a reconfiguration causes on this member.
 
 The pause starts at the last replies before the epoch ends, so it includes the final checkpoint. It ends at the next
 epoch's first replies or, without clients, as soon as that epoch has a leader. In the latter case the first execution

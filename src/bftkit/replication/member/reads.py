@@ -81,7 +81,7 @@ class Readers:
         return len(self._queue)
 
     def add(self, read: Read) -> None:
-        """Queue a read until the state is recent enough, or refuse it."""
+        """Queue a read until the local state satisfies its consistency requirement, or refuse the read."""
         context = self._context
         problem = self._queue_up(read) if self._queue.has_room_for(read.client) else OVERLOADED
         if problem is not None:

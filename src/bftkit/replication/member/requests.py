@@ -204,7 +204,7 @@ class ClientRequests(ABC):
         self.replies: dict[ConnectedClient, list[bytes]] = {}
         """The reply frames that `end_turn` will send, by client."""
         self.closed: str = ""
-        """Why all client requests are being refused, or an empty string while they are accepted."""
+        """The reason for refusing all client requests, or an empty string if requests are being accepted."""
         self.is_stopping: bool = False
         """Whether the member is shutting down gracefully.
 
@@ -495,7 +495,7 @@ class Requests(ClientRequests):
                 client.requests.clear()
 
     def take(self) -> None:
-        """Check a bounded number of requests, and submit the valid ones together."""
+        """Validate a bounded number of queued client requests, and submit the valid requests to the replica."""
         context, waiting, pipeline = self._context, self.waiting, self._pipeline
         if self._replica.settings.epoch != context.settings.epoch:
             self.drop_revoked(self._replica.settings.genesis.config)

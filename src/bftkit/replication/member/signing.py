@@ -53,7 +53,7 @@ If the queue overflows, the oldest statement is dropped.
 
 
 class SignerReport(Report, frozen=True, tag="signer"):
-    """The signer's state has changed."""
+    """Report that the remote signer's health state has changed."""
 
     state: SignerState
 

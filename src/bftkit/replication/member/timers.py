@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 K = TypeVar("K", bound=Hashable)
 
 COMPACTION_FLOOR = 16
-"""The heap is rebuilt only if it has more stale entries than this."""
+"""Number of stale entries above which the timer heap may be compacted."""
 
 
 class TimerHeap(Generic[K]):

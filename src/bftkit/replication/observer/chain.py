@@ -33,7 +33,7 @@ from bftkit.replication.replica.sync.checkpoints import PendingSnapshots
 from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog, SnapshotSchedule
 
 MAX_UNMATCHED = 64
-"""Maximum number of local checkpoints that may wait for a certificate, and vice versa."""
+"""Maximum number of unmatched local checkpoints, and of unmatched checkpoint certificates."""
 
 
 class ComparedCheckpoints:
@@ -71,7 +71,7 @@ class ComparedCheckpoints:
         self._certified[certificate.position] = certificate
 
     def forget_above(self, position: int) -> None:
-        """Discard the certificates for positions above `position`."""
+        """Discard the checkpoint certificates above `position`."""
         self._certified = {at: each for at, each in self._certified.items() if at <= position}
 
     def take_pair(self, position: int) -> tuple[Checkpoint, CheckpointCertificate] | None:
@@ -143,7 +143,7 @@ class ObservedChain:
             try:
                 self._replay(record)
             except DECODE_ERRORS as error:
-                raise CorruptLog(f"record {record.index} of the log cannot be read: {error}") from error
+                raise CorruptLog(f"cannot decode log record {record.index}: {error}") from error
             self._advance()
         self._next_index = next_index
         if self.halted:
@@ -174,7 +174,9 @@ class ObservedChain:
                     self.checkpoints.recover(certificate)
                     self.commits.certified_height = max(self.commits.certified_height, certificate.checkpoint.height)
             case _:
-                raise ConfigurationError("this data directory belongs to a member; give the observer its own directory")
+                raise ConfigurationError(
+                    "cannot start an observer in a member's data directory; use a separate directory"
+                )
 
     def _begin_at(
         self, certificate: CheckpointCertificate, head: MerkleRoot | None, changes: ChangeState | None
@@ -196,10 +198,10 @@ class ObservedChain:
         genesis = self.epochs.geneses[epoch]
         self.changes.restart(ChangeState.at_start(genesis.config))
         self._missing: dict[BatchRef, int] = {}
-        """The position of each batch whose body is needed, in order."""
+        """The log position of each batch whose body is missing, in log order."""
         self._is_sealed = False
         self._certified: CertifiedLog | None = None
-        """The epoch's remaining commits, or None unless they must be verified against the epoch handoff."""
+        """The commits being verified against the epoch handoff, or None if no such verification is needed."""
         self._follow_handoff(epoch)
         try:
             self.settings: ReplicaSettings = self._settings_in(genesis)
@@ -512,7 +514,7 @@ class ObservedChain:
             self.outputs.append(Trim(self.commits.oldest_record))
 
     def on_installed(self, event: SnapshotInstalled) -> None:
-        """Continue from an installed snapshot."""
+        """Resume following the log after a snapshot has been installed."""
         self._delete(list(self.bodies))
         self._begin_at(event.certificate, event.head, event.changes)
         self.outputs.append(Trim(self._next_index))

@@ -47,7 +47,7 @@ class Fetcher:
         self.installing: Neighbour | None = None
         """The source of the snapshot that the application is installing."""
         self._download_at: int | None = None
-        """When to fall back to a snapshot if no source supplies the log, or None while the log is being supplied."""
+        """Time at which to fall back to a snapshot download, or None while a source is supplying log entries."""
         self._turn_ms = SILENCE_MS
         """Download timeout that applies while another source also offers a snapshot.
 

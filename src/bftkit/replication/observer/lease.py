@@ -49,7 +49,7 @@ class ObserverLease:
 
     @property
     def has_other_schema(self) -> bool:
-        """Return whether the observer is still in its initial state, and a correct member's initial schema differs."""
+        """Return whether the observer is in its initial state and its schema differs from a correct member's."""
         return not self._chain.commits.position and len(self._other_schema) >= self._config.quorum.weak
 
     def confirms_snapshot(self, certificate: CheckpointCertificate, head: MerkleRoot) -> bool:

@@ -1,4 +1,4 @@
-"""The observer: its log, its sources, its clients and the observers that it serves, as one state machine.
+"""The observer state machine, which combines the log, upstream sources, clients and downstream observers.
 
 It is driven as `bftkit.replication.member.member.MemberMachine` is, and most of its effects are those of a member:
 
@@ -84,7 +84,7 @@ class ObserverMachine:
 
     @property
     def _is_busy(self) -> bool:
-        """Return whether the application or the disk must catch up before more is fetched."""
+        """Return whether fetching must pause until the application or the disk has caught up."""
         commits, disk = self.chain.commits, self.disk
         lags = disk.is_full or disk.unsynced_bytes > HIGH_BYTES or disk.chunks >= MAX_QUEUED_CHUNKS
         is_executing = commits.executing - commits.executed >= SUPPLY_POSITIONS and not commits.lacks_state

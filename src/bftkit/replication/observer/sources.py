@@ -98,12 +98,12 @@ class ObserverEnvironment(msgspec.Struct, frozen=True, kw_only=True):
     draw: Callable[[int], int]
     """A function that, given `n`, returns a random integer in `range(n)`."""
     secret: bytes
-    """Random bytes for the nonces of the epoch lease."""
+    """Secret random bytes from which epoch lease nonces are derived."""
     read_clock: Callable[[], int]
     """Returns the wall clock in Unix milliseconds."""
     public_key: bytes
     record: bytes
-    """The observer's encoded address record, which is empty if the observer accepts no gossip connections."""
+    """The observer's encoded address record, or empty bytes if the observer accepts no gossip connections."""
     open_record: Callable[[bytes], SignedAddress | None]
     """A function that decodes an address record, or returns None if the record is malformed or forged."""
     seeds: tuple[str, ...]
@@ -123,7 +123,7 @@ class Neighbour:
     connection: Connection
     address: str
     heard_at: int | None = None
-    """Time of the neighbour's last message, or None if a message has arrived since the last tick."""
+    """Time of the neighbour's last message, or None if that message arrived after the last tick."""
     have: Have | None = None
     has_slot: bool = False
     has_claimed: bool = False
@@ -168,7 +168,7 @@ def put_bounded(table: dict[_K, _V], key: _K, value: _V, most: int) -> None:
 
 
 class Sources:
-    """The connections that one observer has dialled, and the addresses that it knows."""
+    """Manages an observer's outgoing connections and known peer addresses."""
 
     def __init__(self, context: MemberContext, chain: ObservedChain, world: ObserverEnvironment) -> None:
         self._context = context
@@ -422,7 +422,7 @@ class Sources:
     # -- visits -----------------------------------------------------------------------------------
 
     def hurry(self) -> None:
-        """Look for other sources sooner, starting with a member, because the current sources may not suffice."""
+        """Speed up the search for alternative block sources, starting with a member."""
         if self._pause_ms == VISIT_MS:
             self._visits_member = False
         self._pause_ms, self._visit_at = TICK_MS, min(self._visit_at, self._context.now + TICK_MS)

@@ -98,6 +98,6 @@ class DurabilityGate:
 
 
 def _bypasses_barrier(output: ReplicaOutput) -> bool:
-    """Return whether an output is invisible to other members, promises nothing, or is marked `early` by its engine."""
+    """Return whether an output may be released before the preceding log records are durable."""
     kind = type(output)
     return kind in _HARMLESS or (kind in _MESSAGES and output.early)  # type: ignore[union-attr]  # see `_MESSAGES`

@@ -80,7 +80,7 @@ class EngineHost:
         self.is_pending: bool = False
         """Whether the engine's start is deferred until enough members return this replica's progress mark."""
         self._view, self._awaits_leader = -1, False
-        """The last view that was reported to the operator, and whether it had no leader yet."""
+        """The last view reported to the operator, and whether that view's leader was still unknown."""
         emit = self._context.emit
         self._handlers: dict[type, Callable[[Any], None]] = {
             Send: emit,

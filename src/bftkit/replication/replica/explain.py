@@ -99,7 +99,7 @@ def lack_of_members(settings: ReplicaSettings, peers: Peers) -> str:
 
 
 def lack_of_witnesses(settings: ReplicaSettings, incarnations: IncarnationTracker) -> str:
-    """Return an explanation if the replica needs more witnesses for its first vote, or an empty string otherwise."""
+    """Explain that voting is blocked until more peers have witnessed the new log, or return an empty string."""
     if not incarnations.awaits_witnesses:
         return ""
     needed = settings.membership.quorum.witnesses(is_member=settings.has_vote)

@@ -27,7 +27,7 @@ class Submission(msgspec.Struct, frozen=True, gc=False):
     The token is 0 if the request may no longer be refused.
     """
     key: bytes
-    """Identifies the request, so that this replica does not put it into two batches."""
+    """Deduplication key, which prevents this replica from batching the request twice."""
     data: bytes
     """The encoded request, as it will appear in a batch."""
     count: int
@@ -80,14 +80,14 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotWanted(msgspec.Struct, frozen=True, gc=False):
-    """A backup needs a snapshot at `height` or later."""
+    """Request for a snapshot at `height` or later, to be used for a backup."""
 
     now: int
     height: int
 
 
 class SnapshotFetched(msgspec.Struct, frozen=True, gc=False):
-    """A backup has fetched a snapshot chunk."""
+    """Notification that a snapshot chunk was read for a backup."""
 
     now: int
 
@@ -184,7 +184,7 @@ class DiskMeasured(msgspec.Struct, frozen=True, gc=False):
 
 
 class LinkUp(msgspec.Struct, frozen=True, gc=False):
-    """A connection to another replica is established."""
+    """Notification that a connection to another replica has been established."""
 
     now: int
     peer: ReplicaIndex
@@ -229,4 +229,4 @@ ReplicaInput = (
     | SetAway
     | SuspectLeader
 )
-"""Every input of `Replica.step`."""
+"""Union of all input types that `Replica.step` accepts."""

@@ -105,7 +105,7 @@ def validate_message(
     if kind is EpochConfirmation:
         if message.epoch != settings.epoch or not message.is_signed(settings.membership, settings.domain, verify):
             raise MalformedMessage(
-                f"the epoch confirmation from member {message.signer} is not validly signed for epoch {settings.epoch}"
+                f"invalid epoch confirmation from member {message.signer}: not signed for epoch {settings.epoch}"
             )
         return message
     if kind is SnapshotAvailable:
@@ -166,7 +166,7 @@ def _verify_claims(
         # Indices of learners follow those of the members. Only a learner's own message may have the signature of a
         # learner.
         if not 0 <= signer < len(membership) and signer != sender:
-            raise MalformedMessage(f"a signer is not a member: got index {signer} in a group of {len(membership)}")
+            raise MalformedMessage(f"signer index must be between 0 and {len(membership) - 1}, got {signer}")
         if not verify(membership.public_key(signer), statement_bytes(domain, statement), signature):
             raise MalformedMessage(f"invalid signature from {membership.name(signer)}")
 
@@ -196,7 +196,7 @@ def _validate_snapshot_offer(settings: ReplicaSettings, verify: VerifySignature,
     genesis = _verify_links(known, message.links, verify)
     if genesis.config.epoch != message.epoch:
         raise MalformedMessage(
-            f"the snapshot offer is for epoch {message.epoch}, but its transitions lead to epoch {genesis.config.epoch}"
+            f"invalid snapshot offer for epoch {message.epoch}: its transitions lead to epoch {genesis.config.epoch}"
         )
     # No checkpoint certifies the start of an epoch. The transition to that epoch does, and `_verify_links` has verified
     # it.

@@ -35,7 +35,7 @@ This leaves room for a certificate in the 64 KiB frame.
 MAX_RECENT_SNAPSHOTS = 8
 
 RecentSnapshots = Annotated[tuple[Digest, ...], Meta(max_length=MAX_RECENT_SNAPSHOTS)]
-"""The `snapshot_digest` of each of a member's recent snapshots, including deleted ones."""
+"""The digests of a member's recent snapshots, including deleted snapshots (see `snapshot_digest`)."""
 
 
 def snapshot_digest(certificate: CheckpointCertificate, head: MerkleRoot) -> bytes:
@@ -92,7 +92,7 @@ class Ping(ReplicaMessage, frozen=True, tag="ping"):
     leads: bool = False
     """Whether a quorum supports the sender as leader."""
     asks: bool = False
-    """Whether the receiver should answer."""
+    """Whether the sender requests a reply to this ping."""
     answers: bool = False
     time_ms: Integer = 0
     """In a reply, the sender's wall clock in Unix milliseconds.
@@ -149,7 +149,7 @@ class FetchCommits(ReplicaMessage, frozen=True, tag="fetch-commits"):
 
     after: Number
     through: Number = 0
-    """The position at which the response must end, or 0 if any position will do.
+    """The log position at which the response must end, or 0 for no constraint.
 
     The sender sets this field when it is verifying commits backwards from a certified hash.
     """
@@ -160,7 +160,7 @@ class FetchState(ReplicaMessage, frozen=True, tag="fetch-state"):
 
     position: Number
     needs_new: bool = False
-    """Whether all members should take a new snapshot, because the sender has had no usable offer for a while."""
+    """Whether all members should take a new snapshot, because the sender timed out waiting for a usable offer."""
 
 
 class Commits(ReplicaMessage, frozen=True, tag="commits"):
@@ -265,14 +265,14 @@ class SnapshotChunk(ReplicaMessage, frozen=True, tag="chunk"):
 
 
 class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
-    """The sender has work to do, but this epoch has decided nothing."""
+    """A stall report, sent when the sender has pending work but the epoch has no commits yet."""
 
     voting_paused: bool
     """Whether the sender has paused voting, so that the members can safely abandon the epoch."""
 
 
 class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="ready"):
-    """A vote that the sender has the engine and configuration needed to start the next epoch."""
+    """A vote attesting that the sender has the engine and configuration needed to start the next epoch."""
 
     prepared_at: Number
     """Height of the batch with the PREPARE command."""
@@ -286,7 +286,7 @@ class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class ChangeVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="requested"):
-    """A vote that the application, in the sender's executed state, has requested a reconfiguration."""
+    """A vote attesting that the sender's application has requested a reconfiguration."""
 
     change: Digest
     """Digest of the requested reconfiguration."""
@@ -307,7 +307,7 @@ class ClockReading(ReplicaMessage, frozen=True, tag="clock"):
     signature: RunSignature
     """The sender's signature of `reading_statement`."""
     lacks_quorum: bool = False
-    """Whether too few members have answered the sender's last request."""
+    """Whether fewer than a quorum of members answered the sender's last request for clock readings."""
     others: Annotated[tuple[SignedReading, ...], Meta(max_length=MAX_MEMBERS)] = ()
     """Recent readings from other members, relayed in reply to `lacks_quorum` if the members trust each other."""
 
@@ -380,7 +380,7 @@ Positions continue across epochs, and each proof inside names its epoch.
 """
 
 LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions, PeerStatus)
-"""Broadcasts that learners receive too."""
+"""Message types that are broadcast to learners as well as to voting members."""
 
 
 BULK_MESSAGES = (Commits, SnapshotChunk, Probe)

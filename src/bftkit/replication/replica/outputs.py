@@ -41,7 +41,7 @@ class Append(msgspec.Struct, frozen=True, gc=False):
 
 
 STATES_KEPT = 3
-"""Maximum number of states that the runtime keeps in memory until one of them is at a stable checkpoint.
+"""Maximum number of application states kept in memory while their checkpoints are waiting to become stable.
 
 There is no size limit: an application that takes snapshots must have memory for this many copies of its state. The
 runtime keeps more than one only if earlier checkpoints become stable without a local copy.
@@ -223,4 +223,4 @@ ReplicaOutput = (
     | Refuse
     | Report
 )
-"""Every output of `Replica.step`."""
+"""Union of all output types that `Replica.step` returns."""

@@ -102,9 +102,9 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     If true, `signed` holds all signed slots. Otherwise it holds only the newly signed slots.
     """
     min_view: int
-    """`SigningGuard.min_view` after the step."""
+    """The value of `SigningGuard.min_view` after the engine step."""
     low_watermark: int
-    """`SigningGuard.low_watermark` after the step."""
+    """The value of `SigningGuard.low_watermark` after the engine step."""
     signed: tuple[SignedSlot, ...]
 
 
@@ -124,7 +124,7 @@ def split_body(payload: bytes) -> tuple[bytes, memoryview]:
         elif end:
             end = _skip_scalar(payload, end)
         else:
-            raise ValueError(f"stored batch body does not start with a header: expected a msgpack array, got {head!r}")
+            raise ValueError(f"invalid header in stored batch body: expected a msgpack array, got {head!r}")
         left -= 1
     return payload[:end], memoryview(payload)[end:]
 
@@ -141,4 +141,4 @@ def _skip_scalar(payload: bytes, at: int) -> int:
         return at + 1
     if first in widths:
         return at + 1 + widths[first]
-    raise ValueError(f"stored batch body has an invalid header: unexpected type byte {first:#04x} at offset {at}")
+    raise ValueError(f"invalid header in stored batch body: unexpected type byte {first:#04x} at offset {at}")

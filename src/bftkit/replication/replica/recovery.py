@@ -132,17 +132,17 @@ def _settings_after(
     last = links[-1]
     if find_engine is None:
         raise ConfigurationError(
-            f"the log leads to epoch {last.config.epoch}, but no engine can be found for it; pass `find_engine`"
+            f"cannot load the engine for epoch {last.config.epoch}: the `find_engine` argument is required"
         )
     between = [link.genesis() for link in links[settings.epoch : -1]]
     try:
         return settings.after(last.genesis(), find_engine(last.config.engine), between)
     except ValueError as error:
-        raise ConfigurationError(f"this replica cannot run epoch {last.config.epoch} from its log: {error}") from error
+        raise ConfigurationError(f"cannot recover epoch {last.config.epoch} from the log: {error}") from error
 
 
 class _History:
-    """The state of a replica after the records read so far."""
+    """Accumulates a replica's state while its log records are replayed."""
 
     def __init__(
         self, settings: ReplicaSettings, base: CheckpointCertificate, links: tuple[EpochTransition, ...]
@@ -167,7 +167,7 @@ class _History:
         self._start = base.position, self._epoch
         self._config = links[-1].config if links else settings.genesis.config
         self._steps: dict[int, StepRecord] = {}
-        """Step records of the current epoch that were not replaced, by log index."""
+        """The current epoch's step records that have not been superseded, by log index."""
         self._stables: list[CheckpointCertificate] = [base] if base.certificate is not None else []
         """Stable checkpoints of the current epoch."""
         self._bodies: dict[bytes, tuple[BatchBody, int]] = {}
@@ -182,12 +182,12 @@ class _History:
         Records from earlier epochs are ignored unless their kind is in `_CROSS_EPOCH_KINDS`.
         """
         if record.epoch > self._epoch:
-            raise CorruptLog(f"record {record.index} is from epoch {record.epoch}, but the log has no transition to it")
+            raise CorruptLog(f"missing transition to epoch {record.epoch} before log record {record.index}")
         try:
             if record.epoch == self._epoch or record.kind in _CROSS_EPOCH_KINDS:
                 self._take(record)
         except DECODE_ERRORS as error:
-            raise CorruptLog(f"record {record.index} of the log cannot be read: {error}") from error
+            raise CorruptLog(f"cannot decode log record {record.index}: {error}") from error
         if self.continued_at is None and (self.commits.position, self._newest_epoch()) != self._start:
             self.continued_at = record.index
 
@@ -233,7 +233,7 @@ class _History:
             case RecordKind.INCARNATIONS:
                 self.incarnations = (_incarnations.decode(record.payload), record.index)
             case _:
-                raise ValueError(f"unknown kind {record.kind}; a newer bftkit version may have written this record")
+                raise ValueError(f"unknown record kind: {record.kind}; the log may require a newer bftkit version")
 
     def _follow(self, link: EpochTransition, index: int) -> None:
         """Replay a transition, deferring it until the log reaches an epoch that includes this replica.
@@ -248,7 +248,7 @@ class _History:
             self._skipped = []
 
     def _enter(self, link: EpochTransition, index: int) -> None:
-        """Replay the entry into the next epoch, and undo any decisions after the end of the previous epoch."""
+        """Replay an epoch transition, and undo any decisions made after the end of the previous epoch."""
         if link.config.epoch <= self._epoch:
             return  # the snapshot is of that epoch or a later one
         start = link.start
@@ -285,7 +285,7 @@ class _History:
             try:
                 records.extend(decoder.decode(data) for data in step.records)
             except DECODE_ERRORS as error:
-                raise CorruptLog(f"record {index} of the log is not a valid {spec.name} record: {error}") from error
+                raise CorruptLog(f"invalid {spec.name} data in log record {index}: {error}") from error
         return records
 
     def guard(self, spec: EngineSpec) -> SigningGuard:

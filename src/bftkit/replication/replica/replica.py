@@ -123,7 +123,7 @@ class Replica:
         self.bodies = bodies
         self.checkpoints = checkpoints
         self.changes = changes
-        """Pending reconfigurations, up to the last position that was given to the application."""
+        """Pending reconfigurations as of the last log position passed to the application."""
         self.mempool: Mempool = Mempool(settings)
         self.tracks: Tracks = Tracks(context, commits)
         self.pending_snapshots: PendingSnapshots = PendingSnapshots()

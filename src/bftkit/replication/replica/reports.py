@@ -32,7 +32,7 @@ class Report(msgspec.Struct, frozen=True, gc=False):
 
 
 class ViewReport(Report, frozen=True, tag="view"):
-    """The engine has entered a new view, or has learned its leader."""
+    """The engine has entered a new view, or has identified the current view's leader."""
 
     view: int
     leader: ReplicaIndex | None
@@ -88,7 +88,7 @@ class DiskFullReport(Report, frozen=True, tag="disk full"):
 
 
 class DiskHasSpaceReport(Report, frozen=True, tag="disk has space"):
-    """The log can be written again."""
+    """Disk space is available again, so log writes have resumed."""
 
 
 # -- faults ---------------------------------------------------------------------------------------
@@ -147,7 +147,7 @@ class DivergedReport(Report, frozen=True, tag="diverged"):
 
 
 class RollbackReport(Report, frozen=True, tag="forgot"):
-    """The log lacks records that the replica had when it signed a message."""
+    """A disk rollback was detected, because the log is missing records that were previously durable."""
 
     mark: ProgressMark
     """The replica's own signed progress mark, which proves the rollback."""

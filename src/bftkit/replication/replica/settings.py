@@ -25,7 +25,7 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     """Local limits and delays, which may differ between replicas."""
 
     batches_in_flight: int = 2
-    """Number of in-flight batches below which this replica closes the next batch immediately, however small."""
+    """Number of in-flight batches below which a new batch is sent immediately, regardless of its size."""
     collect_bytes: int = 2_097_152
     """Maximum total size, in bytes, of the requests waiting for a batch.
 
@@ -36,7 +36,7 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
     fetch_retry_ms: int = 150
     """Delay before a missing batch body is requested from another member."""
     progress_ms: int = 250
-    """Delay between the last commit and the status message to peers, and between repeats until they converge."""
+    """Interval between status messages after the last commit, which are repeated until all peers have converged."""
     sync_grace_ms: int = 150
     """Delay before commits are requested from a peer that is ahead.
 
@@ -76,7 +76,7 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
 
 
 class InstalledApplication(NamedTuple):
-    """The state machine that a node runs."""
+    """Metadata about the application that is installed on a node."""
 
     name: str
     """The application's declared name, which defaults to its class name."""
@@ -97,7 +97,7 @@ class InstalledApplication(NamedTuple):
     schema: bytes = b""
     """The encoded schema of a typed program."""
     first_schema: bytes = b""
-    """Digest of the initial state's schema, which is empty unless this node built that state itself."""
+    """Digest of the initial state's schema, or empty bytes if this node did not build that state itself."""
 
 
 def declare_name(name: str) -> str:
@@ -145,8 +145,9 @@ class ReplicaSettings:
         self.limits: Limits = genesis.config.limits
         if self.limits.clock_ms and self.membership.quorum.clocks > MAX_READINGS:
             raise ValueError(
-                f"a batch holds at most {MAX_READINGS} clock readings, too few for {len(self.membership)} members: "
-                "set clock_ms to 0"
+                f"too many members for agreed time: {len(self.membership)} members need "
+                f"{self.membership.quorum.clocks} clock readings per batch, but the limit is {MAX_READINGS}; "
+                "set clock_ms to 0 to disable agreed time"
             )
         self.domain: bytes = genesis.domain()
         self.epoch: int = genesis.config.epoch
@@ -164,7 +165,7 @@ class ReplicaSettings:
         self.others: tuple[int, ...] = tuple(index for index in range(len(self.membership.replicas)) if index != own)
         """Indices of all other replicas."""
         self.other_members: tuple[int, ...] = tuple(index for index in self.others if self.membership.has_vote(index))
-        """Indices of the other replicas that have a vote."""
+        """Indices of the other voting members."""
         self.has_vote: bool = self.membership.has_vote(own)
         """Whether this replica is a member, not a learner."""
         self.distrusts: bool = spec.fault_model is FaultModel.BYZANTINE and self.membership.quorum.faults > 0
@@ -185,7 +186,7 @@ class ReplicaSettings:
 
     @property
     def needs_equal_offers(self) -> bool:
-        """Return whether a state transfer needs f + 1 equal offers (see `InstalledApplication`)."""
+        """Return whether a state transfer needs f + 1 identical snapshot offers (see `InstalledApplication`)."""
         return self.application is not None and self.application.needs_equal_offers
 
     @property

@@ -1,4 +1,4 @@
-"""Decide which statements a replica may sign, for every engine.
+"""The double-signing guard, which decides which statements a replica may sign under any engine.
 
 A correct member never signs conflicting statements for the same slot (kind, view, position). It does not vote in a view
 that it has abandoned, nor at or below a stable checkpoint. Each signed slot is in the same log record as the engine
@@ -45,9 +45,9 @@ class SigningGuard:
         self._rules = {**rules, **_REPLICA_KINDS}
         self._slots: dict[tuple[str, int, int], bytes] = {}
         self.min_view: int = 0
-        """Guarded statements below this view are refused."""
+        """The lowest view in which view-bound statements may still be signed."""
         self.low_watermark: int = 0
-        """Statements at or below this position are refused."""
+        """Log position at or below which the guard refuses to sign statements."""
         self.epoch_closed: bool = False
         """Whether the epoch has ended.
 
@@ -59,7 +59,7 @@ class SigningGuard:
         self.epoch_closed = True
 
     def admit(self, statement: Statement) -> str | None:
-        """Record that a statement is about to be signed and return None, or return why it must not be signed.
+        """Record a statement that is about to be signed, or return the reason for refusing it.
 
         The same statement may be signed again for as long as its slot is stored.
         """
@@ -100,7 +100,7 @@ class SigningGuard:
         return None
 
     def contradicts(self, statement: Statement) -> bool:
-        """Return whether different content was already signed for the statement's slot."""
+        """Return whether a conflicting statement has already been signed for the same slot."""
         return self._slots.get(statement.slot, statement.content) != statement.content
 
     def has_signed(self, statement: Statement) -> bool:
@@ -135,7 +135,7 @@ class SigningGuard:
         }
 
     def snapshot(self) -> tuple[SignedSlot, ...]:
-        """Return all signed slots, for a step record that replaces the earlier ones."""
+        """Return all signed slots, for a step record that supersedes all earlier step records."""
         return tuple(SignedSlot(*slot, content) for slot, content in self._slots.items())
 
     def slots_of(self, statements: list[Statement]) -> tuple[SignedSlot, ...]:

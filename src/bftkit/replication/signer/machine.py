@@ -66,7 +66,7 @@ class SignerVerdict(NamedTuple):
     """The record that must be durable before `answer` is called or the next request is handled."""
     public_key: bytes
     unsigned: SignAnswer
-    """The answer, with the bytes to sign in place of each signature."""
+    """The unsigned response, in which each signature field holds the bytes to be signed."""
 
     def answer(self, sign: Callable[[bytes, bytes], bytes]) -> SignAnswer:
         """Sign and return the response, using `sign(public_key, data)`.

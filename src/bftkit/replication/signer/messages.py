@@ -32,7 +32,7 @@ class SignRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """Digest of the epoch's genesis, which must match the signer's own genesis."""
     statements: Annotated[tuple[Statement, ...], Meta(max_length=MAX_STATEMENTS)] = ()
     links: Links = ()
-    """The transitions that follow the epoch that the signer last reported."""
+    """The epoch transitions that the signer is missing, based on its last reported epoch."""
 
 
 class SignRefusal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -50,7 +50,7 @@ class SignAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     group: Number
     number: Number
     epoch: Number
-    """The epoch that the signer is in."""
+    """The signer's current epoch."""
     results: Annotated[tuple[Signature | SignRefusal, ...], Meta(max_length=MAX_STATEMENTS)] = ()
     """The signature or refusal for each statement, in request order."""
     problem: LongText = ""
@@ -65,7 +65,7 @@ class SignerState(StrEnum):
 
     READY = "ready"
     SILENT = "silent"
-    """The signer is not connected, or its answers take seconds."""
+    """The signer is disconnected or is not responding in time."""
     REFUSING = "refusing"
     """The signer responds but is unusable.
 

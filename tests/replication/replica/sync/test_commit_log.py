@@ -56,7 +56,7 @@ def test_heights_count_batches_and_skip_empty_positions():
 @pytest.mark.parametrize("position", [0, 2, 4])
 def test_positions_follow_each_other(position):
     log = filled(2)
-    with pytest.raises(ValueError, match="does not follow"):
+    with pytest.raises(ValueError, match="out-of-order commit"):
         log.add(entry(position), 1)
 
 

@@ -210,5 +210,5 @@ def test_the_readings_of_the_largest_group_fit_a_frame_and_a_larger_one_is_refus
     spec = scripted_spec(FaultModel.CRASH)
     members = tuple(Member(f"n{index}", SigningKey(bytes([index]) * 32).public_key) for index in range(101))
     genesis = genesis_of(limits=replace(LIMITS, clock_ms=PERIOD), spec=spec)
-    with pytest.raises(ValueError, match="too few for 101 members"):
+    with pytest.raises(ValueError, match="too many members for agreed time: 101 members"):
         ReplicaSettings(0, spec, replace(genesis, config=replace(genesis.config, members=members)), Options())

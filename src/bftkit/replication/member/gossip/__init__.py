@@ -1,4 +1,4 @@
-"""The protocol and the server with which members and observers supply blocks to observers (decision 0083).
+"""The gossip protocol and server, which distribute blocks to observers (decision 0083).
 
 Start with `messages.py`, then read `server.py`.
 """

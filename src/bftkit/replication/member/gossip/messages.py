@@ -79,7 +79,7 @@ class BeginVisit(GossipMessage, frozen=True, tag="visit"):
     """
 
     record: _Record
-    """The observer's encoded address record, which is empty if the observer accepts no gossip connections."""
+    """The observer's encoded address record, or empty bytes if the observer accepts no gossip connections."""
 
 
 class ClaimSlot(GossipMessage, frozen=True, tag="claim"):
@@ -97,7 +97,7 @@ class FetchSupply(GossipMessage, frozen=True, tag="fetch-supply"):
     needs_state: bool = False
     """Whether the observer needs a snapshot instead of log entries."""
     through: Number = 0
-    """The position at which the response must end, or 0 if any position will do.
+    """The log position at which the response must end, or 0 for no constraint.
 
     If nonzero, the response must be a single commit run, which `CertifiedLog` verifies.
     """

@@ -47,7 +47,7 @@ MAX_GUESTS = 32
 """Maximum number of connected observers that have no serving slot."""
 
 TENURE_MS = 2_000
-"""Minimum time for which an observer keeps its slot while others are waiting."""
+"""Minimum time for which an observer keeps its serving slot while other observers are waiting."""
 
 ROUND_MS = 5
 """Minimum interval between serving rounds.

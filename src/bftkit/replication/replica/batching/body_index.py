@@ -40,7 +40,7 @@ class _Fetch:
     sources: deque[ReplicaIndex]
     """The peers to request the body from, in order."""
     ticks: int = 0
-    """Ticks since the last request."""
+    """Number of timer ticks since the body was last requested."""
 
 
 class BodyIndex:
@@ -62,7 +62,7 @@ class BodyIndex:
         self._index: dict[bytes, int] = {}
         """Index of each body in the durable log, in ascending order."""
         self._decided_at: dict[bytes, int] = {}
-        """Position of each decided batch that is not void."""
+        """Log position of each decided batch, excluding void batches (those that reuse a sequence number)."""
         self._needed_before = 0
         """Lowest log index that was needed at the last snapshot, ignoring batch bodies."""
 
@@ -196,7 +196,7 @@ class BodyIndex:
         return missing
 
     def forget_commits(self, refs: Iterable[BatchRef]) -> None:
-        """Unmark batches that were committed after the end of their epoch."""
+        """Clear the committed status of batches that were ordered after the end of their epoch."""
         for ref in refs:
             self._decided_at.pop(ref.digest, None)
 

@@ -42,7 +42,7 @@ The engine repeats the request if it still needs the batch.
 """
 
 NO_VOTE = Reason.unavailable("this replica is a learner: send commands to a voting member")
-"""The reason that a learner gives when it refuses a request."""
+"""The error message with which a learner refuses client requests."""
 
 
 @dataclass(eq=False, slots=True)
@@ -95,7 +95,7 @@ class Dissemination:
         }
 
     def start(self, sign: SignBytes) -> None:
-        """Resume with the batches in the log, and fetch any committed bodies that are missing."""
+        """Resume dissemination from the recovered log, and fetch any missing bodies of committed batches."""
         self._sign = sign
         self._fetch([ref for _, ref in self._commits.batches()], ())
         self.has_news = True
@@ -310,7 +310,7 @@ class Dissemination:
         return is_first
 
     def inform_engine(self) -> None:
-        """Notify the engine of newly opened batches, and of requested batches that are now available."""
+        """Notify the engine of batches that are newly eligible for ordering, and of completed batch fetches."""
         self.has_news = False
         tracks, settled = self._tracks, list[BatchRef]()
         pending = tracks.open() if tracks.closed else []
@@ -356,7 +356,7 @@ class Dissemination:
         return answered
 
     def _settle(self, refs: Sequence[BatchRef]) -> None:
-        """Tell the engine that it must neither propose these batches nor wait for their decision."""
+        """Notify the engine that these batches no longer need to be ordered."""
         if refs:
             self._host.queue(BatchesAvailable(self._context.now, tuple(refs), decided=True))
 
@@ -372,7 +372,7 @@ class Dissemination:
         self._context.arm(FETCH_TIMER, self._context.settings.tuning.fetch_retry_ms)
 
     def on_fetch_timeout(self) -> None:
-        """Request bodies that are still missing from the next source."""
+        """Retry each outstanding batch body request with its next source."""
         for ref, request in tuple(self.requested.items()):
             request.ticks += 1
             if request.ticks >= REQUEST_TICKS:
@@ -392,7 +392,7 @@ class Dissemination:
             self._context.emit(Send(output.to, OfferBodies(refs)))
 
     def _on_offer_bodies(self, sender: ReplicaIndex, message: OfferBodies) -> None:
-        """Request the offered batches that this replica would store.
+        """Request the bodies of any offered batches that this replica needs.
 
         No retry is needed, because the sender repeats its offer while the batches are undecided.
         """

@@ -42,7 +42,7 @@ class LeaderWatch:
         self._context = context
         self._host = host
         self._opened: dict[tuple[ReplicaIndex, int], tuple[int, bool]] = {}
-        """For each open batch: when it opened, and whether it is known to have been sent to the leader."""
+        """The time at which each batch became eligible for ordering, and whether it was sent to the leader."""
         self._offered_until: dict[ReplicaIndex, int] = {}
         """For each origin with delayed batches, the time until which its batches are offered to the leader."""
         self._round_trips_ms: dict[ReplicaIndex, int] = {}
@@ -53,7 +53,7 @@ class LeaderWatch:
         """Number of leaders that were replaced for being slow, and the time of the last replacement."""
 
     def on_opened(self, refs: Sequence[BatchRef]) -> None:
-        """Start timing newly opened batches."""
+        """Start measuring the decision latency of batches that have become eligible for ordering."""
         context, own = self._context, self._context.settings.own
         for ref in refs:
             # An origin may withhold its batches from the leader. So a leader is late only with those that it was sent.

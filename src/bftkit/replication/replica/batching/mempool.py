@@ -230,7 +230,7 @@ class Mempool:
 
     @property
     def known_requests(self) -> int:
-        """Return the number of requests in progress."""
+        """Return the number of requests that are queued or in this member's in-flight batches."""
         return len(self._known_keys)
 
     @property

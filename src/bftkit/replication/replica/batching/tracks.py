@@ -27,7 +27,10 @@ from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
 STORED_WINDOWS = 4
-"""Number of windows ahead for which batches are stored, since this replica may learn of decisions after the origin."""
+"""Number of batch windows for which each origin's batches are stored in advance.
+
+The extra room is needed because this replica may learn of a decision later than the origin does.
+"""
 
 HOLD_MS = 400
 """Milliseconds after which a decided batch releases its window slot even if it has not been executed.
@@ -56,7 +59,7 @@ class Tracks:
         Only the first version is proposed and timed.
         """
         self.closed: dict[_Slot, BatchRef] = {}
-        """First versions of batches that have not been offered to the engine yet."""
+        """Stored batches that are waiting for a window slot before they are offered to the engine."""
         self._named: dict[_Slot, dict[ReplicaIndex, BatchRef]] = {}
         """For each batch number, the missing version that each proposer has referenced."""
         self._places: deque[tuple[int, ReplicaIndex, int]] = deque()
@@ -70,12 +73,12 @@ class Tracks:
         return number <= self._commits.used.low[origin] + STORED_WINDOWS * self._window
 
     def takes(self, epoch: int, origin: ReplicaIndex, number: int) -> bool:
-        """Return whether a batch would be stored as the first version of its number."""
+        """Return whether a batch should be stored because it is in range and is the first with its sequence number."""
         is_new = epoch == self._context.settings.epoch and (origin, number) not in self._versions
         return is_new and not self._commits.used.is_used(origin, number) and self.is_in_range(origin, number)
 
     def add(self, ref: BatchRef) -> None:
-        """Add a locally stored batch whose number is unused."""
+        """Track a locally stored batch whose sequence number has not been decided yet."""
         versions = self._versions.setdefault((ref.origin, ref.number), [])
         if not versions:
             self.closed[ref.origin, ref.number] = ref
@@ -176,7 +179,7 @@ class Tracks:
 
     @property
     def pending(self) -> int:
-        """Return the number of open batches that are waiting for a decision."""
+        """Return the number of batches that are eligible for ordering but still undecided."""
         return len(self._versions) - len(self.closed)
 
     @property

@@ -68,7 +68,7 @@ class CommitGate:
         """The commits most recently fetched from a peer."""
         self._read_index: ReadIndexReady | None = None
         self.certified: CertifiedLog | None = None
-        """The epoch's remaining commits, or None unless they must be verified against the epoch handoff."""
+        """The commits being verified against the epoch handoff, or None if no such verification is needed."""
         self.newest: EpochConfig = self._context.settings.genesis.config
         """The configuration of the newest known epoch."""
         self.record_limit: int = self._context.next_index + UNCONFIRMED_RECORDS

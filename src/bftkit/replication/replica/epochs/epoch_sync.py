@@ -21,7 +21,7 @@ from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.sync.state_transfer import StateTransfer
 
 STUCK_AFTER_GRACES = 20
-"""Time without progress after a snapshot offer until silent peers are considered down.
+"""How long to wait for progress after a snapshot offer before silent peers are considered down.
 
 The time is measured in `sync_grace_ms` periods.
 """
@@ -42,7 +42,7 @@ class EpochSync:
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Discard the offers received in the previous epoch."""
+        """Discard the snapshot offers received in the previous epoch."""
         replicas = len(self._context.settings.membership.replicas)
         self._oldest_snapshots = [0] * replicas
         """The epoch of each peer's oldest snapshot, or 0 unless the peer has trimmed the required commits."""

@@ -101,7 +101,7 @@ class EpochFallback:
         self._stall.on_no_progress(sender, self._context.now, voting_paused=message.voting_paused)
 
     def join(self, votes: VoteTally) -> None:
-        """Vote to abandon the epoch without pausing first, once the signers must include an honest member.
+        """Vote to abandon the epoch immediately if at least one honest member is known to have done so.
 
         That member will not vote in this epoch again, so waiting for the engine is pointless.
         """
@@ -112,7 +112,7 @@ class EpochFallback:
             self._sign(genesis)
 
     def _sign(self, genesis: Genesis) -> None:
-        """Vote to abandon the epoch as empty.
+        """Vote to abandon the current epoch without any commits.
 
         The replica signs nothing else in this epoch afterwards.
         """

@@ -40,7 +40,7 @@ from bftkit.replication.replica.time.readings import ClockReadings
 
 @dataclass(eq=False)
 class Readiness:
-    """Tracks what a pending reconfiguration still needs: engines, ready votes and its start time."""
+    """Tracks the prerequisites for a pending reconfiguration: loaded engines, ready votes and the start time."""
 
     _context: ReplicaContext
     _host: EngineHost

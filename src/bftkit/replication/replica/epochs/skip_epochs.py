@@ -82,7 +82,7 @@ def retained_peers(settings: ReplicaSettings, link: EpochTransition) -> list[Rep
 
 
 def _most_absent(group: Quorum) -> int:
-    """Return the maximum number of peers that may be unable to help a lagging member within the fault bound.
+    """Return the maximum number of peers that may be down or lagging without exceeding the fault bound.
 
     A quorum may have advanced without the other n - q members, including this one. Since then, f members of that quorum
     may have failed.

@@ -32,7 +32,7 @@ class StallDetector:
         self.enter_epoch(members)
 
     def enter_epoch(self, members: int) -> None:
-        """Discard all reports at the start of a new epoch."""
+        """Discard all stall reports at the start of a new epoch."""
         self._stalled_at: list[int | None] = [None] * members
         """The time of each member's last stall report."""
         self._paused_at: list[int | None] = [None] * members

@@ -86,7 +86,7 @@ class NextEpoch:
     _readiness: Readiness
     _fallback: EpochFallback
     _start_epoch: Callable[[ReplicaSettings, EpochTransition], None]
-    """Moves all parts of the replica to the next epoch."""
+    """Callback that moves all replica components to the next epoch."""
 
     def __post_init__(self) -> None:
         self._supplied: tuple[EpochTransition, ...] = ()
@@ -94,7 +94,7 @@ class NextEpoch:
         self.enter_epoch()
 
     def enter_epoch(self) -> None:
-        """Forget the votes and transitions that led to this epoch."""
+        """Discard the transition votes and certificates from the previous epoch."""
         self._context.disarm(EPOCH_TIMER)
         self.genesis: Genesis | None = None
         """The next epoch's genesis, or None until the current epoch has been fully executed."""
@@ -115,7 +115,7 @@ class NextEpoch:
         self._announced_by = 0
         """Bit mask of the members that have sent certified transitions to later epochs."""
         self._removed_since: int | None = None
-        """Time at which this replica learned that the group continues without it."""
+        """Time at which this replica learned that it had been removed from the group."""
 
     @property
     def known(self) -> tuple[EpochTransition, ...]:
@@ -195,7 +195,7 @@ class NextEpoch:
         self.try_enter()
 
     def _transition_from_votes(self) -> EpochTransition | None:
-        """Return the transition that the collected votes certify, or None while there are too few."""
+        """Build a certified epoch transition from the collected votes, or return None if more votes are needed."""
         config, votes = self._context.settings.genesis.config, self.votes
         abandoned = self._fallback.genesis()
         if abandoned is not None:
@@ -382,9 +382,9 @@ class NextEpoch:
         self._leave_group(known)
 
     def _leave_group(self, links: Sequence[EpochTransition], *, again: bool = False) -> None:
-        """Stop this removed replica once an honest member has confirmed that the group continues without it.
+        """Stop this replica once an honest member has confirmed its removal from the group.
 
-        Until then the others may still need its signature on the transition, or the certificate that it holds.
+        Until then, other members may still need this replica's transition vote or certificate.
         """
         context = self._context
         if self._removed_since is None:

@@ -1,4 +1,4 @@
-"""Start voting once enough members have echoed this replica's progress mark, or stop if the log has lost votes."""
+"""Check for a disk rollback before this replica starts voting."""
 
 from dataclasses import dataclass
 

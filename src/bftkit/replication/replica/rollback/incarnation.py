@@ -1,4 +1,4 @@
-"""Replica incarnations, and the signed progress marks that record how far the log reached in each.
+"""Replica incarnations, and the signed progress marks that record each incarnation's log length.
 
 An incarnation is one run of the process, from start to stop. It has an increasing number and a random identity, which
 reveals two processes that continue from copies of one disk.
@@ -38,7 +38,7 @@ class Incarnation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """A replica's signed promise that its log was durable up to a record, and will never be shorter."""
+    """A replica's signed statement that its log was durable up to a given record and will never regress."""
 
     number: Number
     run: Annotated[bytes, Meta(max_length=RUN_BYTES)]

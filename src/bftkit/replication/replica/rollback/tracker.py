@@ -124,7 +124,7 @@ class IncarnationTracker:
         return ProgressMark(run.number, run.run, run.since, self.last_barrier, log=self.log)
 
     def covers(self, mark: ProgressMark) -> bool:
-        """Return whether the log still reaches as far as it did when this replica signed `mark`."""
+        """Return whether the log still contains everything that was durable when this replica signed `mark`."""
         if self.current is None or mark == NO_MARK:
             return True
         if mark.log != self.log:

@@ -25,7 +25,7 @@ from bftkit.replication.replica.sync.timers import SYNC_TIMER, arm, arm_progress
 
 @dataclass(eq=False)
 class CatchUp:
-    """Requests commits from the peers in turn, and applies them."""
+    """Fetches missing commits from peers in round-robin order and applies the commits."""
 
     _context: ReplicaContext
     _commits: CommitLog
@@ -121,7 +121,7 @@ class CatchUp:
             context.emit(CaughtUpReport(f"position {commits.position}"))
 
     def request_from(self, peer: ReplicaIndex) -> None:
-        """Request the next commits from a peer that has just sent something useful."""
+        """Request the next commits from a peer whose last response advanced the catch-up."""
         self.forget_request()
         self._context.emit(Send(peer, self._request(self._commits.position)))
 

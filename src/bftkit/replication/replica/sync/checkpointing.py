@@ -30,7 +30,7 @@ from bftkit.replication.replica.sync.timers import arm_progress
 
 @dataclass(eq=False)
 class Checkpointing:
-    """Signs and certifies checkpoints, schedules snapshots, and trims the log up to them."""
+    """Signs and certifies checkpoints, schedules snapshots, and trims the log."""
 
     _context: ReplicaContext
     _host: EngineHost
@@ -48,7 +48,7 @@ class Checkpointing:
         self._logged_ahead = 0
         """Position of the last certificate that was logged ahead of execution since startup."""
         self._needed_from = 0
-        """Log index of the first record that the older snapshot needs, or 0 if unknown."""
+        """Index of the first log record needed to recover from the second-newest snapshot, or 0 if unknown."""
         self.wanted: int = 0
         """Position of the checkpoint at which a peer needs a snapshot."""
         self._requested: dict[str, tuple[int, int]] = {}

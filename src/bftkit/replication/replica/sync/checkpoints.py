@@ -1,4 +1,4 @@
-"""Checkpoint votes, stable checkpoints, and the states that become durable snapshots at them (PBFT §4.3).
+"""Bookkeeping for checkpoint votes, stable checkpoints and pending snapshots (PBFT §4.3).
 
 After executing a checkpoint position, a replica signs its position, height and state roots. A quorum of equal votes
 makes the checkpoint stable: replicas may discard the log below it, and its certificate proves a transferred snapshot.
@@ -66,7 +66,7 @@ class Checkpoints:
 
     @property
     def counted(self) -> int:
-        """Return the number of positions whose votes are being counted."""
+        """Return the number of checkpoint positions for which votes are being collected."""
         return len(self._tallies)
 
     def unstable_votes(self) -> tuple[CheckpointVote, ...]:
@@ -199,7 +199,7 @@ class PendingSnapshots:
         return newest
 
     def clear(self) -> None:
-        """Remove all positions, because their states belong to an abandoned log."""
+        """Discard all pending snapshots, because their states belong to an abandoned log."""
         self._positions.clear()
 
     def __iter__(self) -> Iterator[int]:

@@ -52,7 +52,7 @@ class SnapshotSchedule(NamedTuple):
     This is worthwhile if a snapshot copies the state, or if a peer is fetching the previous snapshot.
     """
     is_aligned: bool = False
-    """Whether to choose positions that other replicas choose too, because a transfer needs f + 1 equal offers."""
+    """Whether to take snapshots at the same positions as peers, so that f + 1 snapshot offers can match."""
 
 
 class _Unexecuted(NamedTuple):
@@ -93,7 +93,7 @@ class CommitLog:
         self.certified_height: int = base.height
         """Height up to which the blocks that this replica has executed link to a certified hash."""
         self.executing: int = base.position
-        """Last position that the application has received."""
+        """The last log position that was passed to the application for execution."""
         self.executed: int = base.position
         """The last position that the application has finished executing."""
         self._entries: deque[CommitEntry] = deque()
@@ -157,7 +157,7 @@ class CommitLog:
         """Append the next commit, which is logged at `record_index`, and return its non-void batches."""
         position = entry.position
         if position != self.position + 1:
-            raise ValueError(f"commit position {position} does not follow the log's last position, {self.position}")
+            raise ValueError(f"out-of-order commit: expected position {self.position + 1}, got {position}")
         self._entries.append(entry)
         self._record_index[position] = record_index
         self.hashes[position] = extend_commit_hash(self.hashes[position - 1], entry)
@@ -297,7 +297,7 @@ class CommitLog:
 
     @property
     def positions_to_wanted_snapshot(self) -> int:
-        """Return how many positions must still be decided before the wanted snapshot can be taken."""
+        """Return how many positions must still be decided before the requested snapshot can be taken."""
         if self._snapshot_height >= self._wanted_height and not self._snapshot_at_every_checkpoint:
             return 0
         return max(0, (self.executing // self.interval + 1) * self.interval - self.position)
@@ -374,7 +374,7 @@ class CommitLog:
         return InclusionPath(height, digests[before], root, tuple(digests[before + 1 :]))
 
     def after(self, position: int, limit: int) -> tuple[CommitEntry, ...] | None:
-        """Return up to `limit` entries after a position, or None if they have been trimmed."""
+        """Return up to `limit` entries after a position, or None if those entries have been trimmed."""
         if position < self.base:
             return None
         start = position - self.base

@@ -111,7 +111,7 @@ class LogBudget:
         return (space - needed_bytes(0, self._commits.state_bytes)) // _RESERVE
 
     def _share(self) -> float:
-        """Return a per-member factor of at most 1, so that members reach their thresholds at different times."""
+        """Return a per-member scale factor of at most 1 that staggers snapshots across the group."""
         settings = self._context.settings
         return 1 - settings.tuning.snapshot_spread * settings.own / len(settings.membership.replicas)
 

@@ -45,13 +45,13 @@ class Peers:
         self._keys = {each.public_key for each in self._context.settings.membership.replicas}
         """The public keys that authenticated the messages recorded in `epochs`."""
         self.sightings: dict[str, list[tuple[int, int]]] = {}
-        """For each replica by name, the last epochs in which it was seen, each with the time of the first sighting."""
+        """The time at which each replica was first seen in each recent epoch, by replica name."""
         self._last_broadcast: PeerStatus | None = None
         """The most recently broadcast status."""
         self.is_away: bool = False
         """Whether this replica has announced that it is unavailable as a leader."""
         self.informed: set[str] = set()
-        """Names of the peers that have acknowledged that this replica is away."""
+        """Names of the peers that have acknowledged this replica's announcement that it is unavailable."""
         self.away: dict[str, int] = {}
         """The peers that are unavailable as leaders, each with the position at which it counts as caught up."""
         self._told: tuple[int, tuple[ReplicaIndex, ...], tuple[ReplicaIndex, ...]] | None = None
@@ -79,7 +79,7 @@ class Peers:
                 self.note_sighting(self._context.settings.membership.name(peer), epoch)
 
     def enter_epoch(self) -> None:
-        """Record the peers that have entered this epoch before this replica, unless their keys are new."""
+        """Record the peers that entered the new epoch before this replica, except peers whose keys have changed."""
         settings = self._context.settings
         for peer in settings.others:
             if settings.membership.public_key(peer) not in self._keys:
@@ -149,7 +149,7 @@ class Peers:
         self.notify_engine()
 
     def notify_engine(self) -> None:
-        """Tell the engine which members are away or unreachable, if that has changed."""
+        """Notify the engine if the set of unavailable or unreachable members has changed."""
         settings = self._context.settings
         self.away = {name: back for name, back in self.away.items() if settings.membership.index(name) is not None}
         if settings.spec.skips_away_members and settings.has_vote:
@@ -219,7 +219,7 @@ class Peers:
         arm(self._context, SYNC_TIMER, 0)
 
     def expect(self, peer: ReplicaIndex, position: int) -> None:
-        """Assume that a peer has the commits up to `position`, even if its last status was lower."""
+        """Assume that a peer has the commits up to `position`, even if it last reported a lower position."""
         claim = self.status[peer]
         if claim is None or claim.position < position:
             self.status[peer] = PeerStatus(position, 0, 0)

@@ -43,11 +43,14 @@ class _Waiting(msgspec.Struct, Generic[R], eq=False):
 
 
 class _Query(msgspec.Struct, Generic[R], eq=False):
-    """A read index request, for readers that all arrived before it was first sent."""
+    """A read index request, shared by all readers that arrived before the request was first sent."""
 
     readers: list[_Waiting[R]]
     tokens: list[int] = []
-    """The token for each attempt, any of which a valid response may carry."""
+    """The tokens of all attempts to send this request.
+
+    A response is valid if it carries any of these tokens.
+    """
     asked_at: int = 0
 
 
@@ -107,7 +110,7 @@ class ReadQueue(Generic[R]):
         heappush(self._ready, (position, self._answers, readers))
 
     def with_index(self) -> list[R]:
-        """Return the readers that have a read index and are only waiting for its execution."""
+        """Return the readers that are waiting for the application to reach their read index."""
         return [waiting.reader for _, _, readers in self._ready for waiting in readers]
 
     def _start_query(self, now: int) -> ReadIndexRequest | None:

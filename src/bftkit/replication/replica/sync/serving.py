@@ -113,7 +113,7 @@ class SyncServer:
     # -- Commits --------------------------------------------------------------------------------------------------
 
     def on_fetch_commits(self, sender: ReplicaIndex, message: FetchCommits) -> None:
-        """Reply with commits from the requester's epoch, or offer a snapshot if commits cannot help."""
+        """Reply with commits from the requester's epoch, or offer a snapshot if the log cannot serve the request."""
         epoch, links = self._peers.epochs[sender], self._context.transitions
         if epoch > self._context.settings.epoch:
             return  # this epoch may be over: commits after its end, which this replica cannot see yet, do not count

@@ -91,9 +91,9 @@ class Download:
         self.excluded: set[ReplicaIndex] = set()
         """Members that receive no chunk requests because they lack the snapshot, disconnected or were too slow."""
         self._too_slow: set[ReplicaIndex] = set()
-        """The excluded members that were too slow."""
+        """Members that were excluded from the download because their chunk requests timed out."""
         self.received_at_last_tick: int = -1
-        """Chunks received before the last tick."""
+        """Number of chunks that had been received at the last timer tick."""
         self.idle_ticks: int = 0
         """Number of consecutive ticks without a new chunk."""
 
@@ -104,7 +104,7 @@ class Download:
 
     @property
     def waiting(self) -> int:
-        """Return the number of chunks held in memory because an earlier one is missing."""
+        """Return the number of out-of-order chunks that are buffered in memory."""
         return len(self._early)
 
     def request_chunks(self, members: Sequence[ReplicaIndex]) -> Iterator[Send]:

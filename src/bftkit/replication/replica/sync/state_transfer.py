@@ -55,7 +55,7 @@ WRONG_CHUNK = "chunk does not belong to the requested snapshot"
 
 
 class PartialDownload(NamedTuple):
-    """The part of an abandoned download that is on the disk."""
+    """The on-disk portion of an abandoned snapshot download."""
 
     height: int
     root: bytes
@@ -209,7 +209,7 @@ class StateTransfer:
             self._start_download(newer[0], download.idle_ticks if newer[0] == member else None)
 
     def is_useful(self, position: int) -> bool:
-        """Return whether a snapshot would advance this replica further than its own log can."""
+        """Return whether installing a snapshot would advance this replica further than replaying its own log."""
         commits = self._commits
         is_further = position > commits.executed and (position > commits.position or self._is_blocked())
         return is_further and position >= commits.oldest_useful_state
@@ -331,7 +331,7 @@ class StateTransfer:
         return any(self.offers)
 
     def _request_offers(self) -> None:
-        """Request offers from all members simultaneously, so that their snapshots are at the same position."""
+        """Request snapshot offers from all members simultaneously, so that the offers are likely to match."""
         self._unproven_ticks += 1
         needs_new = self._unproven_ticks % NEW_SNAPSHOT_TICKS == 0
         if needs_new or any(self.offers):
@@ -380,7 +380,7 @@ class StateTransfer:
         return ahead >= 0 or download.idle_ticks >= MAX_IDLE_TICKS * min(1 + self.failures, 64)
 
     def abandon_download(self) -> None:
-        """Stop the download and move its source to the end of the queue."""
+        """Abort the snapshot download and give its source the lowest priority for the next attempt."""
         if self.download is not None:
             self._record_failure(self.download.source)
         self.partial, self.download = self.progress, None

@@ -24,5 +24,5 @@ def arm_progress(context: ReplicaContext) -> None:
 
 
 def arm_sync(context: ReplicaContext) -> None:
-    """Set `SYNC_TIMER`, late enough for a reply to an earlier request to arrive."""
+    """Set `SYNC_TIMER` with a delay that allows any outstanding reply to arrive first."""
     arm(context, SYNC_TIMER, 2 * context.settings.tuning.sync_grace_ms)

@@ -25,7 +25,7 @@ CLOCK_POLL_MS = 500
 
 
 class _Overdue(NamedTuple):
-    """A due time that has been reached, and the monotonic time at which this was noticed."""
+    """An expired due time, together with the monotonic time at which the expiry was detected."""
 
     time_ms: int
     since: int
@@ -46,7 +46,7 @@ class Alarm:
         self._wanted_ms = 0
         self._overdue: _Overdue | None = None
         self._ordered: BatchRef | None = None
-        """This member's empty batch, while it is undecided."""
+        """The undecided empty batch that this member proposed to advance the agreed time, if any."""
         self._position = 0
         """A decided position that may fire the timer.
 
@@ -97,7 +97,7 @@ class Alarm:
             self.check()
 
     def check(self) -> None:
-        """Propose an empty batch if one is needed now, and schedule the next check."""
+        """Propose an empty batch if the agreed time must advance now, and schedule the next check."""
         awaited_ms, readings, now = self.awaited_ms, self._readings, self._context.now
         if awaited_ms is None:
             self._overdue = None

@@ -29,7 +29,7 @@ New readings are requested after one period.
 """
 
 MAX_PAUSE_PERIODS = 4
-"""Maximum number of periods between requests while this member waits for other clocks to catch up with its own."""
+"""Maximum interval between clock reading requests while peers' clocks lag the local clock, in `clock_ms` periods."""
 
 SignBytes = Callable[[ReplicaSettings, bytes], bytes]
 """A function that signs bytes with this member's key for the given epoch."""
