@@ -128,7 +128,7 @@ async def test_a_backup_is_restored_into_a_renamed_class(tmp_path):
     async with running(net), Client.open(net.directory, open_timeout_s=60) as client:
         await client.call(Bank.deposit, 5)
         await save_backup(net.directory, tmp_path / "backup", PATIENT)
-    with pytest.raises(ConfigurationError, match=r'holds a state of bank, .* runs Store.* declare name="bank"'):
+    with pytest.raises(ConfigurationError, match=r'was saved from bank, .* runs Store.* declare name="bank"'):
         restored_net(tmp_path / "backup", tmp_path / "other", application="not.installed:Store")
     new = restored_net(tmp_path / "backup", tmp_path / "new", application=f"{__name__}:Vault")
     async with Node.open(str(new.directory / "n0"), Vault()) as node:

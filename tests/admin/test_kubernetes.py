@@ -51,10 +51,10 @@ def test_the_budget_holds_for_each_engine_that_the_group_can_change_to():
     [
         ("--kubernetes --groups 2", "sharded"),
         ("--kubernetes --member db1=10.0.0.1", "without a host"),
-        ("--kubernetes --member kubernetes", "must not be"),
+        ("--kubernetes --member kubernetes", "is reserved"),
         ("--kubernetes --member a --member a", "twice"),
         ("--kubernetes --id my_shop", "hyphens"),
-        ("--kubernetes --namespace a.b", "a namespace"),
+        ("--kubernetes --namespace a.b", "invalid namespace"),
         ("--namespace shop", "needs --kubernetes"),
         ("", "--member"),
     ],
@@ -68,8 +68,8 @@ def test_a_cluster_that_cannot_run_is_not_written(tmp_path, capsys, options, wor
 @pytest.mark.parametrize(
     ("spoil", "words"),
     [
-        (lambda prod: shutil.rmtree(prod / "n1"), "would remove that member's pod"),
-        (lambda prod: (prod / "n1/keys/consensus.key").unlink(), "no signer"),
+        (lambda prod: shutil.rmtree(prod / "n1"), "would remove its pod"),
+        (lambda prod: (prod / "n1/keys/consensus.key").unlink(), "does not support remote signers"),
         (lambda prod: (prod / "n1/start.backup").write_bytes(bytes(SECRET_BYTES)), "start.backup is too large"),
         (lambda prod: new_observer(prod / "o1", prod, ["a:1"], address="b:1"), "prod-o1-0.prod.shop.svc:27101"),
         (lambda prod: new_observer(prod / "o1", prod, ["a:1"], address="prod-n0-0.prod.shop.svc:27101"), "both"),

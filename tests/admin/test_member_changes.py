@@ -197,7 +197,7 @@ async def test_a_new_key_stays_if_the_answers_to_its_request_come_too_late(tmp_p
             return await ask(operation, timeout=0 if isinstance(operation, SubmitChange) else timeout, **more)
 
         monkeypatch.setattr(operator._replicas, "ask", hurried)
-        with pytest.raises(ChangePending, match="one may have"):
+        with pytest.raises(ChangePending, match="may have been accepted"):
             await rotate(operator, directory, "n2", b"", ChangeConditions(), 30)
         with anyio.fail_after(60):
             while operator.genesis.config.epoch == 0:
@@ -294,7 +294,7 @@ async def test_a_new_key_stays_if_only_one_member_was_reached_and_refused_it(tmp
         with anyio.fail_after(60):
             while operator._replicas.connected_names() != {"n0"}:
                 await anyio.sleep(0.01)
-        with pytest.raises(ChangePending, match="one may have"):
+        with pytest.raises(ChangePending, match="may have been accepted"):
             await rotate(operator, directory, "n2", b"", ChangeConditions(), 30)
         assert len(read_rotated_keys(directory.keys_of("n2"))) == 1, "a Byzantine member may have it ordered later"
 

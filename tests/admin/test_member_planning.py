@@ -38,7 +38,7 @@ def test_each_change_makes_the_next_epoch_and_keeps_all_other_fields():
 def test_unknown_and_duplicate_members_are_refused():
     for refused, reason in (
         (lambda: with_member(CONFIG, CONFIG.members[1]), "n1 is already a member"),
-        (lambda: with_member_for(CONFIG, "n1", CONFIG.members[1]), "a name of its own"),
+        (lambda: with_member_for(CONFIG, "n1", CONFIG.members[1]), "another name for the replacement"),
         (lambda: without_member(CONFIG, "n9"), "n9 is not a member of epoch 0; the members are n0, n1, n2, n3"),
         (lambda: with_member_for(CONFIG, "n9", NEW), "n9 is not a member"),
         (lambda: with_key(CONFIG, "n9", b"k" * 32), "n9 is not a member"),
@@ -50,15 +50,15 @@ def test_unknown_and_duplicate_members_are_refused():
 def test_a_removal_below_the_required_fault_tolerance_is_refused():
     seven = make_genesis(7).config
     assert len(without_member(seven, "n0", 1).members) == 6
-    with pytest.raises(Rejected, match=r"6 members cannot tolerate 2 byzantine faults.*: at least 7"):
+    with pytest.raises(Rejected, match=r"at least 7 to tolerate 2 byzantine faults.*only 6"):
         without_member(seven, "n0", 2)
 
 
 def test_a_member_has_two_addresses_of_its_own():
     check_addresses("n4", "127.0.0.1:7", "127.0.0.1:8", ())
-    with pytest.raises(Rejected, match=r"another member has the address 127\.0\.0\.1:8"):
+    with pytest.raises(Rejected, match=r"address 127\.0\.0\.1:8\d* is already in use"):
         check_addresses("n4", "127.0.0.1:7", "127.0.0.1:8", ("127.0.0.1:8",))
-    with pytest.raises(Rejected, match="cannot both"):
+    with pytest.raises(Rejected, match="must differ"):
         check_addresses("n4", "h:1", "h:1", ())
     with pytest.raises(Rejected, match="host:port"):
         check_addresses("n4", "h", "h:1", ())
@@ -95,9 +95,9 @@ def test_a_learner_with_a_directory_keeps_its_addresses(directory):
         address="wrong:1",
     )
     directory.new_member(learning, "n4", "wrong:1")
-    with pytest.raises(Rejected, match=r"n4 is at wrong:1, .*change `address` in"):
+    with pytest.raises(Rejected, match=r"n4 is configured with peer address wrong:1 .*change `address` in"):
         directory.new_member(learning, "n4", "right:1")
-    with pytest.raises(Rejected, match="another member has the address wrong:2"):
+    with pytest.raises(Rejected, match="address wrong:2 is already in use"):
         directory.new_member(learning, "n5", "wrong:2")
 
 

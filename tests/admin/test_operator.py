@@ -144,7 +144,7 @@ async def test_a_request_that_came_too_late_is_refused(tmp_path):
         assert (await operator.carry_out(long)).epoch == 1, "handing it in again is no harm"
         other = await signed_request(operator, engine="pbft")
         await operator.swap(SwapRequest(engine="raft", allow_downgrade=True))
-        with pytest.raises(Rejected, match=r"another change came first .* the engine raft"):
+        with pytest.raises(Rejected, match=r"request superseded: .* the engine raft"):
             await operator.carry_out(other)
 
 
@@ -233,7 +233,7 @@ async def test_unreadable_answers_do_not_end_a_dry_run():
     operator = Operator(ByzantineReplicas(), PBFT)  # type: ignore[arg-type]
     results = await operator.dry_run(change_of(PBFT))
     assert [answer["problem"] for answer in results.values()] == [*["its response is malformed"] * 3, "no"]
-    with pytest.raises(NotReady, match="no replica answers"):
+    with pytest.raises(NotReady, match="no replica responded"):
         await operator.refresh()
 
 
@@ -312,7 +312,7 @@ async def test_no_request_is_sent_while_another_change_is_pending(tmp_path, monk
         async def give(command: OperatorsCommand) -> None:
             given.append(command)
 
-        with monkeypatch.context() as patched, pytest.raises(Rejected, match="was not submitted"):
+        with monkeypatch.context() as patched, pytest.raises(Rejected, match="cannot submit the request"):
             patched.setattr(second, "_order", give)
             await second.carry_out(command)
         assert given == [], "a Byzantine member could have it ordered later"
@@ -352,7 +352,7 @@ async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("overtaken_before", "reason"), [("draft", "was not submitted"), ("_order", "was ordered first")]
+    ("overtaken_before", "reason"), [("draft", "cannot submit the request"), ("_order", "superseded by another change")]
 )
 async def test_a_request_without_waiting_is_refused_if_another_change_comes_first(
     tmp_path, monkeypatch, overtaken_before, reason

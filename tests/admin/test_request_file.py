@@ -26,7 +26,7 @@ def test_a_request_is_complete_once_enough_have_signed():
     assert REQUEST.missing == 2
     half = REQUEST.signed([ANN])
     assert half.signed([ANN]).missing == 1
-    with pytest.raises(Rejected, match="2 operators must sign this change, and 1 did: 1 more of") as refusal:
+    with pytest.raises(Rejected, match="not enough signatures: got 1 of 2; collect 1 more from") as refusal:
         half.command()
     assert BOB.public_key.hex()[:16] in refusal.value.reason
     assert ANN.public_key.hex()[:16] not in refusal.value.reason
@@ -39,7 +39,7 @@ def test_only_operators_can_sign():
     with pytest.raises(Rejected, match="not an operator key"):
         REQUEST.signed([EVE])
     no_operators = replace(GENESIS, config=replace(GENESIS.config, operators=Operators()))
-    with pytest.raises(Rejected, match="so it cannot be changed"):
+    with pytest.raises(Rejected, match="reconfiguration is disabled"):
         RequestFile(no_operators, change_of(no_operators)).command()
 
 

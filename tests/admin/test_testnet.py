@@ -121,7 +121,7 @@ def test_new_processes_do_not_gather_behind_the_ports_of_another(monkeypatch):
 
 
 def test_more_ports_than_exist_are_refused():
-    with pytest.raises(ConfigurationError, match="no 20000 consecutive ports"):
+    with pytest.raises(ConfigurationError, match="cannot find 20000 consecutive free ports"):
         choose_ports(0, 20_000)
 
 

@@ -62,7 +62,7 @@ def test_a_hyphen_is_not_a_file(verb, refusal):
     for parameter in VERBS[verb].params:
         if isinstance(parameter.type, click.Path):
             first = parameter.opts[0] if isinstance(parameter, click.Option) else "-"
-            assert "standard stream" in refusal(verb, first, "-")
+            assert "standard input and output" in refusal(verb, first, "-")
 
 
 def test_an_empty_path_is_not_the_current_directory(refusal):

@@ -73,8 +73,8 @@ def test_a_renewal_mends_an_interrupted_one(net, capsys):
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (["n0", "n9"], "but not n9"),
-        (["--authority", "other/authority"], "which differs from the authority in"),
+        (["n0", "n9"], "unknown node or client n9"),
+        (["--authority", "other/authority"], "CA mismatch"),
         (["--cluster", "net/n0"], "--authority"),
         (["../n0", "--role", "node"], "letters, digits"),
     ],

@@ -54,7 +54,7 @@ def test_wrong_usage_is_2(arguments, capsys):
         (["wal", "inspect", "typo"], "'typo' does not exist", "BadParameter"),
         (["engine", "swap"], "Missing argument 'ENGINE'", "MissingParameter"),
         (["engine", "list", "--nonsense"], "No such option", "NoSuchOption"),
-        (["watch", "size"], "--json prints one document at the end", "UsageError"),
+        (["watch", "size"], "--json needs --seconds or --events", "UsageError"),
     ],
 )
 def test_wrong_usage_prints_one_json_document(arguments, error, kind, capsys):

@@ -123,4 +123,4 @@ def test_an_operator_changes_the_cluster_with_keys_in_a_token(page):
     page.run()
     uri = '"pkcs11:token=ops;object=third?$module"'
     for command in (f"to-token net/n0/keys/consensus.key {uri}", f"new net/n0 --pkcs11 {uri}"):
-        assert "cannot use a key in a token" in page.shell(f"bftkit keys {command}  # exits with 2")
+        assert "cannot use a key in a PKCS#11 token" in page.shell(f"bftkit keys {command}  # exits with 2")

@@ -50,7 +50,7 @@ ASK_S = 3.0
 
 
 class Renewed(msgspec.Struct, frozen=True):
-    """The description of a renewed certificate."""
+    """The result of renewing one certificate."""
 
     name: str
     role: str
@@ -113,8 +113,8 @@ def renew(
         trusted = owner.files[-1] if owner.files else None
         if trusted and trusted.is_file() and not is_issued_by(credentials.certificate_pem, trusted.read_bytes()):
             raise ConfigurationError(
-                f"{owner.name} trusts the authority in {trusted}, which differs from the authority in {directory}: "
-                f"select the trusted authority with --authority"
+                f"CA mismatch: {owner.name} trusts the authority in {trusted}, not the one in {directory}; select the "
+                "trusted authority with --authority"
             )
     renewed = []
     for owner, credentials in issued:
@@ -146,7 +146,7 @@ def valid_authority(directory: Path) -> Authority:
     """
     if not (directory / AUTHORITY_KEY_FILE).is_file():
         raise ConfigurationError(
-            f"there is no {AUTHORITY_KEY_FILE} in {directory}: specify its directory with --authority"
+            f"CA key {AUTHORITY_KEY_FILE} not found in {directory}: specify its directory with --authority"
         )
     issuer = read_authority(directory)
     if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
@@ -215,7 +215,7 @@ def _is_read_only(owner: _Owner) -> bool:
 
 def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | None, cluster: Path) -> list[_Owner]:
     if not (names or known):
-        raise ConfigurationError(f"there is no node, client or {GENESIS_FILE} in {cluster}: pass the names to renew")
+        raise ConfigurationError(f"no node, client or {GENESIS_FILE} found in {cluster}: pass the names to renew")
     chosen = [owner for owner in known if not names or owner.name in names]
     for name in dict.fromkeys(names):
         if any(owner.name == name for owner in chosen):
@@ -223,14 +223,14 @@ def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | N
         if known and role is None:
             there = ", ".join(owner.name for owner in known)
             raise ConfigurationError(
-                f"{cluster} contains {there}, but not {name}: if the name is correct, pass its --role"
+                f"unknown node or client {name}: {cluster} contains {there}; if the name is correct, pass its --role"
             )
         chosen.append(_Owner(name, role or ("client" if name == CLIENT_NAME else "node")))
     return chosen
 
 
 def _owners(cluster: Path, epochs: Sequence[EpochConfig]) -> list[_Owner]:
-    """Return the nodes and clients that have local directories, followed by the remaining members."""
+    """Return all certificate owners: local nodes and clients first, then members without a local directory."""
     directories = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
     directories += sorted(cluster.glob(f"{CLIENTS_DIR}/*"))
     removed = removed_dirs(cluster, epochs)

@@ -88,7 +88,7 @@ def add_client(
             raise ConfigurationError(f"{name} already has a certificate: choose another name, or use `certs renew`")
     directory = out or cluster / CLIENTS_DIR / name
     if directory.exists():
-        raise ConfigurationError(f"{directory} exists: move it away, or choose another directory with --out")
+        raise ConfigurationError(f"{directory} already exists: move it or choose another directory with --out")
     try:
         genesis = (model.parent / file.genesis).read_text(encoding="utf-8")
         directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -100,7 +100,7 @@ def add_client(
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
         shutil.rmtree(directory, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
-        raise ConfigurationError(f"the client cannot be written to {directory}: {error}") from error
+        raise ConfigurationError(f"cannot write the client directory {directory}: {error}") from error
     return AddedClient(
         **msgspec.structs.asdict(_described(directory / "keys" / CERTIFICATE_FILE)),
         directory=str(directory),
@@ -136,13 +136,13 @@ def certificates_of(name: str, authority: Path, files: Sequence[Path] = ()) -> l
     for file, each in zip(files, certificates, strict=False):
         if each.name != name or each.role == "node":
             raise ConfigurationError(
-                f"{file} is for the {each.role} {each.name}, not for the client {name}: check the name and "
-                f"--certificate"
+                f"certificate mismatch: {file} is for the {each.role} {each.name}, not for the client {name}; check "
+                "the name and --certificate"
             )
     if not certificates:
         raise ConfigurationError(
-            f"{authority} has no certificate of {name} on record: `bftkit clients list` shows the names. Specify "
-            "another directory with --authority, or the file with --certificate"
+            f"no certificate for {name} found in {authority}: check the name with `bftkit clients list`, or pass "
+            "--authority or --certificate"
         )
     return certificates
 
@@ -152,8 +152,8 @@ def require_other_certificate(cluster: Path, revoked: Sequence[IssuedCertificate
     own = cluster / OPERATOR_TLS_DIR / CERTIFICATE_FILE
     if own.is_file() and (used := _described(own)) in revoked:
         raise Rejected(
-            f"revoking this certificate would lock the operators out: keep a copy of {own}, run `bftkit certs renew "
-            f"{used.name}`, and revoke the copy with --certificate"
+            f"cannot revoke the certificate in use: this would lock the operators out; keep a copy of {own}, run "
+            f"`bftkit certs renew {used.name}`, and revoke the copy with --certificate"
         )
 
 

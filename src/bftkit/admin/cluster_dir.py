@@ -167,7 +167,8 @@ class ClusterDirectory:
         directory = self.node_dir(name)
         if directory is None:
             raise ConfigurationError(
-                f"{self.where / name} holds no node: create the key on its machine, and pass it as --public-key"
+                f"no node found in {self.where / name}: generate the key on the node's machine and pass it as "
+                "--public-key"
             )
         return keys_dir(directory)
 
@@ -175,14 +176,14 @@ class ClusterDirectory:
         """Write the keys and the certificate of a new member, unless an earlier attempt has done so."""
         directory, authority = self.where / name, self.where / AUTHORITY_DIR
         if self.node_dir(name) is not None:
-            raise ConfigurationError(f"{directory} belongs to another node: choose another name, or move it away")
+            raise ConfigurationError(f"{directory} belongs to another node: choose another name or move the directory")
         if has_run(directory):
             raise ConfigurationError(
-                f"{directory} belongs to an identity that has run before: choose another name, or move it away"
+                f"cannot reuse {directory}: its node has run before; choose another name or move the directory"
             )
         if not (authority / AUTHORITY_KEY_FILE).is_file():
             raise ConfigurationError(
-                f"there is no authority in {authority} to issue the new member's certificate. If the member's "
+                f"cannot issue the new member's certificate: there is no authority in {authority}; if the member's "
                 "directory is on another machine, pass its --public-key"
             )
         write_identity(directory, name, self._key_of(name), read_authority(authority))
@@ -266,10 +267,11 @@ def check_addresses(name: str, address: str, client_address: str, taken: Collect
         if (problem := address_rule(each) or reachable_address_rule(each)) is not None:
             raise Rejected(f"invalid address {each!r}: {problem}")
         if address_key(each) in map(address_key, taken):
-            raise Rejected(f"another member has the address {each}: choose another host or port")
+            raise Rejected(f"address {each} is already in use by another member: choose another host or port")
     if address_key(address) == address_key(client_address):
         raise Rejected(
-            f"other members and clients cannot both reach {name} at {address}: pass a different --client-address"
+            f"the peer and client addresses of {name} must differ, got {address} for both: pass a different "
+            "--client-address"
         )
 
 
@@ -277,8 +279,8 @@ def _require_same_addresses(directory: Path, known: tuple[str, str], requested: 
     """Raise Rejected if the requested addresses differ from those in the member's existing configuration."""
     if any(new and address_key(new) != address_key(old) for new, old in zip(requested, known, strict=True)):
         raise Rejected(
-            f"{directory.name} is at {known[0]}, and for clients at {known[1]}: "
-            f"to move it, change `address` in {directory / NODE_FILE}"
+            f"address mismatch: {directory.name} is configured with peer address {known[0]} and client address "
+            f"{known[1]}; to move it, change `address` in {directory / NODE_FILE}"
         )
 
 
@@ -290,7 +292,7 @@ def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
     places = [split_address(address) for address in taken]
     elsewhere = next((host for host, _ in places if host_key(host) not in (HOST, "localhost")), None)
     if elsewhere is not None:
-        raise Rejected(f"other members are at {elsewhere}: pass --peer-address for the new member")
+        raise Rejected(f"--peer-address is required because the cluster has remote members (at {elsewhere})")
     start = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1
     is_usable = start + count <= FIRST_EPHEMERAL_PORT and are_free(*range(start, start + count))
     ports = (start, start + 1) if is_usable else choose_ports(0, count)

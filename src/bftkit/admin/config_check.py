@@ -106,7 +106,8 @@ class _Comparison:
         name = node.node.name
         if name in self._members:
             raise ConfigurationError(
-                f"{self._members[name].path} also configures {name}: one member must not run twice"
+                f"duplicate member: {self._members[name].path} also configures {name}; remove one of the two "
+                "configurations"
             )
         self._members[name] = node
         if not node.node.chain:  # the settings of a member that joined later are in its chain of epochs

@@ -77,9 +77,7 @@ class _Deployment(NamedTuple):
         _check_names([name])
         found = re.match(rf"{re.escape(self.cluster)}-({_NAME})-0\.", address)
         if found is None or address != self.address(found[1], port):
-            raise ConfigurationError(
-                f"no pod has the address {address}: give {name} the address {self.address(name, port)}"
-            )
+            raise ConfigurationError(f"invalid pod address for {name}: {address}; expected {self.address(name, port)}")
         return f"{self.cluster}-{found[1]}"
 
     def secret(self, name: str, files: Iterable[Path], texts: Mapping[str, str]) -> dict[str, Any]:
@@ -101,8 +99,8 @@ def _check_names(names: Iterable[str]) -> None:
     for name in names:
         if name == KUBERNETES_DIR or not re.fullmatch(_NAME, name):
             raise ConfigurationError(
-                f"{name}: on Kubernetes, a cluster or a member has only a name, without a host. The name must be a "
-                f"letter followed by up to 24 of a-z, 0-9 and inner hyphens, and must not be {KUBERNETES_DIR}"
+                f"invalid Kubernetes cluster or member name {name!r}: expected a letter followed by up to 24 lowercase "
+                f"letters, digits and inner hyphens, without a host; {KUBERNETES_DIR!r} is reserved"
             )
 
 
@@ -112,11 +110,11 @@ def new_on_kubernetes(directory: Path, cluster: NewCluster, names: Sequence[str]
     If `names` is empty, the cluster gets `cluster.replicas` members with default names.
     """
     if cluster.groups > 1:
-        raise ConfigurationError("the Helm chart does not run sharded clusters: leave out --groups or --kubernetes")
+        raise ConfigurationError("the Helm chart does not support sharded clusters: omit --groups or --kubernetes")
     _check_names([cluster.cluster_id, *names])
     if not re.fullmatch(_NAMESPACE, namespace):
         raise ConfigurationError(
-            f"invalid namespace {namespace!r}: a namespace has up to 63 characters of a-z, 0-9 and inner hyphens"
+            f"invalid namespace {namespace!r}: expected up to 63 lowercase letters, digits and inner hyphens"
         )
     place = _Deployment(cluster.cluster_id, namespace)
     machines = parse_members(f"{name}={place.address(name)}" for name in names or member_names(cluster.replicas))
@@ -151,7 +149,7 @@ def _place_of(directory: Path) -> _Deployment:
     found = re.search(rf"\.({_NAMESPACE})\.svc:", genesis.members[0].peer_address)
     if found is None or genesis.groups:
         raise ConfigurationError(
-            f"{directory} was not made by `bftkit cluster new --kubernetes`: pass a directory created by that command"
+            f"{directory} is not a Kubernetes cluster directory: create one with `bftkit cluster new --kubernetes`"
         )
     return _Deployment(genesis.cluster.id, found[1])
 
@@ -218,11 +216,12 @@ def _member_pods(directory: Path, place: _Deployment, epoch: EpochConfig) -> dic
     for member in epoch.members + epoch.learners:
         if not (path := directory / member.name).is_dir():
             raise ConfigurationError(
-                f"{path} is missing, and the chart would remove that member's pod: restore the directory first"
+                f"{path} is missing: restore the member's directory first, or the chart would remove its pod"
             )
         if not (key := path / KEYS_DIR / CONSENSUS_KEY_FILE).is_file():
             raise ConfigurationError(
-                f"{key} is missing: the chart runs no signer, so each node directory must contain its key"
+                f"{key} is missing: the chart does not support remote signers, so each node directory must contain its "
+                "key"
             )
         config = load_node_config(path, load_engines())
         name = place.stateful_set(member.name, own_addresses(config.node, config.genesis).address, DEFAULT_BASE_PORT)

@@ -78,7 +78,8 @@ def without_member(config: EpochConfig, name: str, min_faults: int = 0) -> Epoch
         needed = members_needed(config.fault_model, min_faults)
         faults = f"{min_faults} {config.fault_model.value} faults"
         raise Rejected(
-            f"{len(others)} members cannot tolerate {faults}, as the genesis requires: at least {needed} are needed"
+            f"too few members: the genesis requires at least {needed} to tolerate {faults}, but only {len(others)} "
+            "would remain"
         )
     return _next(config, others)
 
@@ -86,9 +87,11 @@ def without_member(config: EpochConfig, name: str, min_faults: int = 0) -> Epoch
 def with_member_for(config: EpochConfig, old: str, member: Member) -> EpochConfig:
     """Return the next configuration with `member` replacing the member named `old`."""
     if config.membership().voter(member.name) is not None:
-        raise Rejected(f"{member.name} is already a member: the replacement for {old} needs a name of its own")
+        raise Rejected(f"{member.name} is already a member: choose another name for the replacement for {old}")
     if len(config.members) == 1:
-        raise Rejected(f"{old} is the only member that clients know: add {member.name} first, and then remove {old}")
+        raise Rejected(
+            f"cannot replace {old}: it is the only member that clients know; add {member.name} first, then remove {old}"
+        )
     return _next(config, (*_others(config, old), member))
 
 
@@ -105,7 +108,7 @@ def with_weight(config: EpochConfig, name: str, weight: int) -> EpochConfig:
         Rejected: The weight is out of range, or there is no such member.
     """
     if not 1 <= weight <= MAX_WEIGHT:
-        raise Rejected(f"a member's weight must be from 1 to {MAX_WEIGHT}, not {weight}")
+        raise Rejected(f"weight must be between 1 and {MAX_WEIGHT}, got {weight}")
     return _next(config, (*_others(config, name), msgspec.structs.replace(member_of(config, name), weight=weight)))
 
 
@@ -301,8 +304,8 @@ async def require_key(operator: Operator, name: str, public_key: bytes, conditio
             return
         await anyio.sleep(KEY_RETRY_S)
     raise Rejected(
-        f"{name} does not have the key {public_key.hex()[:16]}, and would stop: pass the key that `bftkit keys new` "
-        "prints for the directory of the node or of its signer. The signer must be running"
+        f"cannot rotate: {name} does not have the key {public_key.hex()[:16]}; pass the key that `bftkit keys new` "
+        "prints for the node or its signer, and make sure that any signer is running"
     )
 
 

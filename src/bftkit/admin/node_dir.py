@@ -62,7 +62,7 @@ def read_node_file(directory: Path) -> NodeFile:
         apply_environment(content, NodeFile)
         return msgspec.convert(content, NodeFile)
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, msgspec.ValidationError) as error:
         raise ConfigurationError(f"{path}: {error}") from error
 
@@ -86,8 +86,8 @@ def keys_dir(directory: Path) -> Path:
     config = load_node_config(directory / NODE_FILE, load_engines())
     if config.signer.address:
         raise ConfigurationError(
-            f"the keys of {config.node.name} are with its signer: run `bftkit keys new` on the signer's directory, and"
-            " pass the printed key to `keys rotate --public-key`"
+            f"cannot access the keys of {config.node.name}: they are held by a remote signer; run `bftkit keys new` on "
+            "the signer's directory, and pass the printed key to `keys rotate --public-key`"
         )
     return Path(config.keys.consensus).parent
 

@@ -48,7 +48,7 @@ def new_observer(
     _check_addresses(seeds, address, metrics)
     anchor = group_dir(model.parent, group_genesis(cluster_of(cluster), group)) / CHAIN_FILE
     if directory.exists():
-        raise ConfigurationError(f"{directory} exists: move it away, or choose another directory")
+        raise ConfigurationError(f"{directory} already exists: move it or choose another directory")
     _check_name(name, cluster, authority)
     client, address = read_client_file(model), address or f"{HOST}:{choose_ports(0, 1)[0]}"
     credentials = issue(valid_authority(authority), "observer", name)
@@ -74,7 +74,7 @@ def new_observer(
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
         shutil.rmtree(directory, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
-        raise ConfigurationError(f"the observer cannot be written to {directory}: {error}") from error
+        raise ConfigurationError(f"cannot write the observer directory {directory}: {error}") from error
     return address
 
 
@@ -90,7 +90,7 @@ def _check_addresses(seeds: Sequence[str], address: str, metrics: str) -> None:
 
 def _check_name(name: str, cluster: Path, authority: Path) -> None:
     if problem := name_problem(name):
-        raise ConfigurationError(f"an observer is named after its directory, and {name!r} is invalid: {problem}")
+        raise ConfigurationError(f"invalid observer name {name!r} (taken from the directory name): {problem}")
     newest = [name for config in newest_configs(cluster, ()) for name in config.names()]
     members = [member.name for member in cluster_of(cluster).members] + newest
     if name in members or (authority / ISSUED_DIR / name).exists():

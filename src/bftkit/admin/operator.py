@@ -5,8 +5,8 @@
     async with Operator.open("net") as operator:
         record = await operator.swap(SwapRequest(engine="hotstuff"))
 
-The history of the cluster is verified by its chain of signed epoch transitions. For the current state there is no such
-proof, so it takes f + 1 equal answers: at least one of them is from a correct replica.
+The cluster's history is verified through its chain of signed epoch transitions. The current status has no such
+proof, so it requires f + 1 matching responses, at least one of which comes from a correct replica.
 """
 
 import math
@@ -75,7 +75,7 @@ from bftkit.protocol.wire.auth import verify
 POLL_S = 0.02
 """Polling interval for the status of a change."""
 ANSWER_S = 2.0
-"""How long to wait for replicas that do not answer."""
+"""Timeout for a replica's response, in seconds."""
 SCHEDULED_S = 3.0
 """How long to wait for a change to reach its scheduled height or time before reporting the change as scheduled."""
 UNREADY_S = 1.5
@@ -185,7 +185,7 @@ class Operator:
                     f"{name}: {answer.refusal.text if answer.refusal else UNREADABLE}"
                     for name, answer in answers.items()
                 )
-                raise NotReady(f"no replica answers: {reasons}")
+                raise NotReady(f"no replica responded: {reasons}")
             for name, history in histories.items():
                 # An earlier response in this round may have extended the chain, so skip the verified links.
                 self._extend_chain(history.links[self.genesis.config.epoch - known :])
@@ -396,7 +396,7 @@ class Operator:
         answers = await self._replicas.ask_until((name,), TryChange(change), anyio.current_time() + ANSWER_S)
         result, problem = read_answer(answers[name], DryRun)
         if result is None and answers[name].is_final:
-            raise Rejected(f"{name} cannot be asked for its new key: {problem}")
+            raise Rejected(f"cannot check whether {name} has its new key: {problem}")
         return result is not None and result.lacks_key
 
     async def draft(self, next_config: NextConfig, conditions: ChangeConditions) -> RequestFile:
@@ -524,7 +524,7 @@ class Operator:
                     return
                 if await self._is_over(change.digest()):
                     raise Rejected(
-                        "another change was ordered first, or this one was cancelled: check `bftkit engine history`, "
+                        "the request was cancelled or superseded by another change: check `bftkit engine history`, "
                         "then repeat the request"
                     )
                 await anyio.sleep(POLL_S)
@@ -532,8 +532,8 @@ class Operator:
             self._live_record(change)
             return
         raise ChangePending(
-            "the change was not ordered in time; it may still take effect, so check `bftkit cluster status` before "
-            "retrying"
+            "timed out waiting for the change to be ordered; it may still take effect, so check "
+            "`bftkit cluster status` before retrying"
         )
 
     async def wait_until_idle(self, timeout: float) -> None:
@@ -559,7 +559,7 @@ class Operator:
         """
         if self._pending(histories) not in (b"", change.digest()):
             raise Rejected(
-                "another change is in progress, so this one was not submitted: wait for the pending change, or run "
+                "cannot submit the request: another change is in progress; wait for it to finish or run "
                 "`bftkit engine cancel`"
             )
 
@@ -624,7 +624,7 @@ class Operator:
         epoch, change = self.genesis.config.epoch, self._pending(histories)
         if command is None:
             if not change:
-                raise Rejected("no change is in progress, so there is nothing to cancel")
+                raise Rejected("nothing to cancel: no change is in progress")
             command = cancel(self.genesis, change, self._signing_keys())
         await self._order(command)
         with anyio.move_on_after(CANCEL_TIMEOUT_S):
@@ -634,8 +634,8 @@ class Operator:
                     return
                 await anyio.sleep(POLL_S)
         raise Rejected(
-            "the cancellation was not confirmed: the epoch ended first, or too few replicas answer; check `bftkit "
-            "cluster status`"
+            "the cancellation was not confirmed: the epoch ended first or too few replicas responded; check "
+            "`bftkit cluster status`"
         )
 
     async def _outcome(self, change: Change, timeout: float, *, is_cancelled: bool = False) -> EpochRecord | str | None:
@@ -706,8 +706,8 @@ class Operator:
         # The first epoch has no transition, so the one that led to epoch N has index N - 1.
         if self.links[epoch - 1].config != change.config:
             raise Rejected(
-                f"another change came first and started epoch {epoch} with the engine "
-                f"{self.links[epoch - 1].config.engine}: repeat the request if it is still needed"
+                f"request superseded: another change started epoch {epoch} with the engine "
+                f"{self.links[epoch - 1].config.engine}; repeat the request if it is still needed"
             )
         return self.history()[epoch]
 
@@ -746,7 +746,9 @@ class Operator:
             may_all_be_faulty = 0 < len(reached) < self.genesis.config.quorum.weak
             # A replica that has left the group meanwhile, perhaps by this very change, is not among the answers.
             if may_all_be_faulty or reached - {name for name, answer in answers.items() if answer.is_final}:
-                raise ChangePending(f"no replica has confirmed the request, and one may have accepted it: {reasons}")
+                raise ChangePending(
+                    f"outcome unknown: no replica has confirmed the request, but it may have been accepted ({reasons})"
+                )
             raise Rejected(reasons)
 
 

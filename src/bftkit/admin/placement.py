@@ -104,7 +104,7 @@ _Targets = Callable[[int, str], Iterable[str]]
 def _balance(
     placed: list[list[str]], before: Sequence[Collection[str]], machines: list[str], targets: _Targets
 ) -> None:
-    """Balance the load by applying augmenting paths until none remains."""
+    """Balance the number of groups per machine by applying augmenting paths until none remains."""
     while path := _augmenting_path(placed, before, machines, targets):
         for group, old, new in path:
             placed[group][placed[group].index(old)] = new

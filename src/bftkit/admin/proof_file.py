@@ -36,7 +36,7 @@ class ProofVerdict(msgspec.Struct, frozen=True):
 
     ok: bool
     problem: str | None
-    """The first error, or None."""
+    """The first verification error, or None if the proof is valid."""
     height: int
     place: int | None
     """The zero-based index of the command in its batch."""
@@ -95,7 +95,7 @@ def write_proof(path: Path, proof: CommandProof) -> None:
     try:
         path.write_bytes(data + b"\n")
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be written: {error.strerror}") from error
+        raise ConfigurationError(f"cannot write {path}: {error.strerror}") from error
 
 
 def read_proof(path: Path) -> CommandProof:

@@ -89,12 +89,12 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def _authority(self) -> QuorumCertificate:
         operators = self.genesis.config.operators
         if not operators.keys:
-            raise Rejected("this group has no operators, so it cannot be changed")
+            raise Rejected("reconfiguration is disabled: this group has no operators")
         if self.missing:
             others = ", ".join(key.hex()[:16] for key in operators.keys if key.hex() not in self.signatures)
             raise Rejected(
-                f"{operators.threshold} operators must sign this change, and {len(self.signatures)} did: "
-                f"{self.missing} more of {others}. Collect the signatures with `--out FILE` and `engine sign FILE`"
+                f"not enough signatures: got {len(self.signatures)} of {operators.threshold}; collect {self.missing} "
+                f"more from {others} with `--out FILE` and `engine sign FILE`"
             )
         signatures = {bytes.fromhex(key): signature for key, signature in self.signatures.items()}
         return certificate_of(self.genesis, self.statement(), signatures)
@@ -148,7 +148,9 @@ def merged(requests: Sequence[RequestFile]) -> RequestFile:
     first = requests[0]
     # Signatures for one change must not be added to a request for another one.
     if any(msgspec.structs.replace(request, signatures=first.signatures) != first for request in requests):
-        raise Rejected("the files do not request the same change: pass only copies of one request")
+        raise Rejected(
+            "cannot merge signatures: the files do not request the same change; pass only copies of one request"
+        )
     signatures = {key: signature for request in requests for key, signature in request.signatures.items()}
     return msgspec.structs.replace(first, signatures=signatures)
 

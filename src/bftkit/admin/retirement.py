@@ -56,9 +56,7 @@ def retire(directory: Path) -> None:
     try:
         (directory / NODE_FILE).rename(directory / RETIRED_FILE)
     except OSError as error:
-        raise ConfigurationError(
-            f"{directory} belongs to a removed node, but cannot be retired: {error.strerror}"
-        ) from error
+        raise ConfigurationError(f"cannot retire the removed node's directory {directory}: {error.strerror}") from error
 
 
 def retired_dirs(directory: Path) -> list[Path]:

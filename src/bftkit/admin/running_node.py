@@ -23,7 +23,7 @@ async def swap_engine(
         The new epoch.
 
     Raises:
-        Rejected: The group does not make the change.
+        Rejected: The group rejects or cancels the change.
         NotReady: The node stops before the swap completes.
     """
     if isinstance(request, str):

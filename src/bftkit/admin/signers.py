@@ -72,14 +72,14 @@ def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> s
     if problem := dialled_signer_rule(address or UNIX):
         raise ConfigurationError(f"invalid signer address {address}: {problem}")
     if address.startswith(UNIX) and len(dialled.removeprefix(UNIX).encode()) > _LONGEST_SOCKET_PATH:
-        raise ConfigurationError(f"{dialled} is too long for a socket: pass another --address")
+        raise ConfigurationError(f"socket path too long: {dialled}; pass a shorter --address")
     if not first.is_file():
-        raise ConfigurationError(f"{name} already has a signer, or its key file {first} is missing")
+        raise ConfigurationError(f"key file {first} not found: check whether {name} already has a signer")
     if directory.exists() and any(directory.iterdir()):
         raise ConfigurationError(f"{directory} exists and is not empty: choose a new or empty directory")
     if not os.access(first.parent, os.W_OK):
         raise ConfigurationError(
-            f"the keys cannot be removed from {first.parent}: it is read-only; make the directory writable first"
+            f"cannot remove the keys from {first.parent}: it is read-only; make the directory writable first"
         )
     section = SignerSection(address=dialled, public_key=read_private_key(first).public_key.hex())
     settings = with_table(Path(config.path).read_text(encoding="utf-8"), "signer", section)
@@ -170,7 +170,7 @@ def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> Signer
     genesis = max([genesis, *(link.genesis() for link in links)], key=lambda each: each.config.epoch)
     if max(steps, default=0) > genesis.config.epoch:
         raise CorruptLog(
-            f"{data} has votes of epoch {max(steps)}, but no transition to that epoch: check the log with `bftkit wal "
-            f"inspect`"
+            f"inconsistent log: {data} has votes for epoch {max(steps)}, but no transition to that epoch; check the "
+            "log with `bftkit wal inspect`"
         )
     return first_record(genesis, steps.get(genesis.config.epoch, ()))

@@ -93,7 +93,7 @@ OPERATOR_KEY_FILE = "signing.key"
 
 
 class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
-    """The description of a new cluster."""
+    """The settings for creating a cluster."""
 
     replicas: int = 4
     """The number of members to create on this machine if `machines` is empty."""
@@ -222,7 +222,7 @@ def parse_members(texts: Iterable[str]) -> dict[str, str]:
     for text in texts:
         name, _, address = text.partition("=")
         if not address:
-            raise ConfigurationError(f"invalid member {text!r}: a member is written as NAME=HOST[:PORT]")
+            raise ConfigurationError(f"invalid member {text!r}: expected NAME=HOST[:PORT]")
         address = with_port(address)
         problem = name_problem(name) or reachable_address_rule(address)
         if name in machines:
@@ -253,8 +253,8 @@ def _groups(cluster: NewCluster, machines: list[str]) -> tuple[GroupSection, ...
     placed = place_groups([Placement(cluster.replication or len(machines))] * cluster.groups, domains)
     if idle := [name for name in machines if not any(name in members for members in placed)]:
         raise ConfigurationError(
-            f"with these failure domains, no group would be on {', '.join(idle)}: choose more groups or a higher "
-            f"--replication"
+            f"cannot place any group on {', '.join(idle)} with the given failure domains: increase --groups or "
+            "--replication"
         )
     return tuple(
         GroupSection(members=(leader, *(name for name in members if name != leader)))
@@ -344,8 +344,8 @@ def choose_ports(base_port: int, count: int) -> range:
             _reserved_ends.append(start + length)
             return range(start, start + count)
     raise ConfigurationError(
-        f"no {count} consecutive ports are free from {starts.start} to {_NON_EPHEMERAL_PORTS[-1]}: stop other local "
-        f"clusters or use fewer nodes"
+        f"cannot find {count} consecutive free ports between {starts.start} and {_NON_EPHEMERAL_PORTS[-1]}: stop other "
+        "local clusters or use fewer nodes"
     )
 
 
@@ -383,7 +383,7 @@ def record_issued(authority: Path, name: str, credentials: Credentials) -> None:
         for each in (directory.parent, directory):
             each.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
-        raise ConfigurationError(f"{directory} cannot be created: {error.strerror}") from error
+        raise ConfigurationError(f"cannot create {directory}: {error.strerror}") from error
     certificate = credentials.certificate_pem
     create_file(directory / f"{certificate_digest(certificate).hex()}.pem", certificate, 0o644)
 

@@ -103,7 +103,7 @@ class LogReport(msgspec.Struct):
 
     @property
     def starts(self) -> bool:
-        """Whether a node would start from this log."""
+        """Whether a node can recover from this log at startup."""
         return all(damage.severity != "fatal" for damage in self.damage)
 
 
@@ -184,7 +184,7 @@ class _Inspection:
             except CorruptLog:
                 continue
         path = self._path(present[0]) if present else self._directory
-        raise CorruptLog(f"none of the {len(present)} segments of this log has a header that can be read", path)
+        raise CorruptLog(f"cannot read the log: none of the {len(present)} segments has a valid header", path)
 
     def _read_mark(self) -> Mark:
         try:

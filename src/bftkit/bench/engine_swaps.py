@@ -37,14 +37,14 @@ The value is high so that benchmarks never trigger a fallback.
 AFTER_SWAP_S = 2.0
 """How long the load continues after the last swap."""
 TIMEOUT_S = 60.0
-"""Extra load time allowed for each swap."""
+"""The time by which each hot swap extends the maximum duration of the load, in seconds."""
 
 
 # --- Which engines to swap to ---------------------------------------------------------------------------------------
 
 
 def successor_of(engine: str, replicas: int) -> str | None:
-    """Return a different engine that tolerates a fault at this group size, or None if there is no such engine."""
+    """Choose a hot swap target that tolerates a fault at the given group size, or return None if none does."""
     return next((name for name in ENGINES if name != engine and _tolerates_a_fault(name, replicas)), None)
 
 
@@ -127,7 +127,7 @@ def run_swaps(plan: SwapPlan, on_swap: Callable[[Swap], None], directory: Path |
 
 
 def swap_figures(swap: Swap, replies_ms: Sequence[int]) -> SwapFigures:
-    """Return the measurements of a hot swap, given the timestamps of all replies to clients."""
+    """Return the measurements for a hot swap, given the timestamps of all replies to clients."""
     return SwapFigures(
         before=swap.before,
         to=swap.record.engine,

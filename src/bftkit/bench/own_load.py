@@ -72,8 +72,8 @@ class UserLoad(msgspec.Struct, frozen=True):
 def _require_room(keys: int, payload_bytes: int) -> None:
     if keys * payload_bytes > MAX_BYTES:
         raise ConfigurationError(
-            f"{keys:,} keys of {payload_bytes:,} bytes are more than {MAX_BYTES >> 20} MiB: "
-            f"use --keys {MAX_BYTES // payload_bytes} or fewer"
+            f"workload too large: {keys:,} keys of {payload_bytes:,} bytes exceed {MAX_BYTES >> 20} MiB; use --keys "
+            f"{MAX_BYTES // payload_bytes} or fewer"
         )
 
 

@@ -64,7 +64,9 @@ class RunningCluster(msgspec.Struct, frozen=True):
     def require_keys(self, load: UserLoad) -> None:
         """Raise ConfigurationError if a command has no shard key and no group of a sharded cluster was selected."""
         if self.group is None and self.groups > 1 and None in load.owners(load.commands, self.groups):
-            raise ConfigurationError("a command has no `shard_by` key; select its target group with --group")
+            raise ConfigurationError(
+                "cannot route a command that has no `shard_by` key; select its target group with --group"
+            )
 
     def measure(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> Run:
         """Apply a load and return the results.

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Measurement(msgspec.Struct, frozen=True, kw_only=True):
-    """Where and how often to measure each configuration."""
+    """The target cluster and repeat count for measuring each configuration in a sweep."""
 
     cluster: RunningCluster | None = None
     """A running cluster to measure, or None to start a new cluster for each run."""
@@ -75,8 +75,8 @@ def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") ->
     machines = {host_key(urlsplit(address).hostname or "") for address in environments}
     if cluster.jobs > len(machines):
         raise ConfigurationError(
-            f"there are {cluster.jobs} worker threads on {len(machines)} machines, but concurrent measurements "
-            "on one machine interfere; start one worker per machine, with --nworkers 1 --nthreads 1"
+            f"too many Dask worker threads: got {cluster.jobs} on {len(machines)} machines; start one worker per "
+            "machine with --nworkers 1 --nthreads 1, because concurrent measurements interfere"
         )
     return {**expect_equal(environments), "command": sys.argv[1:]}
 

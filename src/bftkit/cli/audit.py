@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from bftkit.node.audit.verify import LogVerdict
 
 KEY_DIGITS = 16
-"""How many digits of a public key `audit show` prints."""
+"""The number of public key digits that `audit show` prints."""
 
 
 @click.group(cls=CommandGroup)
@@ -78,7 +78,7 @@ def verify(
     for log, group in logs.items():
         if is_sharded and chains and group not in histories:
             raise ConfigurationError(
-                f"{log} belongs to group {group}, for which no chain was given: select logs with --group"
+                f"cannot verify {log}: no chain was given for group {group}; select logs with --group"
             )
     verdicts = [
         verify_log(str(log), read_log(log), histories[logs[log] if is_sharded else None], missing) for log in logs

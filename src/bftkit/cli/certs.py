@@ -46,7 +46,7 @@ def renew(
     from bftkit.host.network.credentials import CERTIFICATE_DAYS
 
     if cluster.group is not None:
-        raise click.UsageError("a certificate is valid in all groups: omit --group")
+        raise click.UsageError("--group is not supported: a certificate is valid in all groups")
     days = days or CERTIFICATE_DAYS
     epochs = certificates.running_epochs(cluster.directory, cluster.address)
     renewed = certificates.renew(

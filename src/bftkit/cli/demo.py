@@ -24,7 +24,7 @@ CODES = {"ok": FINE, "incomplete": CHECK_FAILED, "violated": UNSAFE}
 """The exit code for each demo verdict."""
 REFRESHES_PER_S = 8
 ROOT_DIGITS = 12
-"""How many digits of a state root are shown."""
+"""The number of state root digits to display."""
 
 
 @click.command()
@@ -94,7 +94,7 @@ class PlainScreen:
         pass
 
     def log(self, at: float, text: str) -> None:
-        """Print a line about an event, with its time in seconds from the start."""
+        """Print a line of narration with the elapsed time in seconds."""
         click.echo(f" t={at:.1f}s  {text}" if at else text, file=self._stream)
         self._stream.flush()
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from bftkit.node.safety.reexecution import StateComparison
 
 ROOT_DIGITS = 12
-"""How many digits of a state root are shown."""
+"""The number of state root digits to display."""
 KEYS_SHOWN = 10
 
 

@@ -68,7 +68,7 @@ def new(directory: Path, out: Path | None, uri: str | None, as_json: bool) -> in
 
     where = keys_dir(directory)
     if uri is not None and out is None and (directory / NODE_FILE).exists():
-        raise click.UsageError("a node cannot use a key in a token: specify the directory of its signer")
+        raise click.UsageError("a node cannot use a key in a PKCS#11 token: specify the directory of its signer")
     key = SigningKey.generate() if uri is None else create_token_key(uri)
     file = write_rotated_key(where, key, out)
     if uri is None and any(map(names_token_key, [*where.glob("*.key"), *file.parent.glob("*.key")])):
@@ -92,7 +92,9 @@ def to_token(file: Path, uri: str, as_json: bool) -> int:
 
     directory = file.absolute().parent
     if directory.name == "keys" and any((directory.parent / name).exists() for name in (NODE_FILE, CLIENT_FILE)):
-        raise click.UsageError("a node or a client cannot use a key in a token; a node's signer can")
+        raise click.UsageError(
+            "a node or a client cannot use a key in a PKCS#11 token: specify a signer's or operator's key"
+        )
     public_key = move_key_to_token(file, uri).public_key.hex()
     emit({"public_key": public_key, "file": str(file)}, f"{public_key} is in the token", as_json=as_json)
     return FINE

@@ -126,7 +126,9 @@ def _checked_arguments(context: click.Context, arguments: Sequence[str]) -> list
             if "" in paths:  # Path("") is the current directory
                 raise click.BadParameter("the path is empty: specify a file or directory", context, parameter)
             if "-" in paths:
-                raise click.BadParameter("- for a standard stream is not supported: specify a file", context, parameter)
+                raise click.BadParameter(
+                    "standard input and output ('-') are not supported: specify a file", context, parameter
+                )
     return ordered
 
 

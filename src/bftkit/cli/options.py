@@ -42,7 +42,7 @@ MIN_WIDTH = 40
 Narrower terminals wrap lines themselves.
 """
 PROGRESS_EVERY_S = 2.0
-"""How often progress is printed if standard error is not a terminal."""
+"""The interval between progress messages, in seconds, when standard error is not a terminal."""
 LARGEST = 1_000_000_000
 """Upper bound for durations in seconds, and for the size of a seed range."""
 LARGEST_INTEGER = 2**63 - 1
@@ -112,7 +112,7 @@ def add_options(function: F, options: Sequence[Decorator]) -> F:
 
 
 class Number(click.FloatRange):
-    """A float range that also rejects NaN and values above `LARGEST`.
+    """A `click.FloatRange` that also rejects NaN and values above `LARGEST`.
 
     This extra bound is not shown in the help text.
     """
@@ -128,7 +128,7 @@ class Number(click.FloatRange):
 
 
 class Integer(click.IntRange):
-    """An integer range that also rejects values above `LARGEST_INTEGER`.
+    """A `click.IntRange` that also rejects values above `LARGEST_INTEGER`.
 
     This extra bound is not shown in the help text.
     """
@@ -221,7 +221,7 @@ def for_plots(context: click.Context, parameter: click.Parameter, path: Path | N
 def new_file(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path | None:
     """Reject an output path that already exists, or whose parent directory is missing or read-only."""
     if path is not None and (path.is_file() or path.is_dir()):
-        raise click.BadParameter(f"{path} already exists: choose another name, or move it away")
+        raise click.BadParameter(f"{path} already exists: choose another name or move the file")
     return in_a_dir(context, parameter, path)
 
 
@@ -411,8 +411,8 @@ def encode_lines(application: Any, lines: Sequence[tuple[str, str]], numbers: in
     rounds = numbers if any("{n}" in line for _, line in lines) else 1
     if rounds > 1 and rounds * len(lines) > MAX_EXPANDED_COMMANDS:
         raise ConfigurationError(
-            f"{len(lines):,} lines with {rounds:,} numbers expand to more than {MAX_EXPANDED_COMMANDS:,} commands: use "
-            f"fewer lines"
+            f"too many commands: {len(lines):,} lines repeated {rounds:,} times exceed the limit of "
+            f"{MAX_EXPANDED_COMMANDS:,}; use fewer lines"
         )
     commands = []
     for number, (place, line) in product(range(rounds), lines):

@@ -91,7 +91,8 @@ def _write_row_proof(
     application = cluster.application()
     if not isinstance(application, TypedMachine):
         raise ConfigurationError(
-            "the cluster's application is not a typed class, so it has no tables: omit --row to prove a command instead"
+            "cannot prove a row: the cluster's application is not a typed class, so it has no tables; omit --row to "
+            "prove a command instead"
         )
     field = application.interface.table(table)
     typed_key, groups = key_from_words(get_args(field.annotation)[0], key), cluster.each_group()

@@ -78,7 +78,9 @@ class EpochChange:
         changes, turns = not options.dry_run and options.out is None, dict[str, Any]()
         if selects_all_groups(options.cluster):
             if isinstance(options.conditions.at, int) and options.conditions.at:
-                raise click.UsageError("each group has its own heights: select one with --group, or use +N or a time")
+                raise click.UsageError(
+                    "ambiguous height: each group has its own heights; select a group with --group, or use +N or a time"
+                )
             turns = {"next_config": self.next_config, "member": self.member, "keep_going": self.keep_going}
             turns["timeout"] = options.timeout if changes else 0
         with explain_interruption(CHANGE_INTERRUPTED) if changes else nullcontext():
@@ -311,7 +313,7 @@ def _readiness(answer: dict[str, Any]) -> str:
 
 
 def live_text(what: str, report: dict[str, Any]) -> str:
-    """Describe when an epoch began or will begin."""
+    """Return a message that states when an epoch began or will begin."""
     if not report["live"]:
         when = f"at {report['from_time']}" if report["from_time"] else f"after height {report['sealed_at']}"
         return f"{what}: ordered; epoch {report['epoch']} begins {when}"

@@ -87,9 +87,8 @@ def _require_client(directory: Path, directories: list[Path]) -> None:
         find_client_file(cluster)
     except ConfigurationError:
         raise ConfigurationError(
-            f"`up` needs a client to check that the nodes have joined, but there is no client.toml in {cluster}. "
-            f"Start a standalone node with `bftkit node run {directories[0]}`; it logs each member that connects or "
-            "refuses"
+            f"cannot check that the nodes join: there is no client.toml in {cluster}; start a standalone node with "
+            f"`bftkit node run {directories[0]}`"
         ) from None
     client_parts(cluster, group=0 if groups_in(cluster) else None)
 

@@ -141,7 +141,7 @@ def _verify_row(file: Path, anchor: Path | None, application: str, group: int | 
 
 
 def _limits(verdict: "ChainVerdict | ProofVerdict | RowVerdict") -> list[str]:
-    """Return caveats about what the verdict does not prove."""
+    """Return the caveats to print with a verification result."""
     lines = []
     if verdict.weakest_link == "crash":
         lines.append(

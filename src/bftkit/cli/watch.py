@@ -28,7 +28,7 @@ def watch(
     Runs until Ctrl-C, unless you pass --seconds or --events.
     """
     if as_json and seconds is None and events is None:
-        raise click.UsageError("--json prints one document at the end, so it needs --seconds or --events")
+        raise click.UsageError("--json needs --seconds or --events, because the output is printed on exit")
     application = cluster.application()
     request, answers, count = to_query(application, words), list[dict[str, str]](), 0
     cluster = cluster.for_call(application, request)

@@ -165,7 +165,7 @@ async def test_a_file_with_tiny_chunks_is_refused_before_they_fill_the_memory(tm
 
 
 async def test_a_cluster_with_lower_limits_is_refused_and_one_with_higher_ones_continues(tmp_path, origin):
-    with pytest.raises(ConfigurationError, match=r"max_row_bytes = 8388608, and the cluster in .* has 1000"):
+    with pytest.raises(ConfigurationError, match=r"max_row_bytes = 8388608, but the cluster in .* has 1000"):
         restored_net(origin.file, tmp_path / "low", limits=LimitsSection(max_row_bytes=1_000))
     net = restored_net(origin.file, tmp_path / "high", limits=LimitsSection(max_command_bytes=100_000))
     async with running(net), Client.open(net.directory, open_timeout_s=60) as client:
@@ -199,11 +199,11 @@ async def test_an_altered_backup_is_refused_by_its_certificate_or_by_each_node(t
 async def test_only_an_unused_cluster_of_the_same_application_takes_a_backup(tmp_path, origin):
     with pytest.raises(ConfigurationError, match="has run before"):
         restore_backup(origin.file, origin.directory)
-    with pytest.raises(ConfigurationError, match="needs new keys"):
+    with pytest.raises(ConfigurationError, match="cannot reuse keys"):
         restore_backup(origin.file, origin.unused)
-    with pytest.raises(ConfigurationError, match="holds no cluster"):
+    with pytest.raises(ConfigurationError, match="no cluster found"):
         restore_backup(origin.file, tmp_path / "nothing")
-    with pytest.raises(ConfigurationError, match=r"a state of KeyValue, and .* runs Store"):
+    with pytest.raises(ConfigurationError, match=r"saved from KeyValue, but .* runs Store"):
         restored_net(origin.file, tmp_path / "other", application="")
     net = restored_net(origin.file, tmp_path / "new", "raft", 3)
     complete = contents(net.directory)
@@ -231,7 +231,7 @@ async def test_the_version_of_the_application_comes_along(tmp_path, monkeypatch)
     new = restored_net(tmp_path / "backup", tmp_path / "new", application=application)
     with monkeypatch.context() as older:
         older.setattr(Versioned, "application_version", 1)
-        with pytest.raises(ConfigurationError, match="version 2 of Versioned, and 1 is installed"):
+        with pytest.raises(ConfigurationError, match="version 2 of Versioned, but 1 is installed"):
             restored_net(tmp_path / "backup", tmp_path / "older", application=application)
         with pytest.raises(ConfigurationError, match="runs version 1 of Versioned, not 2"):
             await Node.open(str(new.directory / "n0"), Versioned())

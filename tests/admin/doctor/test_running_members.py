@@ -93,7 +93,7 @@ def test_a_silent_cluster_fails_unless_it_is_a_testnet_before_its_start(tmp_path
     unanswered = dict.fromkeys(NAMES)
     expect("members", site_of(tmp_path / "net", unanswered), "SKIP", "not been started")
     expect("members", site_of(tmp_path / "net/client", unanswered), "FAIL", "no answer")
-    expect("quorum", site_of(tmp_path / "net", unanswered), "SKIP", "no member answers")
+    expect("quorum", site_of(tmp_path / "net", unanswered), "SKIP", "no member responded")
     edit(tmp_path / "net/n3/genesis.toml", "checkpoint_interval = 128", "checkpoint_interval = 64")
     expect("settings", site_of(tmp_path / "net", unanswered), "FAIL", "checkpoint_interval: n3 has 64")
     assert outcome("settings", site_of(tmp_path / "net", unanswered)).way_out == KEPT_SETTINGS

@@ -106,7 +106,7 @@ async def net(tmp_path: Path, capsys) -> AsyncIterator[Machines]:
 async def test_groups_move_to_a_new_machine_and_back_to_those_that_they_left(net: Machines):
     await net.create("--replicas 3 --groups 3 --engine raft")
     await net.until_leaders_differ()
-    assert "needs 3 machines" in (await net("cluster remove n0", 1))["error"]
+    assert "needs 3, got" in (await net("cluster remove n0", 1))["error"]
     assert "not a member of any group" in (await net("cluster remove n9", 1))["error"]
     planned = await net("cluster add n3 --dry-run")
     assert not (net.where / "n3").exists()
@@ -262,7 +262,7 @@ async def test_a_group_that_is_down_holds_up_no_move_and_no_revocation(net: Mach
     await net.stop("n0")
     await net("clients add guest")
     assert (await net("clients revoke guest", 1))["error"].startswith("group 0: ")
-    with pytest.raises(NotReady, match="the other groups are done, but not group 0"):
+    with pytest.raises(NotReady, match=r"skipped unreachable groups \(group 0"):
         await ShardedOperator(net.where).move(add=NewMachine("n2"), remove="n1", timeout=PATIENCE_S)
     await net.start("n0")
     await net.nodes["n0"].ready()

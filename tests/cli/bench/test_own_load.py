@@ -143,7 +143,7 @@ def test_a_running_cluster_keeps_its_state(capsys, monkeypatch):
         assert (run(["query", "size"]), run(["query", "get", "colour"])) == (FINE, FINE)
         assert capsys.readouterr().out.split() == ["1", '"blue"']
         too_much = measure(capsys, "--cluster", "net", "--keys", "100000", "--payload", "1024", code=USAGE)
-        assert "more than 64 MiB" in too_much[0]["error"]
+        assert "exceed 64 MiB" in too_much[0]["error"]
         monkeypatch.setattr(import_module("bftkit.cli.bench.run"), "_show", interrupt)
         assert run(["bench", "run", "--cluster", "net", "--keys", "50", *SMALL]) != FINE
         capsys.readouterr()
@@ -158,7 +158,7 @@ def test_a_running_cluster_keeps_its_state(capsys, monkeypatch):
     assert (found["committed"] > 0, found["changed_state"], found["equal_state"]) == (True, True, True)
 
 
-@pytest.mark.parametrize(("application", "reason"), [("own_bank:Bank", "only you know"), ("", "members run Bank, not")])
+@pytest.mark.parametrize(("application", "reason"), [("own_bank:Bank", "safe commands"), ("", "members run Bank, not")])
 def test_no_command_is_invented_for_a_running_application(application, reason):
     write_testnet(Path("net"), NewCluster(base_port=0, application=application))
     with pytest.raises(ConfigurationError, match=reason):

@@ -56,7 +56,7 @@ def test_which_directory_and_address_count(arguments, environment, clients, foun
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        (["--cluster", "127.0.0.1:1"], "specify its directory with --client"),
+        (["--cluster", "127.0.0.1:1"], "specify the client directory with --client"),
         (["--cluster", "127.0.0.1:1", "--client", "typo"], "no client.toml in typo"),
         (["--cluster", "::1:7001"], "IPv6 hosts in brackets"),
         (["--cluster", "tcp://127.0.0.1:1"], '"host:port"'),

@@ -60,7 +60,7 @@ def test_without_an_operators_key_nothing_is_signed(directory, capsys):
 
 def test_an_incomplete_request_is_not_submitted(directory, capsys):
     assert run(["engine", "submit", "change.json", "change.json"]) == CHECK_FAILED
-    assert "2 operators must sign this change, and 0 did: 2 more of" in capsys.readouterr().err
+    assert "not enough signatures: got 0 of 2; collect 2 more from" in capsys.readouterr().err
 
 
 def test_a_request_of_another_group_is_not_signed(directory, capsys):

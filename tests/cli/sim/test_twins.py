@@ -106,8 +106,8 @@ def test_a_violation_in_a_file_is_reported(capsys, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["--views", "7"], "select some of them with --range"),
-        (["--views", "1", "--range", "0:21"], "there are only 20 scenarios"),
+        (["--views", "7"], "select a subset with --range"),
+        (["--views", "1", "--range", "0:21"], "must end at or before 20"),
         (["--range", "5"], "expected integers A:B"),
         (["--range", "7:7"], "expected integers A:B"),
         (["--members", "3"], "needs at least 4 members"),

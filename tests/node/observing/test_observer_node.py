@@ -293,7 +293,7 @@ def test_config_check_finds_a_mistake_in_an_observers_file(tmp_path):
         ("n0", {}, "exists"),
         ("far/n0", {}, "already has a certificate"),
         ("far/client", {}, "already has a certificate"),
-        ("o 1", {}, "named after its directory"),
+        ("o 1", {}, "invalid observer name"),
         ("o1", {"address": "0.0.0.0:1"}, "all interfaces"),
         ("o1", {"group": 3}, "not sharded"),
     ],

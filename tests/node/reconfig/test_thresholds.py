@@ -43,7 +43,7 @@ async def test_every_change_can_be_signed_by_several_operators_in_turn(tmp_path,
     async with loopback_net(tmp_path, replicas=5, operators=3, threshold=2) as net:
         file, config = tmp_path / "request.json", net.nodes["n0"].runtime.settings.genesis.config
         assert await command(net, "cluster", "remove", "n4") == CHECK_FAILED
-        assert "1 more of" in capsys.readouterr().err
+        assert "1 more from" in capsys.readouterr().err
         for verb in (("cluster", "remove", "n4"), ("cluster", "weigh", "n1", 2), ("keys", "rotate", "n2")):
             assert await command(net, *verb, "--out", file) == FINE
             assert await sign_and_submit(net, file) == FINE

@@ -239,7 +239,7 @@ def test_the_key_is_in_one_place(net):
     assert (net / "s0/keys/consensus.key").read_bytes() == secret
     with pytest.raises(ConfigurationError, match="already has a signer"):
         new_signer(net / "second", net / "n0")
-    with pytest.raises(ConfigurationError, match="are with its signer"):
+    with pytest.raises(ConfigurationError, match="held by a remote signer"):
         keys_dir(net / "n0")
     shutil.copy(net / "s0/keys/consensus.key", net / "n0/keys")
     with pytest.raises(ConfigurationError, match="local key not allowed"):

@@ -165,7 +165,7 @@ def test_a_cluster_without_workers_is_refused():
 
 def test_a_machine_that_does_two_things_at_once_is_not_measured(scheduler, capsys):
     assert run(["bench", "run", "--dask", scheduler]) == 2
-    assert "there are 2 worker threads on 1 machines" in capsys.readouterr().err
+    assert "worker threads: got 2 on 1 machines" in capsys.readouterr().err
 
 
 def test_a_call_is_refused_where_another_program_runs(scheduler, monkeypatch):

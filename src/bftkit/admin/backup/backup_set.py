@@ -69,7 +69,9 @@ class BackupSet:
             write_json(path, self._list)
             sync_directory(str(directory.absolute().parent))
         if first is not None and first.groups != self._list.groups:
-            raise ConfigurationError(f"{directory} holds backups of another cluster: choose another name")
+            raise ConfigurationError(
+                f"cannot save to {directory}: it holds backups of another cluster; choose another name"
+            )
 
     @property
     def saved(self) -> dict[int, SavedBackup]:
@@ -107,9 +109,8 @@ class BackupSet:
         """
         if groups not in (None, len(self._list.groups)):
             raise ConfigurationError(
-                f"{self.directory} comes from a cluster with {len(self._list.groups)} groups, and the new one has "
-                f"{groups}: keys cannot move between groups, so create the cluster with --groups "
-                f"{len(self._list.groups)}"
+                f"group count mismatch: {self.directory} has {len(self._list.groups)} groups, but the new cluster has "
+                f"{groups}; create the cluster with --groups {len(self._list.groups)}"
             )
         if self.missing:
             raise ConfigurationError(
@@ -127,7 +128,7 @@ class BackupSet:
             found = backup.manifest.saved_at, backup.manifest.checkpoint.height
             if not allow_mixed and (listed is None or (listed.at, listed.height) != found):
                 raise ConfigurationError(
-                    f"{backup.path} ({found[0]:%Y-%m-%d %H:%M}) was not saved as part of this backup set: pass "
-                    "--allow-mixed if the application tolerates groups restored from different times"
+                    f"backup set mismatch: {backup.path} ({found[0]:%Y-%m-%d %H:%M}) was not saved as part of this "
+                    "backup set; pass --allow-mixed if the application tolerates groups restored from different times"
                 )
         return backups

@@ -31,12 +31,12 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
     """Run the schema compatibility check that a node performs at startup.
 
     Args:
-        machine: The program.
+        machine: The state machine to check.
         cluster: The directory of a running cluster or of a client, or None.
-        backup: The file of a backup, the directory of a sharded one, or None.
+        backup: A backup file, a sharded cluster's backup directory, or None.
 
     Returns:
-        The differences and the changes, each named once.
+        The incompatibilities and schema changes, without duplicates.
 
     Raises:
         ConfigurationError: The program or a state is not typed, or a file cannot be used.
@@ -44,7 +44,7 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
     """
     if not isinstance(machine, TypedMachine):
         raise ConfigurationError(
-            f"only a Replicated class has a schema to compare: omit --cluster and --backup for {type(machine).__name__}"
+            f"cannot compare schemas: {type(machine).__name__} is not a Replicated class; omit --cluster and --backup"
         )
     states = [] if cluster is None else anyio.run(_read_cluster, cluster)
     if backup is not None:
@@ -54,8 +54,8 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
     for name, is_sharded, schema in states:
         if schema is None:
             raise ConfigurationError(
-                "the state has no schema, because its application is not a Replicated class: omit --cluster and "
-                "--backup"
+                "cannot compare schemas: the state has no schema because its application is not a Replicated class; "
+                "omit --cluster and --backup"
             )
         if name not in ("", program.name):
             found.append(f"the application is named {name}, not {program.name}")

@@ -106,7 +106,7 @@ def _save_snapshot(node: _NodeData, name: str, path: Path, application: str, sou
     try:
         stored = msgspec.msgpack.decode(info.manifest, type=SnapshotManifest)
     except DECODE_ERRORS as error:
-        raise UnusableSnapshot(f"the snapshot's manifest cannot be read: {error}") from error
+        raise UnusableSnapshot(f"cannot read the snapshot's manifest: {error}") from error
     with ExitStack() as opened:
         if stored.database:
             head, stream = opened.enter_context(_version_in_database(node.data, stored))
@@ -178,7 +178,8 @@ def replay_dir(
             position = _execute_log(replica, executor, log, state)
         if not executor.height:
             raise Rejected(
-                f"{directory} holds neither a snapshot nor a command that can be executed: back up another member"
+                f"nothing to back up: {directory} holds neither a snapshot nor a command to replay; back up another "
+                "member"
             )
         end = CheckpointCertificate(Checkpoint(position, executor.height, ZERO_DIGEST, *executor.roots()), None)
         head, stream = _current_state(executor, state)
@@ -215,13 +216,14 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
         result = loop.work(jobs)
         if result.is_full:
             raise ConfigurationError(
-                "the backup disk has no room for a copy of the state: free some space or choose another destination"
+                "not enough space on the backup disk for a copy of the state: free some space or choose another "
+                "destination"
             )
         jobs = result.undone
         roots = {event.position: event.state_root for event in result.events if isinstance(event, Executed)}
         if roots.get(stable.position) not in (None, stable.state_root):
             raise Rejected(
-                f"at height {stable.height} the replayed state differs from the certified state: "
+                f"state mismatch: at height {stable.height} the replayed state differs from the certified state; "
                 f"{application_name(executor.application)} is not the cluster's application, or is not deterministic"
             )
     return replica.commits.executing
@@ -249,8 +251,8 @@ def _node_data(directory: Path, config: NodeConfig | None, group: int | None) ->
     storage = open_existing(data)
     if storage is None:
         raise ConfigurationError(
-            f"{directory} is neither the directory nor the data directory of a node that has run: check the --from-dir "
-            f"path"
+            f"no node data found in {directory}: --from-dir must be the directory or data directory of a node that has "
+            "run"
         )
     if config is not None and config.node.chain:
         chain = own_chain(config)
@@ -260,7 +262,10 @@ def _node_data(directory: Path, config: NodeConfig | None, group: int | None) ->
     if (data / FIRST_GENESIS_FILE).is_file():
         genesis = load_genesis(data / FIRST_GENESIS_FILE, load_engines())
         if genesis.groups and data == directory:
-            raise ConfigurationError(f"{directory} holds only one group: pass the machine's directory and --group")
+            raise ConfigurationError(
+                f"invalid --from-dir: {directory} holds only one group of a sharded cluster; pass the machine's "
+                "directory and --group"
+            )
         genesis = group_genesis(genesis, group)
     elif config is not None:
         genesis = config.genesis

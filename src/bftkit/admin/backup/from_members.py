@@ -190,7 +190,7 @@ class _Members:
             saved = await self._save_from_height(max(1, height))
             if saved is not None:
                 return msgspec.structs.replace(saved, is_complete=True)
-        raise NotReady(f"no member has delivered a certified state: {self._described_problems()}")
+        raise NotReady(f"cannot download a certified state from any member: {self._described_problems()}")
 
     async def _save_from_height(self, height: int) -> SavedBackup | None:
         """Save a snapshot taken at or above `height`.
@@ -228,7 +228,7 @@ class _Members:
                 return None
             await self._advance_log(lists)
         raise NotReady(
-            f"no member has written a snapshot of height {height} or later within {self._options.wait_s:g} s: see "
+            f"timed out after {self._options.wait_s:g} s waiting for a snapshot of height {height} or later: see "
             f"`bftkit cluster explain`. {self._described_problems()}"
         )
 
@@ -274,10 +274,10 @@ class _Members:
 
     async def save_newest_of(self, member: str) -> SavedBackup:
         if member not in self._admin.names:
-            raise Rejected(f"there is no member {member!r}; the members are {', '.join(self._admin.names)}")
+            raise Rejected(f"unknown member {member!r}; the members are {', '.join(self._admin.names)}")
         answer = await self._admin.ask_one(member, self._request_for(0), timeout=self._options.timeout_s)
         if answer is None:
-            raise NotReady(f"{member} does not answer: use --from-dir to back up a stopped member")
+            raise NotReady(f"cannot reach {member}: use --from-dir to back up a stopped member")
         held = self._list_in(member, answer)
         offers = await self._offers({} if held is None else {member: held}, 0)
         for offer in sorted(offers, key=lambda offer: -offer.manifest.checkpoint.height):
@@ -422,8 +422,7 @@ class _Members:
             chunk = BACKUP_CHUNKS.decode(_body_of(answer))
             if not verify_chunk(manifest.checkpoint, manifest.head, number, chunk.data, chunk.path):
                 raise UnusableSnapshot(
-                    f"chunk {number} does not belong to its snapshot (verification failed at height "
-                    f"{manifest.checkpoint.height})"
+                    f"chunk {number} of the snapshot at height {manifest.checkpoint.height} failed verification"
                 )
             chunks.append(chunk.data)
         return chunks

@@ -78,23 +78,25 @@ def restore_backup(
         directory: The new cluster.
         allow_uncertified: Accept a backup that no quorum has signed.
         generation: The generation of the new cluster; by default the backup's generation plus one.
-        reset_time: Set the agreed time back to the moment at which the backup was saved, if it is later.
+        reset_time: Cap the agreed time at the time when the backup was saved.
 
     Returns:
-        What the new cluster starts from.
+        The new cluster's initial state.
 
     Raises:
-        ConfigurationError: the file is not an intact backup; the cluster has run, or has a key of the old one, another
-            application or lower limits; the generation is out of range; the time cannot be reset; or the disk is full.
-            Nothing is changed then.
+        ConfigurationError: The backup is damaged, the new cluster has already run or is incompatible (reused keys,
+            different application or lower limits), the generation is out of range, the time cannot be reset,
+            or the disk is full. No files are changed.
     """
     genesis, backup = _new_cluster(directory), BackupFile(path)
     if backup.manifest.first.groups:
-        raise ConfigurationError(f"{path} holds only one group of a sharded cluster: pass the whole backup directory")
+        raise ConfigurationError(
+            f"incomplete backup: {path} holds only one group of a sharded cluster; pass the whole backup directory"
+        )
     if genesis.groups:
         raise ConfigurationError(
-            f"{path} comes from a cluster with one group, and the new one has {len(genesis.groups)}: create the new "
-            f"cluster without --groups"
+            f"group count mismatch: {path} has one group, but the new cluster has {len(genesis.groups)}; create the "
+            "new cluster without --groups"
         )
     return _restore([backup], genesis, directory, allow_uncertified, generation, reset_time)[0]
 
@@ -119,7 +121,9 @@ def restore_groups(
 
 def _new_cluster(directory: Path) -> GenesisConfig:
     if not (directory / GENESIS_FILE).is_file():
-        raise ConfigurationError(f"{directory} holds no cluster: create one with `bftkit cluster new` or `testnet new`")
+        raise ConfigurationError(
+            f"no cluster found in {directory}: create one with `bftkit cluster new` or `testnet new`"
+        )
     return load_genesis(directory / GENESIS_FILE, load_engines())
 
 
@@ -136,8 +140,7 @@ def _restore(
     for backup in backups:
         if not backup.manifest.is_certified and not allow_uncertified:
             raise ConfigurationError(
-                f"{backup.path} was made with --replay, so no quorum has certified it: pass --allow-uncertified if you "
-                "trust it"
+                f"uncertified backup: {backup.path} was made with --replay; pass --allow-uncertified if you trust it"
             )
         _require_new_keys(backup, genesis, directory)
         _require_application(backup, genesis, directory)
@@ -173,7 +176,7 @@ def new_generation(heights: Sequence[int], requested: int | None) -> int:
     generation = old + 1 if requested is None else requested
     if not old < generation <= LAST_GENERATION:
         raise ConfigurationError(
-            f"the backup has generation {old}, so --generation must be above {old} and at most {LAST_GENERATION}, not "
+            f"--generation must be above {old} (the backup's generation) and at most {LAST_GENERATION}, got "
             f"{generation}"
         )
     return generation
@@ -185,9 +188,9 @@ def _start_block(backup: BackupFile, generation: int, reset_time: bool) -> LastB
     block = backup.start_block(height, reset_time=reset_time)
     if reset_time and _time_ahead_ms(block):
         raise ConfigurationError(
-            f"--reset-time would set the agreed time to when {backup.path} was saved, but "
-            f"{backup.manifest.saved_at.isoformat(timespec='seconds')} is ahead of this machine's clock too: "
-            "correct the clocks, and save the backup again"
+            f"cannot reset the agreed time: the timestamp of {backup.path}, "
+            f"{backup.manifest.saved_at.isoformat(timespec='seconds')}, is ahead of this machine's clock; correct the "
+            "clocks and save the backup again"
         )
     return block
 
@@ -227,8 +230,8 @@ def _genesis_of_unused(directory: Path) -> Path:
     config = load_node_config(directory, load_engines())
     if group_dirs(Path(config.node.data)) or open_existing(config.node.data) is not None:
         raise ConfigurationError(
-            f"{directory} has run before. Restore only into a cluster that was never started: create one"
-            " with `bftkit cluster new` or `testnet new`"
+            f"cannot restore: the node in {directory} has run before; create a new cluster with `bftkit cluster new` "
+            "or `testnet new`"
         )
     return Path(config.node.genesis)
 
@@ -256,8 +259,8 @@ def _require_new_keys(backup: BackupFile, genesis: GenesisConfig, directory: Pat
     for member in genesis.members:
         if member.member().public_key in old:
             raise ConfigurationError(
-                f"{member.name} in {directory} has a key of the cluster that was backed up. A restored cluster needs "
-                "new keys: create the cluster with `bftkit cluster new` or `testnet new`"
+                f"cannot reuse keys: {member.name} in {directory} has a key from the original cluster; create a "
+                "cluster with new keys using `bftkit cluster new` or `testnet new`"
             )
 
 
@@ -267,8 +270,8 @@ def _require_limits(backup: BackupFile, genesis: GenesisConfig, directory: Path)
     for name in ("max_key_bytes", "max_row_bytes", "max_result_bytes", "max_answer_bytes", "session_reply_bytes"):
         if getattr(genesis.limits, name) < getattr(old, name):
             raise ConfigurationError(
-                f"{backup.path} holds a state with {name} = {getattr(old, name)}, and the cluster in {directory} has "
-                f"{getattr(genesis.limits, name)}: raise the limit under [limits] in every copy of {GENESIS_FILE}"
+                f"limit too low: {backup.path} requires {name} = {getattr(old, name)}, but the cluster in {directory} "
+                f"has {getattr(genesis.limits, name)}; raise the limit under [limits] in every copy of {GENESIS_FILE}"
             )
 
 
@@ -277,8 +280,8 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
     new = genesis.cluster.required_application() or name_at(DEFAULT_APPLICATION)
     if old != new:
         raise ConfigurationError(
-            f"{backup.path} holds a state of {old}, and the cluster in {directory} runs {new}: create the new cluster "
-            f"with the same --application as the original. {declare_name(old)}"
+            f"application mismatch: {backup.path} was saved from {old}, but the cluster in {directory} runs {new}; "
+            f"create the new cluster with the same --application as the original. {declare_name(old)}"
         )
     needed = backup.changes.application_version
     if (needed == 1 and not backup.manifest.is_typed) or not genesis.cluster.application:
@@ -292,8 +295,8 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
         machine.interface.program.require_extends(schema, is_sharded=bool(genesis.groups))
     elif (installed := supported_version(machine)) < needed:
         raise ConfigurationError(
-            f"{backup.path} holds a state of version {needed} of {old}, and {installed} is installed: install version "
-            f"{needed} or later"
+            f"application too old: {backup.path} requires version {needed} of {old}, but {installed} is installed; "
+            f"install version {needed} or later"
         )
 
 
@@ -301,7 +304,7 @@ def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
     """Return a genesis file's content with the start sections added, or None if it already has them.
 
     Raises:
-        ConfigurationError: The file has different start sections, or a different number of groups.
+        ConfigurationError: The file's start sections or group count do not match `starts`.
     """
     genesis, replace = load_genesis(file, load_engines()), msgspec.structs.replace
     present = [group.start for group in genesis.groups] or [genesis.start]
@@ -309,14 +312,14 @@ def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
         return None
     if len(present) != len(starts):
         raise ConfigurationError(
-            f"{file} has {len(present)} groups, and its cluster has {len(starts)}: replace the file with a copy of the "
-            f"cluster's genesis"
+            f"group count mismatch: {file} has {len(present)} groups, expected {len(starts)}; replace the file with a "
+            "copy of the cluster's genesis"
         )
     for other in present:
         if other != StartSection():
             raise ConfigurationError(
-                f"{file} starts from another backup, generation or time, at height {other.height}: restore into a "
-                f"newly created cluster"
+                f"conflicting restore: {file} already starts from another backup, generation or time (height "
+                f"{other.height}); restore into a newly created cluster"
             )
     if not genesis.groups:
         return file.read_bytes() + render_start(starts[0]).encode()

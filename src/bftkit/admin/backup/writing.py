@@ -32,12 +32,12 @@ With "root", the state root covers the bytes. With "members", at least one corre
 
 
 class SavedBackup(msgspec.Struct, frozen=True, kw_only=True):
-    """The description of a saved backup."""
+    """Metadata about a saved backup."""
 
     file: LongText
     at: datetime
     height: Number
-    """The backup reflects exactly the commands up to and including this height."""
+    """The height of the last block included in the backup."""
     epoch: Number
     state_root: LongText
     size: Number
@@ -52,7 +52,7 @@ class SavedBackup(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, path: Path, manifest: BackupManifest, source: str, check: StateCheck) -> "SavedBackup":
-        """Describe a backup from its manifest, with `is_complete` set to False."""
+        """Create a `SavedBackup` from a manifest, with `is_complete` set to False."""
         return cls(
             file=str(path.absolute()),
             at=manifest.saved_at,

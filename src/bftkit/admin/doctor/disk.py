@@ -85,7 +85,7 @@ def file_system_kind(node: LocalNode) -> Iterator[Observation]:
     kind = file_system(node.disk)
     way_out = "Put the data directory on a local disk or volume, with ext4 or XFS."
     if kind == UNKNOWN:
-        raise CannotCheck("this system does not list its mounts")
+        raise CannotCheck("the mount table is not available on this system")
     if kind in IN_MEMORY:
         yield Observation("WARN" if node.is_for_tests else "FAIL", f"{kind}: a reboot deletes the log", way_out)
     elif kind == "overlay":
@@ -102,7 +102,7 @@ def log(node: LocalNode) -> Iterator[Observation]:
     if not node.has_started and not _sizes(open_existing(node.data), LOG_DIRECTORY):
         raise CannotCheck("the node has not started yet")
     if not os.access(node.data, os.R_OK | os.X_OK):
-        raise CannotCheck("this user may not read the data directory")
+        raise CannotCheck("no permission to read the data directory")
     try:
         report = inspect_dir(node.data)
         if not report.ok:

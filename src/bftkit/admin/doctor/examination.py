@@ -26,7 +26,7 @@ _ORDER: tuple[Verdict, ...] = get_args(Verdict)
 
 
 class DoctorCheck(NamedTuple):
-    """A check that examines either the whole site or each node directory."""
+    """A diagnostic check that runs either once per `Site` or once per node directory."""
 
     code: str
     of_site: Callable[[Site], Iterable[Observation]] | None = None
@@ -42,7 +42,7 @@ class CheckOutcome(msgspec.Struct, frozen=True):
     code: str
     status: Verdict
     evidence: str
-    """One line for each finding."""
+    """The check's findings, formatted as one line each."""
     way_out: str | None
     """The suggested remedy, or None unless the status is WARN or FAIL."""
 

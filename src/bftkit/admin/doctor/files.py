@@ -268,7 +268,7 @@ def application(node: LocalNode) -> Iterator[Observation]:
         yield Observation("PASS", "the genesis specifies no application: `node run` runs the key-value store")
         return
     if name.startswith("__main__:"):
-        raise CannotCheck("the application is part of the program that opens the node")
+        raise CannotCheck("cannot check the application: it is supplied by the program that embeds the node")
     node.require_here()
     found, problem = _try_import(name, directory)
     found_here, problem_here = (found, problem) if here == directory else _try_import(name, here)

@@ -15,7 +15,7 @@ A check's result is its most severe finding.
 """
 
 URGENT_DAYS = 7
-"""A certificate with fewer days remaining than this fails its check."""
+"""The remaining validity, in days, below which a certificate fails the expiry check."""
 
 
 class Observation(NamedTuple):

@@ -196,7 +196,7 @@ def settings(site: Site) -> Iterator[Observation]:
             "WARN", f"max_log_bytes differs ({held})", "Give all members the same value: only the highest takes effect."
         )
     if len(limits) < 2:
-        raise CannotCheck("the check needs the directories or responses of two members")
+        raise CannotCheck("cannot compare settings: fewer than two members have a local directory or responded")
     yield Observation("PASS", f"equal on {len(limits)} members")
 
 
@@ -277,7 +277,7 @@ def _running(site: Site) -> list[Site]:
         CannotCheck: No member of any group responded.
     """
     if not (running := [part for part in site.groups() if part.answers.answering]):
-        raise CannotCheck("no member answers")
+        raise CannotCheck("no member responded")
     return running
 
 

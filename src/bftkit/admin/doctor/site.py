@@ -125,7 +125,7 @@ class Answers:
 
     @property
     def answering(self) -> list[NodeStatus]:
-        """The statuses of the members that have answered."""
+        """The statuses of the members that responded."""
         return [status for status in self.statuses if isinstance(status, NodeStatus)]
 
 
@@ -182,7 +182,7 @@ class Site:
                 self._numbers = list(groups_in(cluster))
 
     def groups(self) -> "list[Site]":
-        """Return one site per group to examine, or `[self]` if the cluster is not sharded."""
+        """Return one `Site` per group to examine, or `[self]` if the cluster is not sharded."""
         sites = [copy(self) for _ in self._numbers]
         for site, group in zip(sites, self._numbers, strict=True):
             site.group = group
@@ -235,7 +235,7 @@ class Site:
             CannotCheck: No member responded.
         """
         if not self.answers.answering:
-            raise CannotCheck("no member answers")
+            raise CannotCheck("no member responded")
         return self.answers
 
     async def _ask(self, cluster: Path, group: int | None, address: str) -> Answers:

@@ -165,7 +165,7 @@ class Mover:
         """
         name, directory = new.name, self._directory
         if name == old:
-            raise Rejected(f"the replacement for {old} needs a name of its own")
+            raise Rejected(f"cannot replace {old} with a machine of the same name: choose another name")
         if any(name in keys_of(chain[-1].members) for chain in self._chains):
             return False
         # A replacement may run on the same host.
@@ -185,7 +185,8 @@ class Mover:
                 self._domains[name] = await self._offer(operator, name, self._timeout)
         if new.failure_domain not in ("", self._domains[name]):
             raise Rejected(
-                f"{name} is not in the failure domain {new.failure_domain}: set `failure_domain` in its bftkit.toml"
+                f"failure domain mismatch: {name} is not in the failure domain {new.failure_domain}; set "
+                "`failure_domain` in its bftkit.toml"
             )
         return False
 
@@ -193,14 +194,17 @@ class Mover:
         only, wished = self._turns.group, list(seats)
         for group in self._turns.groups:
             if (size := seats[group].size) > len(domains):
-                raise Rejected(f"group {group} needs {size} machines, not {len(domains)}: add or replace a machine")
+                raise Rejected(
+                    f"not enough machines: group {group} needs {size}, got {len(domains)}; add or replace a machine"
+                )
         if old and new:
             members = [each.members for each in seats]
             for group in self._turns.groups:
                 members[group] = tuple(sorted({new if name == old else name for name in members[group]}))
                 if len(members[group]) < seats[group].size:
                     raise Rejected(
-                        f"group {group} is already on {new}: use `cluster remove {old}` to choose other machines"
+                        f"cannot replace {old}: group {group} is already on {new}; use `cluster remove {old}` to "
+                        "choose other machines"
                     )
         else:
             if new and only is not None and new not in seats[only].members:
@@ -208,7 +212,8 @@ class Mover:
             members = place_groups(wished, domains, only, self._dead - {new})
         if new and not any(new in members[group] for group in self._turns.groups):
             raise Rejected(
-                f"no group would move to {new}: no move improves the spread over machines and failure domains"
+                f"cannot place any group on {new}: no move would improve the balance across machines and failure "
+                "domains"
             )
         return members
 
@@ -235,8 +240,7 @@ class Mover:
                 await self._inform(operator, old)
         if down := [str(self._down[group]) for group in self._turns.groups if group in self._down]:
             raise NotReady(
-                f"the other groups are done, but not {'; '.join(down)}; repeat the command once every group is "
-                f"reachable"
+                f"skipped unreachable groups ({'; '.join(down)}); repeat the command once every group is reachable"
             )
         if old and self._turns.group is None and (directory := self._directory.node_dir(old)):
             retire(directory)
@@ -294,8 +298,8 @@ class Mover:
                         return self._directory.update(operator)
                 await anyio.sleep(POLL_S)
         raise NotReady(
-            f"too few members are in epoch {len(operator.links)} after {self._timeout:g} s: check `bftkit cluster "
-            f"explain`, then repeat the command"
+            f"timed out after {self._timeout:g} s waiting for a quorum to enter epoch {len(operator.links)}: check "
+            "`bftkit cluster explain`, then repeat the command"
         )
 
     async def _inform(self, operator: Operator, old: str) -> None:
@@ -320,7 +324,7 @@ class Mover:
 
     async def _offer(self, operator: Operator, name: str, timeout: float) -> str:
         if name not in self._addresses:
-            raise NotReady(f"the address of {name} is not known: repeat `cluster add {name}`, or remove it")
+            raise NotReady(f"no known address for {name}: repeat `cluster add {name}` or remove the machine")
         group = operator.first.config.group
         own = client_parts(self._turns.where, as_operator=True, group=group)["connector"].dial
         endpoint = Authenticator(lambda: own.identity, {}, credentials=own.credentials, checks_members=False)
@@ -398,7 +402,7 @@ async def offer_epochs(operator: Operator, endpoint: Authenticator, name: str, a
                 return answer.body.decode(errors="replace")
             problem = answer.refusal.text
             if answer.is_final:
-                raise Rejected(f"cannot hand the epoch chain to {name}: {problem}")
+                raise Rejected(f"cannot send the epoch chain to {name}: {problem}")
             await anyio.sleep(RETRY_S)
     raise NotReady(f"timed out sending the epoch chain to {name} at {address}: {problem}")
 

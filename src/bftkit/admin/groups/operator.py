@@ -48,7 +48,7 @@ class ShardedOperator(GroupTurns):
             The new epoch of each changed group.
 
         Raises:
-            Rejected: A group does not make the change.
+            Rejected: A group rejects or cancels the change.
             NotReady: A group is unreachable.
         """
 
@@ -68,7 +68,7 @@ class ShardedOperator(GroupTurns):
             The new epoch of each changed group.
 
         Raises:
-            Rejected: A group does not make the change.
+            Rejected: A group rejects or cancels the change.
             NotReady: A group is unreachable.
         """
         return await self.change(next_engine(request), request, timeout=timeout)
@@ -84,7 +84,7 @@ class ShardedOperator(GroupTurns):
             The new epoch of each changed group.
 
         Raises:
-            Rejected: A group does not make the change.
+            Rejected: A group rejects or cancels the change.
             NotReady: A group is unreachable.
         """
         return await self.change(partial(with_application_version, version=version), _IMMEDIATELY, timeout=timeout)
@@ -100,7 +100,7 @@ class ShardedOperator(GroupTurns):
             The new epoch of each changed group.
 
         Raises:
-            Rejected: A group does not make the change.
+            Rejected: A group rejects or cancels the change.
             NotReady: A group is unreachable.
         """
         return await self.change(partial(with_limits, limits=limits), _IMMEDIATELY, timeout=timeout)

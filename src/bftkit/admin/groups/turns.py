@@ -47,7 +47,9 @@ class GroupTurns:
         self._open_timeout = open_timeout
         genesis = cluster_of(self.where)
         if not genesis.groups:
-            raise ConfigurationError(f"the cluster in {where} is not sharded, but this operation needs several groups")
+            raise ConfigurationError(
+                f"this operation requires a sharded cluster, but the cluster in {where} is not sharded"
+            )
         group_genesis(genesis, group or 0)  # only for its exception
         self.groups: range = range(len(genesis.groups)) if group is None else range(group, group + 1)
         """The numbers of the selected groups."""
@@ -114,7 +116,10 @@ class GroupTurns:
                     if next_config is None or not _is_done(operator.genesis.config, next_config):
                         results[group] = await work(operator)
                     if any(link.fell_back for link in operator.links[known:]):
-                        raise Rejected("the new engine decided nothing, so the group fell back to the previous engine")
+                        raise Rejected(
+                            "hot swap failed: the new engine decided nothing, so the group fell back to the previous "
+                            "engine"
+                        )
             except (NotReady, Rejected) as error:
                 if not keep_going:
                     raise

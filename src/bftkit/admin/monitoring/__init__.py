@@ -26,7 +26,7 @@ def write_monitoring_files(directory: Path, *, replace: bool = False) -> dict[st
     paths = {"rules": directory / RULES_FILE, "tests": directory / TESTS_FILE, "dashboard": directory / DASHBOARD_FILE}
     for path in paths.values():
         if path.exists() and not replace:
-            raise ConfigurationError(f"{path} exists and may contain your changes; --force replaces it")
+            raise ConfigurationError(f"{path} exists and may contain your changes; use --force to overwrite it")
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:

@@ -13,7 +13,7 @@ The dashboard substitutes its own interval.
 """
 
 GROUP = "cluster_id, group"
-"""The labels that all members of a group share."""
+"""The Prometheus labels that identify a consensus group."""
 
 _DAY_S = 86_400
 
@@ -403,7 +403,7 @@ ALL_GROUPS: tuple[Signal, ...] = (
     Signal("Groups that are ready, by machine", "sum by (member) (bftkit_ready or 0 * bftkit_live)"),
     Signal("Groups led, by machine", "sum by (member) (bftkit_leads)"),
 )
-"""The signals of the dashboard row that covers the whole cluster instead of the selected group."""
+"""The signals in the dashboard row that covers the whole cluster instead of the selected group."""
 
 SECTIONS: dict[str, tuple[Signal, ...]] = {
     "Health": _HEALTH,

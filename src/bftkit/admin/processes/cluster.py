@@ -63,7 +63,7 @@ class ProcessRecord(msgspec.Struct, frozen=True):
 
 
 def record_of(pid: int) -> ProcessRecord:
-    """Return the record of a running process."""
+    """Create a `ProcessRecord` for a running process."""
     return ProcessRecord(pid, process_start(pid) or 0)
 
 
@@ -86,7 +86,7 @@ def node_dirs(directory: Path) -> list[Path]:
 
 
 def read_record(directory: Path) -> ProcessRecord | None:
-    """Return the record of a node's process, or None if the node is not running."""
+    """Read the `ProcessRecord` from a node's PID file, or return None if the node is not running."""
     for place in (directory, data_dir(directory)):
         try:
             record = msgspec.json.decode((place / PID_FILE).read_bytes(), type=ProcessRecord)
@@ -249,7 +249,7 @@ def temporary_testnet(purpose: str, directory: Path | None = None, **settings: A
 
 
 def stop_nodes(nodes: Collection[NodeProcess]) -> None:
-    """Stop nodes at the same time, and kill those that have not stopped within `STOP_TIMEOUT_S`."""
+    """Stop nodes concurrently, and kill any that are still running after `STOP_TIMEOUT_S`."""
     for node in nodes:
         node.signal(signal.SIGTERM)
     deadline = time.monotonic() + STOP_TIMEOUT_S

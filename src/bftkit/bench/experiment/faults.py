@@ -101,18 +101,20 @@ def parse_fault(text: str) -> TimedFault:
     if kind not in get_args(Kind):
         raise ConfigurationError(f"{text}: unknown kind of fault; choose from {', '.join(get_args(Kind))}")
     if until and kind in ("restart", "engine"):
-        raise ConfigurationError(f"{text}: `{kind}` takes a single time, not a range")
+        raise ConfigurationError(f"invalid fault {text}: `{kind}` takes a single time, not a range")
     if until and float(until) <= float(at):
-        raise ConfigurationError(f"{text}: a fault must end after it starts")
+        raise ConfigurationError(f"invalid fault {text}: it must end after it starts")
     fields = {"kind": kind, "target": target, "at_s": float(at), "until_s": float(until) if until else None}
     if kind == "slow":
         if detail and not (re.fullmatch(_NUMBER, detail) and 0 < float(detail) <= LONGEST_DELAY_MS):
-            raise ConfigurationError(f"{text}: the delay must be above 0 and at most {LONGEST_DELAY_MS:g} milliseconds")
+            raise ConfigurationError(
+                f"invalid fault {text}: the delay must be above 0 and at most {LONGEST_DELAY_MS:g} milliseconds"
+            )
         fields["delay_ms"] = float(detail or SLOW_MS)
     elif kind == "byzantine":
         fields["behaviour"] = _behaviour(text, detail or "")
     elif detail:
-        raise ConfigurationError(f"{text}: only `slow` and `byzantine` take a value after the target")
+        raise ConfigurationError(f"invalid fault {text}: only `slow` and `byzantine` take a value after the target")
     return msgspec.convert(fields, TimedFault)
 
 
@@ -121,7 +123,10 @@ def _behaviour(text: str, detail: str) -> str:
 
     known = {name.replace(" ", "-"): name for name in BEHAVIOURS}
     if (found := known.get(detail.replace(" ", "-"))) is None:
-        raise ConfigurationError(f"{text}: expected byzantine:TARGET:BEHAVIOUR@SECOND, with one of {', '.join(known)}")
+        raise ConfigurationError(
+            f"invalid fault {text}: expected byzantine:TARGET:BEHAVIOUR@SECOND, where BEHAVIOUR is one of "
+            f"{', '.join(known)}"
+        )
     return found
 
 
@@ -137,6 +142,8 @@ def check_faults(faults: Sequence[TimedFault], replicas: int, network: Topology 
             raise ConfigurationError(f"{fault} extends beyond the {seconds:g} s run; increase --seconds")
         if fault.kind == "engine":
             if problem := size_problem(load_engine(fault.target), replicas):
-                raise ConfigurationError(f"{fault}: {problem}")
+                raise ConfigurationError(f"invalid fault {fault}: {problem}")
         elif len(fault.members(replicas, network, leader=0)) == replicas and fault.kind == "partition":
-            raise ConfigurationError(f"{fault} leaves no member on the other side; target fewer members")
+            raise ConfigurationError(
+                f"invalid fault {fault}: a partition cannot include every member; target fewer members"
+            )

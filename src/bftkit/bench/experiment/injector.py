@@ -127,7 +127,7 @@ class FaultInjector(ABC):
 
     @abstractmethod
     def _leader_votes(self, member: int) -> int:
-        """Return a score that is highest for the current leader."""
+        """Return a member's leadership score. The member with the highest score is considered the leader."""
 
     @abstractmethod
     def _is_alive(self, member: int) -> bool:

@@ -67,12 +67,12 @@ def check_real_run(replicas: int, network: Topology | None, faults: Sequence[Tim
     """Raise ConfigurationError if an experiment cannot be run with real processes on one machine."""
     check_faults(faults, replicas, network, seconds)
     if any(fault.kind == "byzantine" for fault in faults):
-        raise ConfigurationError("Byzantine members exist only in the simulator: use `bftkit bench simulate`")
+        raise ConfigurationError("Byzantine faults are supported only in the simulator: use `bftkit bench simulate`")
     if replicas > MAX_REAL_MEMBERS or (network and network.longest_delay_ms > LONGEST_LINK_MS):
         raise ConfigurationError(
-            f"real network and fault experiments support up to {MAX_REAL_MEMBERS} members and links of "
-            f"{LONGEST_LINK_MS} ms, but this run has {replicas} members and links of up to "
-            f"{network.longest_delay_ms if network else 0:g} ms; use `bftkit bench simulate`"
+            f"experiment too large for real processes: got {replicas} members and "
+            f"{(network.longest_delay_ms if network else 0):g} ms links, expected up to {MAX_REAL_MEMBERS} members and "
+            f"{LONGEST_LINK_MS} ms; use `bftkit bench simulate`"
         )
 
 

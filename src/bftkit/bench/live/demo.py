@@ -21,7 +21,7 @@ READ_S = 5.0
 """Time that the viewer gets to read the outcome of each step."""
 POLL_S = 0.25
 OPEN_S = 90.0
-"""How long the members may take to start."""
+"""Timeout for the members to start, in seconds."""
 
 LOAD, KILL, RETURN, SWAP, PLAY = "Under load", "The leader dies", "It returns", "New engine", "Your turn"
 INVITATION = "Stop members until the quorum is lost, start them again, or change the engine."

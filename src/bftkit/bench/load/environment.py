@@ -32,7 +32,7 @@ The bftkit version may differ.
 
 
 def environment(data: Path) -> dict[str, Any]:
-    """Describe this machine, including the file system that holds `data`."""
+    """Return this machine's hardware and software details, including the file system that holds `data`."""
     memory_bytes, load_average = memory_and_load()
     found = {
         "measured_at": datetime.now(UTC).isoformat(timespec="seconds"),

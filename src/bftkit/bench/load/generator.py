@@ -113,7 +113,7 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Window:
-    """Reply statistics for one period of time."""
+    """Throughput and latency statistics for one measurement window."""
 
     def __init__(self) -> None:
         self.latency_us: LogLinearHistogram = LogLinearHistogram()
@@ -457,7 +457,9 @@ async def _await_links(clients: Sequence[Client], status_s: float) -> None:
         while any(status.get("unconnected", True) for status in await _status(clients, status_s)):
             await anyio.sleep(WATCH_S)
         return
-    raise NotReady(f"the members did not all connect to each other within {OPEN_S:g} s; try fewer --replicas")
+    raise NotReady(
+        f"timed out after {OPEN_S:g} s waiting for the members to connect to each other; try fewer --replicas"
+    )
 
 
 async def _status(clients: Sequence[Client], timeout: float) -> list[dict[str, Any]]:

@@ -53,7 +53,7 @@ def long_timeouts(spec: EngineSpec) -> dict[str, Any]:
 
 
 def host(directories: Sequence[Path]) -> NodeProcess:
-    """Return a process for the nodes in the given directories.
+    """Create a process that hosts the nodes in the given directories.
 
     A single node starts exactly as in production.
     """

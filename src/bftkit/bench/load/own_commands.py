@@ -35,7 +35,7 @@ class OwnCommands:
         self._expects_outages = expects_outages
         self._commands = [*map(cycle, msgspec.msgpack.decode(file.read_bytes(), type=list[list[bytes]]))]
         self.reasons: Counter[str] = Counter()
-        """How often commands were refused, by reason."""
+        """The number of refused commands, by reason."""
 
     async def execute(self, submit_many: SubmitMany, count: int, share: int) -> int:
         """Submit the next `count` commands of a group, and return how many were refused or raised an exception.
@@ -66,8 +66,8 @@ class OwnCommands:
     def _count(self, failure: ClientError) -> None:
         if isinstance(failure, OutcomeUnknown):
             raise NotReady(
-                f"a command got no result ({failure.reason}): see `bftkit cluster explain`, and reduce "
-                "--outstanding if the application is slow"
+                f"command outcome unknown ({failure.reason}): see `bftkit cluster explain`, and reduce --outstanding "
+                "if the application is slow"
             ) from failure
         if not isinstance(failure, Rejected | CommandFailed):
             raise failure

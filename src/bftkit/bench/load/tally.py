@@ -1,4 +1,4 @@
-"""The benchmark state machine, which is very cheap and reveals lost or duplicated commands."""
+"""The benchmark state machine, which has minimal overhead and detects lost or duplicated commands."""
 
 from hashlib import sha256
 

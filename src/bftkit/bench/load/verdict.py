@@ -15,7 +15,7 @@ from bftkit.client.client import Client
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 
 POLL_S = 0.1
-"""Pause between two status requests while the replicas' states differ."""
+"""The polling interval while waiting for the replicas' states to converge, in seconds."""
 CONCURRENT_QUERIES = 64
 
 

@@ -28,7 +28,7 @@ Verdict = Literal["better", "worse", "higher", "lower", "within_noise", "unknown
 
 
 class Compared(msgspec.Struct, frozen=True):
-    """One metric before and after a change."""
+    """The comparison of one metric between two benchmark results."""
 
     before: Interval
     after: Interval
@@ -92,8 +92,8 @@ def compare(before: Runs, after: Runs, tolerance: float = 0.0) -> Comparison:
     common = [key for key in first if key in second]
     if not common:
         raise ConfigurationError(
-            "the documents have no settings in common, so there is nothing to compare: "
-            f"{_listed(before.runs)} before, {_listed(after.runs)} after"
+            f"nothing to compare: the results have no settings in common ({_listed(before.runs)} before, "
+            f"{_listed(after.runs)} after)"
         )
     return Comparison(
         pairs=[_pair(first[key], second[key], tolerance) for key in common],
@@ -106,7 +106,7 @@ def compare(before: Runs, after: Runs, tolerance: float = 0.0) -> Comparison:
 def _by_settings(runs: Sequence[Run]) -> dict[tuple[Any, ...], Run]:
     found = {tuple(settings_of(run).values()): run for run in runs}
     if len(found) < len(runs):
-        raise ConfigurationError(f"a document contains the same settings twice: {_listed(runs)}")
+        raise ConfigurationError(f"duplicate runs: a result file contains the same settings twice ({_listed(runs)})")
     return found
 
 

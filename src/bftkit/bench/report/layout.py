@@ -41,7 +41,7 @@ class ReportTable(NamedTuple):
 
 
 Block = ReportTable | str
-"""A table or a paragraph."""
+"""An element of a report, either a table or a paragraph."""
 
 SPEED = {"tx/s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
 SWAP_PHASES = ("hand over", "first decision", "replies")
@@ -52,7 +52,7 @@ The phases end when the new epoch starts, when its first batch is executed, and 
 MIN_CALLS = 10
 """Call rate per second below which the interval between calls distorts pauses and timelines."""
 SLOWEST_SWAPS = 3
-"""How many of the slowest swaps get a row of their own."""
+"""The number of slowest hot swaps that the report lists individually."""
 VERDICT_WORDS: dict[Verdict, str] = {
     "better": "better",
     "worse": "WORSE",

@@ -56,7 +56,7 @@ OVER_TIME = {THROUGHPUT: "throughput_tx_s", P50: "p50_ms", P99: "p99_ms"}
 
 
 class Plot(NamedTuple):
-    """A drawing with one or more panels."""
+    """A report figure with one or more panels."""
 
     name: str
     """Base name of the plot's files."""

@@ -31,7 +31,7 @@ WORDS = {
 }
 """The display format of each setting."""
 LOADS = ("outstanding", "callers", "rate")
-"""The settings that determine the load."""
+"""The names of the benchmark settings that determine the offered load."""
 
 
 def settings_of(run: Run) -> dict[str, Any]:

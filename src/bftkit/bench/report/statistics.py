@@ -24,7 +24,7 @@ Reaching this level takes at least 6 repeats, so `Spread.confidence` reports the
 
 
 def meaning_of(spread: Spread) -> str:
-    """Describe the confidence intervals for a caption."""
+    """Return caption text that explains the confidence intervals."""
     rank = rank_of(spread.repeats)
     ends = "from the least to the greatest" if rank == 1 else f"without the {rank - 1} least and greatest"
     return f"{ends} of {spread.repeats} repeats; it contains the true median with {spread.confidence:.0%} confidence"

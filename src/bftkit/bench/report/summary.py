@@ -57,7 +57,7 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
         return known if len(known) == len(pairs) and known else None
 
     def of_groups(counts: list[int]) -> int:
-        """Sum the highest count from each group.
+        """Return a counter's cluster-wide total by summing its highest value in each group.
 
         The highest count is used because slow replicas may have committed less in the same time.
         """
@@ -121,7 +121,7 @@ def all_use_tls(status: Sequence[dict[str, Any]]) -> bool:
 def all_synced(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]) -> bool:
     """Return whether the sync counter of every replica grew between two status requests.
 
-    A counter that is smaller than before belongs to a replica that was restarted.
+    A decrease in the counter indicates that the replica was restarted.
     """
 
     def count(status: dict[str, Any]) -> int:

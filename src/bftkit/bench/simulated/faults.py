@@ -69,7 +69,8 @@ class SimulatedFaults(FaultInjector):
                 make_byzantine(world.context, world.members, node.index, fault.behaviour)
                 if len(world.checkers.suspects) > (most := tolerated_byzantine(node.replica.settings)):
                     raise ConfigurationError(
-                        f"{fault}: the group tolerates {most} Byzantine members; increase --replicas"
+                        f"invalid fault {fault}: the group tolerates at most {most} Byzantine members; increase "
+                        "--replicas"
                     )
             else:
                 node.behaviour = None

@@ -121,7 +121,7 @@ class Caller:
         self._post((self.pool.on_connected if up else self.pool.on_disconnected)(member, self._now_ms))
 
     def on_availability(self) -> None:
-        """Resend requests that have only reached unavailable members to an available member."""
+        """Resend a pending request to an available member if all of its previous recipients are unavailable."""
         self._post(self.pool.on_availability(self._now_ms))
 
     def enter_epoch(self, settings: ReplicaSettings) -> None:

@@ -48,8 +48,8 @@ def compare(
     differences = environment_differences(first.environment, second.environment)
     if differences and not across_environments:
         raise ConfigurationError(
-            f"{before} and {after} were measured in different environments, which differ in {', '.join(differences)}; "
-            "use --across-environments to compare them anyway"
+            f"cannot compare {before} and {after}: their environments differ in {', '.join(differences)}; use "
+            "--across-environments to compare them anyway"
         )
     found = compare(first, second, tolerance / 100)
     if fail_on_regression and found.count("unknown"):

@@ -57,7 +57,7 @@ def _network(source: str | None, regions: int | None, link_ms: float | None, mbi
     if (regions, link_ms, mbit) == (None, None, None):
         return None if source is None else load_network(source)
     if source is not None:
-        raise click.UsageError("--network already describes all links; omit --regions, --link-ms and --link-mbit")
+        raise click.UsageError("--network cannot be combined with --regions, --link-ms or --link-mbit")
     if regions is not None and link_ms is None:
         raise click.UsageError("--regions needs --link-ms; for real distances use --network five-regions")
     return even_network(regions or 1, link_ms or 0.0, mbit or 0.0)

@@ -101,7 +101,7 @@ def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple
     groups: list[tuple[str, int]] = []
     left_out: list[LeftOut] = []
     if max(replicas) > MAX_REPLICAS:
-        raise ConfigurationError(f"at most {MAX_REPLICAS} replicas can be measured on one machine, not {max(replicas)}")
+        raise ConfigurationError(f"--replicas must be at most {MAX_REPLICAS} on one machine, got {max(replicas)}")
     for engine, members in itertools.product(engines, replicas):
         problem = size_problem(load_engine(engine), members)
         if problem is None:

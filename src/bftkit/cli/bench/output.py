@@ -46,7 +46,7 @@ class Output:
     csv: Path | None
 
     def show(self, result: "Result", text: str | None = None) -> int:
-        """Output a result like `write`, filling in the current command line if the result lacks a command."""
+        """Call `write`, first setting the result's `command` to the current command line if it is empty."""
         return self.write(msgspec.structs.replace(result, command=result.command or repeating_command()), text)
 
     def write(self, result: "Result", text: str | None = None) -> int:

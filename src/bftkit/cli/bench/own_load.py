@@ -115,14 +115,15 @@ class LoadChoice:
         machine = load_application(name)
         if application_name(machine) != running:
             raise ConfigurationError(
-                f"the members run {printable(running)}, not {name}; specify their class with --application MODULE:CLASS"
+                f"application mismatch: the members run {printable(running)}, not {name}; specify their class with "
+                "--application MODULE:CLASS"
             )
         if self.has_commands:
             return [self._named(name, machine, genesis.limits.max_command_bytes)]
         if not takes_puts(machine):
             raise ConfigurationError(
-                f"the cluster runs {name}, and only you know which commands are safe for its state; specify them with "
-                "--command 'WORDS', as for `bftkit submit`, or with --commands FILE"
+                f"cannot generate safe commands for a cluster that runs {name}: specify them with --command 'WORDS', "
+                "as for `bftkit submit`, or with --commands FILE"
             )
         if max(self.payloads) > genesis.limits.max_command_bytes:
             raise ConfigurationError(
@@ -138,7 +139,7 @@ class LoadChoice:
         lines = [("--command", line) for line in self.lines] + (lines_of(self.file) if self.file else [])
         commands = encode_lines(machine, lines, self.keys)
         if not commands or not all(0 < len(command) <= longest for command in commands):
-            raise ConfigurationError(f"specify at least one command; each must be 1 to {longest} bytes")
+            raise ConfigurationError(f"invalid workload: expected at least one command, each 1 to {longest} bytes long")
         words = [f"`{line}`" for line in self.lines] + ([f"the commands in {self.file}"] if self.file else [])
         numbers = f", with 0 to {self.keys - 1} for {{n}}" if any("{n}" in line for _, line in lines) else ""
         return UserLoad(name, commands, ", ".join(words) + numbers)

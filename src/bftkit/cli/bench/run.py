@@ -157,7 +157,7 @@ def run(
     if cluster is None:
         refuse_options(("--group",), "needs --cluster; use --groups to shard a new cluster")
         if max(groups) > 1 and settings["processes"]:
-            raise click.UsageError("with --groups, each node starts its own workers; omit --processes")
+            raise click.UsageError("--processes cannot be combined with --groups: each node starts its own workers")
         (kinds, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
     else:
         refuse_options(FOR_NEW_CLUSTERS, "describes a new cluster, and does not apply with --cluster")

@@ -116,6 +116,6 @@ def _groups(
     weak = [name for name in engines + later if load_engine(name).fault_model is FaultModel.CRASH]
     kept = [group for group in groups if group[0] not in weak]
     if not kept or set(weak) & set(later):
-        raise click.UsageError(f"{weak[-1]} tolerates no Byzantine member; use a BFT engine or remove the fault")
+        raise click.UsageError(f"{weak[-1]} does not tolerate Byzantine faults; use a BFT engine or remove the fault")
     dropped = (group for group in groups if group not in kept)
     return kept, [*left_out, *(LeftOut(name, size, f"{name} tolerates no Byzantine member") for name, size in dropped)]

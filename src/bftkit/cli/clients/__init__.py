@@ -53,7 +53,7 @@ def add(
     from bftkit.host.network.credentials import CERTIFICATE_DAYS, read_signing_key
 
     if cluster.group is not None:
-        raise click.UsageError("a certificate is valid in all groups: omit --group")
+        raise click.UsageError("--group is not supported: a certificate is valid in all groups")
     added = add_client(
         cluster.directory,
         name,
@@ -83,7 +83,7 @@ def new_key(file: Path, as_json: bool) -> int:
     try:
         write_signing_key(file, key)
     except OSError as error:
-        raise ConfigurationError(f"{file} cannot be written: {error.strerror}") from error
+        raise ConfigurationError(f"cannot write {file}: {error.strerror}") from error
     emit({"public_key": key.public_key.hex(), "file": str(file)}, key.public_key.hex(), as_json=as_json)
     return FINE
 

@@ -55,9 +55,8 @@ class ClusterLocation:
         """
         if self.found is None:
             raise ConfigurationError(
-                f"to connect to {self.address}, a client needs its keys and the cluster's genesis, but there is "
-                f"no client.toml in ., ./client or ./{DEFAULT_CLUSTER}/client: specify its directory with "
-                "--client or $BFTKIT_CLIENT"
+                f"cannot connect to {self.address}: no client.toml found in ., ./client or ./{DEFAULT_CLUSTER}/client; "
+                "specify the client directory with --client or $BFTKIT_CLIENT"
             )
         return self.found
 
@@ -87,7 +86,7 @@ class ClusterLocation:
         return replace(location, procedure=None if typed is None else typed.interface.procedure_in(call))
 
     async def require_schema(self, client: "Client", call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
-        """Check that a typed call has the same meaning in the group's schema as in the local application.
+        """Check that the called method is compatible between the group's schema and the local application's.
 
         Raises:
             Rejected: The two schemas disagree about the method that `for_call` selected.
@@ -105,7 +104,9 @@ class ClusterLocation:
             ConfigurationError: Several groups are selected.
         """
         if (count := len(self.each_group())) > 1:
-            raise ConfigurationError(f"this cluster has {count} groups and the request has no shard key: add --group")
+            raise ConfigurationError(
+                f"cannot route the request: it has no shard key, and this cluster has {count} groups; add --group"
+            )
         if self.group is None or not self.address or self.observer:
             async with self.client(**options) as client:
                 yield client
@@ -265,7 +266,7 @@ def _is_address(value: str) -> bool:
     from bftkit.host.config.schema import address_rule
 
     if (problem := address_rule(value)) is not None:
-        raise click.BadParameter(f"{value} is not a directory, and {problem}")
+        raise click.BadParameter(f"{value} is not a directory or a valid address: {problem}")
     return True
 
 

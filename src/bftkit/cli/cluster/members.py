@@ -107,7 +107,7 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
     joining = _Joining(name, "", peer_address, "", b"")
     joining.where = cluster.directory
     if joining.directory.genesis.groups:
-        raise click.UsageError("only operators can add machines to a sharded cluster, with `cluster add`")
+        raise click.UsageError("`cluster prepare` does not support sharded clusters: use `cluster add`")
 
     async def run() -> dict[str, Any]:
         async with cluster.operator() as operator:

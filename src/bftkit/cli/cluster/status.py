@@ -78,7 +78,7 @@ def _report(
 
 
 def _generation_lines(replicas: Sequence[NodeStatus | SilentNode]) -> list[str]:
-    """Describe the generation of a restored cluster.
+    """Return the output lines that show a restored cluster's generation number.
 
     The median of the reported generations is used, so that no single member controls the result.
     """

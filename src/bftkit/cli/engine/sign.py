@@ -113,8 +113,8 @@ def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLo
         copies.setdefault(request.genesis.config.group, []).append(request)
     if cluster.group is not None and list(copies) != [cluster.group]:
         raise click.UsageError(
-            f"not all of the requests are for group {cluster.group} (found groups {sorted(copies)}): omit --group or "
-            f"the other groups' files"
+            f"group mismatch: expected requests for group {cluster.group}, got groups {sorted(copies)}; omit --group "
+            "or the other groups' files"
         )
     requests, reports = {group: merged(copies[group]) for group in sorted(copies)}, []
     for group, request in requests.items():

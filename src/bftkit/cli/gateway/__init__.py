@@ -68,7 +68,7 @@ def gateway(
 ) -> int:
     """Serve the cluster's commands, queries, events and blocks over HTTP, until SIGTERM or Ctrl-C.
 
-    Commands need a token. Reading needs one too, unless the gateway listens on loopback.
+    Commands always require a token. Reads require a token unless the gateway listens on loopback.
     """
     if context.invoked_subcommand is not None:
         sources = map(context.get_parameter_source, (*context.params, "client", "group"))

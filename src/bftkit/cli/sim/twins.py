@@ -27,7 +27,7 @@ SHOWN = 10
 """Maximum number of violations shown in text output."""
 
 PROGRESS_EVERY_S = 2.0
-"""How often progress is printed."""
+"""The interval between progress messages, in seconds."""
 
 
 @click.command()
@@ -77,7 +77,7 @@ def twins(
     trace: bool,
     as_json: bool,
 ) -> int:
-    """Test an engine in all small partition and leader scenarios, using twins as Byzantine members.
+    """Test an engine exhaustively against partitions and leader choices, using twins as Byzantine members.
 
     Twins are two correct instances with the same key, which together behave like one faulty member. Scenarios are
     numbered: `--range` selects some of them, for example to resume an interrupted search.
@@ -100,9 +100,9 @@ def twins(
         raise click.UsageError(problem)
     size = plan.space().size
     if places is None and size > MAX_SCENARIOS:
-        raise click.UsageError(f"{size:,} scenarios are too many for one run: select some of them with --range")
+        raise click.UsageError(f"too many scenarios for one run ({size:,}): select a subset with --range")
     if places is not None and places.stop > size:
-        raise click.UsageError(f"there are only {size:,} scenarios, but the range ends at {places.stop:,}")
+        raise click.UsageError(f"--range must end at or before {size:,} (the number of scenarios), got {places.stop:,}")
     return _play_numbered(plan, places or range(size), jobs, scheduler, settings, as_json=as_json)
 
 
@@ -115,7 +115,7 @@ def _options(engine: str, settings: tuple[tuple[str, str], ...]) -> Any:
 
 
 def _max_twins(engine: str, members: int) -> int:
-    """Return how many Byzantine members an engine tolerates."""
+    """Return the number of Byzantine members that an engine tolerates."""
     from bftkit.core.quorum import FaultModel, Quorum
     from bftkit.plugins import load_engine
 
