@@ -126,7 +126,7 @@ class MalformedMessage(WireError):
 
 
 class HandshakeRefused(WireError):
-    """One side of a connection refused the other."""
+    """The handshake was rejected by the local or the remote end."""
 
     def __init__(self, reason: str, key: str = "") -> None:
         super().__init__(f"{reason} ({key})" if key else reason)
@@ -253,7 +253,7 @@ class HistoryTrimmed(ClientError):
 
 
 class HistoryLost(HistoryTrimmed):
-    """The requested block belongs to a different generation of the cluster.
+    """The requested block does not belong to the cluster's current generation.
 
     Restoring a backup may have undone blocks that the reader already processed. If the reader's generation is newer
     than the cluster's, `oldest` is the cluster's first height, and is therefore below `height`.

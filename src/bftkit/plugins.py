@@ -33,7 +33,7 @@ class EngineHooks:
 
     @hookspec
     def bftkit_engine(self) -> EngineSpec:  # type: ignore[empty-body]  # pluggy reads only the signature
-        """Return the engine of this plugin."""
+        """Return this plugin's `EngineSpec`."""
 
 
 def installed_engines() -> list[str]:

@@ -329,7 +329,7 @@ async def test_clients_start_from_the_chain_in_their_directory_after_all_keys_we
         async with Client.open(net.directory) as client:
             await client.submit(add(b"n", 1))
         (net.directory / "client" / "chain.json").unlink()
-        with pytest.raises(NotReady, match="the key of 'n0' is not the registered one"):
+        with pytest.raises(NotReady, match="public key mismatch for 'n0'"):
             async with Client.open(net.directory, sessions=0, open_timeout_s=60):
                 pass
 

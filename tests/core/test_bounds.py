@@ -39,7 +39,9 @@ def message_with(annotation):
 )
 def test_an_engine_with_an_unbounded_field_is_refused(annotation):
     assert len(unbounded_fields(message_with(annotation))) == 1
-    with pytest.raises(ValueError, match=r"the messages of raft are not bounded: (Vote\.field|Chain\.parent|Lenient)"):
+    with pytest.raises(
+        ValueError, match=r"unbounded message fields in engine raft: (Vote\.field|Chain\.parent|Lenient)"
+    ):
         replace(load_engine("raft"), messages=message_with(annotation))
 
 

@@ -271,10 +271,8 @@ async def test_a_member_with_another_key(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         identity = structs.replace(_identity(net, "n3"), key=SigningKey.generate())
         certificate = issue(read_authority(net.directory / "authority"), "node", "n3")
-        assert "the key of 'n3' is not the registered one" in await _dial_as(
-            net, identity, certificate, tmp_path / "n3"
-        )
-        await net.refused("n0", "the key of 'n3' is not the registered one")
+        assert "public key mismatch for 'n3'" in await _dial_as(net, identity, certificate, tmp_path / "n3")
+        await net.refused("n0", "public key mismatch for 'n3'")
         await net.still_commits()
 
 

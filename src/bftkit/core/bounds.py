@@ -41,13 +41,13 @@ Positive = Annotated[int, Meta(ge=1, lt=LARGEST_NUMBER)]
 """A `Number` that is at least 1."""
 
 Integer = Annotated[int, Meta(gt=-LARGEST_NUMBER, lt=LARGEST_NUMBER)]
-"""A `Number` that may be negative."""
+"""A signed integer whose magnitude is bounded like a `Number`."""
 
 Digest = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 """A SHA-256 digest."""
 
 OptionalDigest = Annotated[bytes, Meta(max_length=DIGEST_BYTES)]
-"""A SHA-256 digest that may be empty."""
+"""Either a SHA-256 digest or empty bytes."""
 
 PublicKey = Annotated[bytes, Meta(min_length=PUBLIC_KEY_BYTES, max_length=PUBLIC_KEY_BYTES)]
 """A raw Ed25519 public key."""
@@ -71,10 +71,10 @@ Use `clipped` to make an arbitrary string fit.
 """
 
 LongText = Annotated[str, Meta(max_length=MAX_PAYLOAD_BYTES)]
-"""A diagnosis for operators, which may list many members or quote paths."""
+"""A diagnostic message for operators, which may list many members or quote paths."""
 
 Payload = Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
-"""Bytes that only a later stage interprets, such as a command."""
+"""Opaque bytes of bounded length, such as an encoded command."""
 
 _Sized = inspect.BytesType | inspect.ByteArrayType | inspect.MemoryViewType | inspect.StrType
 _Object = inspect.StructType | inspect.NamedTupleType | inspect.DataclassType | inspect.TypedDictType
@@ -98,13 +98,13 @@ def clipped(text: str, length: int = MAX_TEXT) -> str:
 
 
 def unbounded_fields(annotation: Any) -> list[str]:
-    """Find the parts of a type that put no limit on what a sender can encode.
+    """Find the fields of a type that have no range or length constraint.
 
     Args:
         annotation: Any type that msgspec supports, usually a union of Structs.
 
     Returns:
-        One sentence for each such part, beginning with the name of its field; an empty list for a bounded type.
+        One message per unbounded field, beginning with the field's name; an empty list for a bounded type.
 
     Raises:
         TypeError: msgspec does not support the type.

@@ -46,12 +46,14 @@ class PriorityChannel(Generic[T]):
 
     def __init__(self, capacities: Sequence[int], limit: int = DRAIN_LIMIT) -> None:
         if not capacities or min(capacities) < 1:
-            raise ConfigurationError(f"a channel needs one or more positive capacities, got {list(capacities)}")
+            raise ConfigurationError(
+                f"invalid channel capacities: {list(capacities)}; expected one or more positive integers"
+            )
         # Each priority is guaranteed a share of every drain, and all shares together must fit into one.
         if len(capacities) > min(limit, SHARE_DIVISOR):
             raise ConfigurationError(
-                f"a channel with limit={limit} cannot serve {len(capacities)} priorities; "
-                f"use at most {min(limit, SHARE_DIVISOR)}"
+                f"too many priorities for a channel with limit={limit}: expected at most {min(limit, SHARE_DIVISOR)}, "
+                f"got {len(capacities)}"
             )
         self._capacities = tuple(capacities)
         self._limit = limit

@@ -427,13 +427,17 @@ class EngineSpec(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if unbounded := unbounded_fields(self.messages):
-            raise ValueError(f"the messages of {self.name} are not bounded: {'; '.join(unbounded)}")
+            raise ValueError(f"unbounded message fields in engine {self.name}: {'; '.join(unbounded)}")
         # With these defaults, a replica would accept forged votes and decisions.
         is_byzantine = self.fault_model is FaultModel.BYZANTINE
         if (is_byzantine or self.signing) and self.claims is no_claims:
-            raise ValueError(f"{self.name} needs `claims`; otherwise its message signatures are never verified")
+            raise ValueError(
+                f"engine {self.name} must define `claims`; otherwise its message signatures are never verified"
+            )
         if is_byzantine and self.commit_problem is empty_proof_problem:
-            raise ValueError(f"{self.name} needs `commit_problem`; otherwise a member could forge decisions")
+            raise ValueError(
+                f"engine {self.name} must define `commit_problem`; otherwise a member could forge decisions"
+            )
         if is_byzantine and self.answers_reads:
             raise ValueError(f"{self.name} cannot set `answers_reads`: a BFT engine must use `voted_position`")
 

@@ -14,7 +14,7 @@ from bftkit.core.membership import Members, Membership, sorted_by_name
 from bftkit.core.quorum import FaultModel, Quorum
 
 MAX_SESSION_WINDOW = 1 << 24
-"""Highest value of `Limits.session_window`."""
+"""Maximum allowed value of `Limits.session_window`."""
 
 MAX_REVOCATIONS = 4_096
 """Maximum number of revoked certificates in a configuration."""
@@ -34,7 +34,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_batch_bytes: Annotated[int, Meta(ge=1, le=MAX_PAYLOAD_BYTES)] = 524_288
     """Maximum length of a batch's blob."""
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1 << 20)] = 128
-    """Positions between two checkpoints (K in PBFT §4.3)."""
+    """Number of log positions between consecutive checkpoints (K in PBFT §4.3)."""
     max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
     """Maximum number of open client sessions. At the limit, a new session evicts another (see `EvictionOrder`)."""
     session_window: Annotated[int, Meta(ge=1, le=MAX_SESSION_WINDOW)] = 65_536
@@ -261,7 +261,7 @@ def fallback_config(config: EpochConfig) -> EpochConfig:
     """
     fallback = config.fallback
     if fallback is None:
-        raise ValueError(f"epoch {config.epoch} has no engine to fall back to")
+        raise ValueError(f"no fallback engine is configured for epoch {config.epoch}")
     # Clear `fallback`, or the group could keep falling back to the engine that it already runs.
     return msgspec.structs.replace(
         config,

@@ -28,7 +28,7 @@ def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
     except OverflowError:
         raise ConfigurationError("a genesis argument exceeds 64 bits; write it as a string of digits") from None
     except (msgspec.MsgspecError, RecursionError, TypeError, UnicodeError) as error:
-        raise ConfigurationError(f"the genesis arguments cannot be encoded: {error}") from None
+        raise ConfigurationError(f"cannot encode the genesis arguments: {error}") from None
     if len(data) > MAX_ARGUMENTS_BYTES:
         raise ConfigurationError(
             f"the genesis arguments are too large: {len(data):,} bytes, but the maximum is {MAX_ARGUMENTS_BYTES:,}"

@@ -36,7 +36,7 @@ STATEMENT_VERSION = 1
 It is part of every statement of a member. Signatures outlive connections and releases, so it is not negotiated."""
 
 ZERO_DIGEST = bytes(DIGEST_BYTES)
-"""First value of a hash chain."""
+"""The all-zero digest, used as the initial value of a hash chain."""
 
 MAX_MEMBERS = 256
 """Maximum number of members in a group.

@@ -46,10 +46,10 @@ class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 Members = Annotated[tuple[Member, ...], Meta(max_length=MAX_MEMBERS)]
-"""The members of a group, or its learners."""
+"""A bounded tuple of `Member` records, used for both members and learners."""
 
 Names = Annotated[tuple[Name, ...], Meta(max_length=MAX_REPLICAS)]
-"""Names of members and learners."""
+"""A bounded tuple of replica names."""
 
 
 class Membership:
@@ -77,10 +77,10 @@ class Membership:
         self.quorum: Quorum = Quorum.of(fault_model, len(self.members))
         self._index_of_name = {member.name: index for index, member in enumerate(self.replicas)}
         if len(self._index_of_name) != len(self.replicas):
-            raise ValueError("two members have the same name; names must be unique")
+            raise ValueError("duplicate member name: each member and learner must have a unique name")
         # If two members shared a key, one replica could vote twice.
         if len({member.public_key for member in self.replicas}) != len(self.replicas):
-            raise ValueError("two members have the same key; generate a key for each member")
+            raise ValueError("duplicate public key: generate a separate key for each member and learner")
         for member in self.replicas:
             problem = public_key_problem(member.public_key)
             if problem is not None:

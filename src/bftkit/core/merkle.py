@@ -61,7 +61,7 @@ class MerkleRoot(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class MerkleTree:
-    """All nodes of a tree, for a replica that has the data and serves its chunks."""
+    """A complete Merkle tree over chunked data, used to generate a proof for each chunk."""
 
     __slots__ = ("_levels", "head")
 

@@ -125,7 +125,7 @@ class FetchBatches(msgspec.Struct, frozen=True, gc=False):
 # PBFT §4.1: a replica that is not the primary relays requests to it. If the primary does not order them, the replica
 # starts a view change.
 class ForwardBatches(msgspec.Struct, frozen=True, gc=False):
-    """Make sure that a member, usually the leader, gets these batches.
+    """Forward batches to a member, usually the leader.
 
     The replica offers them, and the member may fetch them.
     """

@@ -35,7 +35,7 @@ class _Shard(Generic[T]):
         self.channel: PriorityChannel[tuple[Ticket, T]] = PriorityChannel(capacities, job_items)
         self.running: list[Ticket] = []
         self.deadline: int | None = None
-        """When the running job times out, or None while the worker is idle."""
+        """Deadline of the running job, or None while the worker is idle."""
         self.timed_out = False
 
     def release(self) -> None:

@@ -59,7 +59,7 @@ class Quorum(msgspec.Struct, frozen=True):
             ValueError: `members` is less than 1.
         """
         if members < 1:
-            raise ValueError("a membership needs at least one member")
+            raise ValueError(f"a group must have at least one member, got {members}")
         if fault_model is FaultModel.BYZANTINE:
             # Two quorums share at least 2q - n > f members, so at least one correct one. And q <= n - f, so the correct
             # members can decide alone (PBFT §3).

@@ -77,7 +77,7 @@ class ShardRouter:
 
     def __init__(self, count: int) -> None:
         if not 1 <= count <= 1 << 16:
-            raise ConfigurationError(f"the number of groups or shards must be from 1 to 65536, not {count}")
+            raise ConfigurationError(f"the number of groups or shards must be between 1 and 65536, got {count}")
         self.count: int = count
         """Number of groups or shards."""
         self._shard = lru_cache(maxsize=CACHED_SHARDS)(shard_of)

@@ -93,7 +93,7 @@ class SignedMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """
 
     def statement(self) -> Statement:
-        """Describe what the message's signature covers.
+        """Return the `Statement` that the signature covers.
 
         Subclasses must override this method.
 

@@ -1,4 +1,4 @@
-"""Count votes, and keep proof if a member votes twice."""
+"""Tally votes and detect equivocation."""
 
 import msgspec
 

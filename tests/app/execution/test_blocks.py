@@ -83,7 +83,7 @@ def test_a_snapshot_holds_the_last_block(make):
 @pytest.mark.parametrize("function", [now, block])
 def test_outside_a_node_there_is_no_block(function):
     Chain().call(Agenda.last)
-    with pytest.raises(RuntimeError, match="there is no block"):
+    with pytest.raises(RuntimeError, match="cannot access the current block"):
         function()
 
 

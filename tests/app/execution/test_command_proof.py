@@ -95,6 +95,8 @@ def test_a_batch_that_executes_nothing_proves_nothing():
     miscounted = batch_of(envelope(SESSION, 5, [b"a", b"b", b"c"]), count=4)
     assert problem_of(proof_of(body=miscounted)) == "the batch does not contain the command"
     order = make_batch(0, 0, [canonical(b"order")], 1, control=True)
-    assert problem_of(proof_of(body=order)) == "the batch contains a reconfiguration command instead of client commands"
+    assert (
+        problem_of(proof_of(body=order)) == "wrong batch type: expected client commands, got a reconfiguration command"
+    )
     mute = msgspec.structs.replace(envelope(SESSION, 5, [b"a", b"b"]), count=3)
     assert problem_of(proof_of(body=batch_of(mute))) == "the batch does not contain the command"

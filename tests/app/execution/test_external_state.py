@@ -252,7 +252,7 @@ def test_a_damaged_session_in_the_database_is_named():
     durable = Executor(Damaged(), genesis_of(), lambda *_: True).durable
     durable.commit()
     durable.load_commit()
-    with pytest.raises(ApplicationError, match="notes of the last commit are damaged"):
+    with pytest.raises(ApplicationError, match="corrupt commit notes"):
         durable.resume(0)
 
 
@@ -267,5 +267,5 @@ def test_a_machine_that_cannot_commit_or_recall_is_named():
     durable = Executor(Broken(), genesis_of(), lambda *_: True).durable
     with pytest.raises(ApplicationError, match="cannot commit height 0: OSError"):
         durable.commit()
-    with pytest.raises(ApplicationError, match="notes of the last commit are damaged"):
+    with pytest.raises(ApplicationError, match="corrupt commit notes"):
         durable.load_commit()

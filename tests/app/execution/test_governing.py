@@ -135,7 +135,7 @@ def test_a_request_is_checked_against_those_that_wait_and_only_so_many_wait():
     assert "cannot tolerate a byzantine fault" in str(group.call(Council.change, [], ["n3"]))
     results = [group.call(Council.swap, replace(RAFT, version=str(number)), True) for number in range(MAX_REQUESTS)]
     assert results[:-1] == [None] * (MAX_REQUESTS - 1)
-    assert "already pending" in str(results[-1])
+    assert "too many pending" in str(results[-1])
 
 
 def test_the_order_of_the_members_in_a_genesis_file_changes_no_request():

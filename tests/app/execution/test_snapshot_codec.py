@@ -42,7 +42,7 @@ def test_a_state_can_be_read_again():
 
 
 def test_a_malformed_header_is_no_state():
-    with pytest.raises(StorageError, match="decoded"):
+    with pytest.raises(StorageError, match="cannot decode"):
         open_snapshot_stream([(3).to_bytes(8, "big") + canonical([7, 8])])
 
 

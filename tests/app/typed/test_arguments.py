@@ -157,18 +157,18 @@ def test_values_of_every_type_pass_through_all_interfaces(kind, data, amount):
         (dict[str, list[Order]], '{"a": [{"amount": 1, "dryRun": true}]}', "dryRun"),
         (Options, '{"maximum": 1}', "maximum"),
         (Cash, '["Cash", "", 1]', "too many"),
-        (Order, '{"amount": 1, "amount": 2}', "twice"),
-        (dict[int, int], '{"1": 1, "1.0": 2}', "same value"),
+        (Order, '{"amount": 1, "amount": 2}', "duplicate key"),
+        (dict[int, int], '{"1": 1, "1.0": 2}', "Duplicate key"),
         (int, "1.5", "float"),
         (int, str(2**256), "256 bits"),
-        (int, "1e999999", "cannot hold"),
-        (float, str(2**53 + 1), "cannot hold"),
+        (int, "1e999999", "cannot be represented"),
+        (float, str(2**53 + 1), "cannot be represented"),
         (list[datetime], '["2027-01-01T00:00:00.0000001Z"]', "microseconds"),
-        (Fee, '{"net": 10}', "would arrive"),
-        (Trail, '{"steps": []}', "would arrive"),
+        (Fee, '{"net": 10}', "lossy conversion"),
+        (Trail, '{"steps": []}', "lossy conversion"),
         (Order, '{"amount": 1, "cents": 2}', "cents"),
-        (int, "1.2e+21", "only digits"),
-        (int, "9007199254740993.0", "only digits"),
+        (int, "1.2e+21", "lost precision"),
+        (int, "9007199254740993.0", "lost precision"),
     ],
     ids=range(15),
 )
@@ -346,7 +346,7 @@ class Swapped(NamedTuple):
     [(time, time(1, tzinfo=ZoneInfo("Asia/Tokyo"))), (Status, OtherStatus(2)), (Point, Swapped(1, 2)), (Right, -1)],
 )
 def test_an_equal_value_with_another_meaning_is_refused(kind, value):
-    with pytest.raises(TypeError, match="would arrive"):
+    with pytest.raises(TypeError, match="lossy conversion"):
         echo_of(kind)[1].procedure.encode((value,), {})
 
 

@@ -68,7 +68,7 @@ def _with_result(self: Any, amount: int) -> bool:
     ("check", "problem"),
     [
         *((each, "must have the parameters of pay") for each in (_other_name, _other_type, _other_kind, _too_few)),
-        (_asynchronous, "no `async def`"),
+        (_asynchronous, "not a coroutine"),
         (_with_result, "must return None"),
     ],
 )
@@ -99,7 +99,7 @@ def test_a_subclass_adds_checks_and_leaves_its_base_alone():
 
 
 def test_a_check_cannot_change_the_state():
-    with executing(b"key"), pytest.raises(RuntimeError, match="only a command"):
+    with executing(b"key"), pytest.raises(RuntimeError, match="read-only"):
         TypedMachine(Moody()).check_state(encode_call(Moody.act, "write"))
 
 

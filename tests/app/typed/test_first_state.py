@@ -61,11 +61,14 @@ def test_arguments_get_their_types_and_each_method_those_that_it_names():
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        ({}, "Mint.start needs the genesis argument `supply: int`"),
+        ({}, "missing genesis argument `supply: int` for Mint.start"),
         ({"supply": "many"}, "argument supply of Mint.start: Expected `int`"),
-        ({"supply": 1, "founder": "eve="}, "argument founder of Mint.start: write bytes in hexadecimal digits"),
-        ({"supply": 1, "surplus": 1}, "Mint takes no genesis argument surplus; it takes supply, founder"),
-        ({"supply": -1}, "the genesis of Mint refuses to start: a supply is not negative"),
+        (
+            {"supply": 1, "founder": "eve="},
+            "argument founder of Mint.start: invalid bytes value: expected hexadecimal digits",
+        ),
+        ({"supply": 1, "surplus": 1}, "unknown genesis argument surplus for Mint; expected supply, founder"),
+        ({"supply": -1}, "the genesis of Mint failed: a supply is not negative"),
         ({"supply": 0}, "the genesis of Mint raised ZeroDivisionError"),
         ({"supply": 1 << 70}, "as a string of digits"),
         ({"supply": 1, "founder": bytes(70_000)}, "the maximum is 65,536"),
@@ -89,16 +92,16 @@ def test_arguments_arrive_exactly_or_are_refused():
     assert got == [{7: Grant(b"\xab", 2**200)}]
     with pytest.raises(ConfigurationError, match="unknown field `locked`"):
         founded(Exact(), supply=1, grants={"7": {"to": "ab", "amount": 1, "locked": True}})
-    with pytest.raises(ConfigurationError, match="cannot hold"):
+    with pytest.raises(ConfigurationError, match="cannot be represented"):
         founded(Exact(), supply=1, grants={}, rate=2**53 + 1)
 
 
 def test_arguments_need_a_genesis():
-    with pytest.raises(ConfigurationError, match=r"arguments \(supply\), but Sum has no genesis"):
+    with pytest.raises(ConfigurationError, match=r"arguments: supply; Sum has no genesis"):
         founded(Sum(), supply=1)
 
 
-@pytest.mark.parametrize(("ask", "problem"), [(caller, "has no caller"), (now, "there is no block")])
+@pytest.mark.parametrize(("ask", "problem"), [(caller, "has no caller"), (now, "cannot access the current block")])
 def test_a_genesis_has_no_caller_and_no_block(ask, problem):
     class Curious(Mint):
         @genesis
@@ -202,7 +205,7 @@ def test_a_new_cluster_has_the_arguments_in_its_file_or_is_not_written(tmp_path,
     for wrong in ([], ["--genesis-argument", "supply"], ["--genesis-argument", "supply=0"]):
         assert run([*words, *wrong]) == USAGE
         assert not (tmp_path / "net").exists()
-    assert "needs the genesis argument" in capsys.readouterr().err
+    assert "missing genesis argument" in capsys.readouterr().err
     assert run([*words, "--genesis-argument", "supply=5", "--genesis-argument", "founder=ab01"]) == FINE
     config = load_genesis(tmp_path / "net" / "n1" / "genesis.toml", load_engines())
     assert first_genesis(config, load_engine("pbft")).arguments == encode_arguments({"founder": "ab01", "supply": 5})

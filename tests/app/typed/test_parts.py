@@ -88,14 +88,14 @@ def test_a_part_is_set_up_through_its_fields_and_then_belongs_to_the_node():
     office = Office()
     office.desk.notes.count = 4
     assert office.desk.notes.note("a", "early") == 5
-    with pytest.raises(TypeError, match=r"Office\.desk is a part"):
+    with pytest.raises(TypeError, match=r"cannot assign to part Office\.desk"):
         office.desk = Desk()
     with pytest.raises(ConfigurationError, match="the whole application"):
         TypedMachine(office.desk)
     machine = TypedMachine(office)
     assert to_text(machine, machine.apply(to_command(machine, ["note", "b", "late"]))) == "6"
     assert to_text(machine, machine.query(to_query(machine, ["read", "a"]))) == '"early"'
-    with pytest.raises(RuntimeError, match="a node runs this object"):
+    with pytest.raises(RuntimeError, match="owned by a node"):
         office.desk.notes.note("c", "past the log")
 
 
@@ -137,11 +137,11 @@ class Reserved(Replicated):
 
 
 REFUSED = {
-    Reserved: "a part named bftkit",
-    Twice: r"Twice\.one\.note and Twice\.other\.note share a name",
-    Hiding: r"Hiding\.read and Hiding\.desk\.notes\.read share a name",
-    Loop: r"Knot\.loop makes Loop a part of itself",
-    WithDefault: "takes no default",
+    Reserved: "reserved part name",
+    Twice: r"Twice\.one\.note and Twice\.other\.note; rename one",
+    Hiding: r"Hiding\.read and Hiding\.desk\.notes\.read; rename one",
+    Loop: r"Knot\.loop: Loop cannot contain itself",
+    WithDefault: "cannot have a default",
     WithPrepared: r"Prepared\.__init__ would never run",
 }
 

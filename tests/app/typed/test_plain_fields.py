@@ -85,7 +85,7 @@ def test_a_value_fails_its_command_or_is_equal_on_a_restored_replica(place, valu
         machine.apply(STORE)
         assert odd.log[:2] == ["before", "begun"]
     else:
-        assert_fails_and_changes_nothing(machine, STORE, rf"Odd\.{place} cannot hold this value")
+        assert_fails_and_changes_nothing(machine, STORE, rf"invalid value for Odd\.{place}:")
     assert shown(restored(machine)) == shown(odd)
     assert odd.points[0] == Point(1.0)
     assert odd.numbers["before"] == 1
@@ -106,7 +106,7 @@ LETTERS: Any = set("abcd")
 )
 def test_a_set_fails_the_command_wherever_it_is_stored(place, value):
     """Each replica would iterate over it in another order."""
-    assert_fails_and_changes_nothing(storing(place, value), STORE, "cannot hold this value")
+    assert_fails_and_changes_nothing(storing(place, value), STORE, "invalid value for")
 
 
 def test_the_parts_of_a_state_have_names_and_digests():
@@ -130,11 +130,11 @@ def test_a_value_that_is_nested_too_deep_fails_the_command(depth, fits):
         machine.apply(STORE)
         assert restored(machine).anything == value
     else:
-        assert_fails_and_changes_nothing(machine, STORE, "cannot hold this value")
+        assert_fails_and_changes_nothing(machine, STORE, "invalid value for")
 
 
 def test_a_value_that_contains_itself_fails_the_command():
-    assert_fails_and_changes_nothing(TypedMachine(Odd()), encode_call(Odd.loop), "cannot hold this value")
+    assert_fails_and_changes_nothing(TypedMachine(Odd()), encode_call(Odd.loop), "invalid value for")
 
 
 @given(st.lists(st.text(max_size=3), unique=True))

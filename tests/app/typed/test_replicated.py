@@ -46,7 +46,7 @@ def test_arguments_have_the_types_of_the_annotations():
         (("eve", "5"), r"Bank\.deposit: Expected `int`, got `str`"),
         (("eve",), "missing a required argument: 'amount'"),
         (("eve", 5, 6), "too many positional arguments"),
-        (("eve", 2**256), r"Bank\.deposit: an integer has more than 256 bits"),
+        (("eve", 2**256), r"Bank\.deposit: integer too large: more than 256 bits"),
         (("eve", {5}), r"Bank\.deposit: Expected `int`, got `array`"),
     ],
 )
@@ -151,12 +151,12 @@ class Own:
     ("make", "problem"),
     [
         (lambda: broken({"look": look}), "has no @command"),
-        (lambda: broken({"touch": touch}, names=set[str]), r"Broken\.names has a set.*use a dict"),
-        (lambda: broken({"touch": touch}, names=dict[str, list[frozenset[int]]]), r"Broken\.names has a set"),
-        (lambda: broken({"touch": touch}, own=Own), r"Broken\.own has the type Own, which msgpack cannot encode"),
-        (lambda: broken({"many": many}), r"many takes `\*names: str`"),
-        (lambda: broken({"named": named}), "named: name has a set"),
-        (lambda: broken({"gives": gives}), "gives: its result has a set"),
+        (lambda: broken({"touch": touch}, names=set[str]), r"set type in Broken\.names.*use a dict"),
+        (lambda: broken({"touch": touch}, names=dict[str, list[frozenset[int]]]), r"set type in Broken\.names"),
+        (lambda: broken({"touch": touch}, own=Own), r"type Own in Broken\.own: msgpack cannot encode"),
+        (lambda: broken({"many": many}), r"parameter `\*names: str` in .*many"),
+        (lambda: broken({"named": named}), r"set type in .*named: name"),
+        (lambda: broken({"gives": gives}), r"set type in .*gives: its result"),
         (lambda: broken({"later": later}), "later must be an ordinary method"),
     ],
 )
@@ -233,8 +233,8 @@ def lists(self, numbers: list[int] = [1]) -> None:  # noqa: B006  # the mistake 
 @pytest.mark.parametrize(
     ("make", "problem"),
     [
-        (lambda: broken({"touch": touch}, people=list[Friend]), r"Broken\.people has a type that contains itself"),
-        (lambda: broken({"touch": touch}, places=dict[Pair, int]), r"Broken\.places has a dict whose keys are objects"),
+        (lambda: broken({"touch": touch}, people=list[Friend]), r"recursive type in Broken\.people"),
+        (lambda: broken({"touch": touch}, places=dict[Pair, int]), r"dict key type in Broken\.places"),
         (lambda: broken({"lists": lists}), "lists: a default list or dict must be empty"),
     ],
 )
@@ -259,7 +259,7 @@ def test_states_do_not_share_an_object_that_is_a_default():
 
 
 def test_a_field_needs_an_annotation():
-    with pytest.raises(TypeError, match=r"Broken\.total needs an annotation: write `total: int = \.\.\.`"):
+    with pytest.raises(TypeError, match=r"missing type annotation for Broken\.total: write `total: int = \.\.\.`"):
         broken({"touch": touch, "total": 0})
 
 
@@ -294,7 +294,7 @@ def test_members_refuse_an_unknown_attribute_in_an_argument():
 def test_a_set_that_is_returned_fails_the_command():
     """Each replica would list it in another order."""
     notes = Notes()
-    with pytest.raises(TypeError, match="its result cannot hold this value: every replica iterates a set"):
+    with pytest.raises(TypeError, match="its result: sets are not supported"):
         call(TypedMachine(notes), Notes.put_and_list, "a")
     assert notes.shelves == {}
 

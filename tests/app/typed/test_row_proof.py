@@ -81,7 +81,7 @@ async def test_checkpoints_for_proofs_have_a_bounded_rate(tmp_path, monkeypatch)
 
 async def test_only_a_table_has_rows():
     async with Cluster.in_memory(1, Bank, engine="raft") as cluster:
-        with pytest.raises(TypeError, match="is not a Table"):
+        with pytest.raises(TypeError, match="expected a Table field"):
             await cluster.prove(Bank.deposits, 0)
         with pytest.raises(TypeError):
             await cluster.prove(Bank.accounts, "eve")  # type: ignore[misc]
@@ -183,7 +183,7 @@ async def test_a_key_of_another_type_proves_no_absence(capsys, tmp_path):
     async with disks.cluster as cluster:
         await disks.open(3)
         RowProof(await disks["n0"]._prove_row(encode_key("accounts", "1"), PATIENCE_S), None).save(file)
-        with pytest.raises(NotProved, match="needs int in its key"):
+        with pytest.raises(NotProved, match="expected int, got"):
             RowProof.load(file, Bank.accounts).verify(cluster.genesis)
     assert run(["verify", str(file), "--application", APPLICATION]) == CHECK_FAILED
     run(["verify", str(file)])

@@ -343,8 +343,8 @@ def test_a_block_describes_an_event_whose_first_emitter_has_failed(load):
 @pytest.mark.parametrize(
     ("edit", "expected"),
     [
-        ((", events=[Changed]", ""), "Changed is not declared"),
-        (("int) -> None:\n", "int):\n        return [Address(name)]\n"), "does not name the class Address"),
+        ((", events=[Changed]", ""), "undeclared event Changed"),
+        (("int) -> None:\n", "int):\n        return [Address(name)]\n"), "undeclared class Address"),
     ],
 )
 def test_an_object_outside_the_schema_does_not_leave_a_command(load, edit, expected):
@@ -358,7 +358,7 @@ def test_an_object_outside_the_schema_does_not_leave_a_command(load, edit, expec
     [
         (("city: str", "city: Annotated[str, retired()]"), "city cannot be retired"),
         (("[Changed]", "[Kind]"), "invalid `events` of Bank"),
-        (("[Changed]", "[Changed, type('Changed', (Address,), {})]"), "two event classes are named Changed"),
+        (("[Changed]", "[Changed, type('Changed', (Address,), {})]"), "duplicate event class name: Changed"),
     ],
 )
 def test_a_declaration_without_a_meaning_is_refused(load, edit, expected):

@@ -240,13 +240,13 @@ def test_it_is_a_mutable_mapping():
 
 def test_wrong_uses_say_what_is_wrong():
     queue: Any = Queue()
-    with pytest.raises(TypeError, match="needs int"):
+    with pytest.raises(TypeError, match="expected int"):
         queue.jobs["1"]
-    with pytest.raises(TypeError, match="not end"):
+    with pytest.raises(TypeError, match="unknown scan option: end"):
         queue.jobs.keys(end=3)
     with pytest.raises(ValueError, match="negative"):
         queue.jobs.keys(limit=-1)
-    with pytest.raises(TypeError, match="is a Table"):
+    with pytest.raises(TypeError, match="expected a mapping"):
         queue.jobs = []
     with pytest.raises(Rejected, match="limit"):
         queue.names["x" * 4_096] = 1

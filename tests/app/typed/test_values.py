@@ -155,7 +155,7 @@ MISFITS = {
 @pytest.mark.parametrize("name", MISFITS)
 def test_a_misfit_is_refused_with_one_kind_of_error(name):
     annotation, value = MISFITS[name]
-    with pytest.raises(TypeError, match=r"Shop\.field cannot hold"):
+    with pytest.raises(TypeError, match=r"invalid value for Shop\.field"):
         codec(annotation).encode(value)
 
 

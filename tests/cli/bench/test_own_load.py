@@ -113,7 +113,7 @@ def test_refused_commands_are_counted_and_are_no_throughput_by_themselves(capsys
 def test_a_genesis_gets_its_arguments(capsys):
     Path("own_bank.py").write_text(MODULE + FOUNDED)
     mint = ["--application", "own_bank:Founded", "--command", "spend", *ONE_NODE]
-    assert "needs the genesis argument `supply: int`" in measure(capsys, *mint, code=USAGE)[0]["error"]
+    assert "missing genesis argument `supply: int`" in measure(capsys, *mint, code=USAGE)[0]["error"]
     (found,) = measure(capsys, *mint, "--genesis-argument", "supply=1_000_000_000")[0]["runs"]
     assert (found["refused"], found["changed_state"]) == (0, True)
 
@@ -175,7 +175,7 @@ def test_the_environment_does_not_choose_a_cluster_to_write_to(monkeypatch, caps
     [
         (["--cluster", "net", "--engine", "raft"], "--engine describes a new cluster"),
         ([*BANK, "--payload", "64"], "--payload does not apply"),
-        ([*BANK, "--command", "deposit eve"], "--command: usage: deposit NAME AMOUNT"),
+        ([*BANK, "--command", "deposit eve"], "--command: too few arguments; usage: deposit NAME AMOUNT"),
         ([*BANK, "--command", "balance eve"], "balance is a query"),
         (["--application", "own_bank:Deaf", "--command", " "], "at least one command"),
         (["--keys", "5"], "--keys needs"),

@@ -46,7 +46,7 @@ async def test_calls_watches_and_proofs_go_to_the_group_of_the_key(directory):
             with pytest.raises(ConfigurationError, match="has 2 groups: name one"):
                 await call
         for number in (-1, 2):
-            with pytest.raises(ConfigurationError, match="only the groups 0 to 1"):
+            with pytest.raises(ConfigurationError, match="expected 0 to 1"):
                 client.group(number)
     with pytest.raises(NotReady, match="closed"):
         await client.call(Dict.get, KEYS[1])
@@ -80,7 +80,7 @@ async def test_resubmit_finds_the_group_of_an_id(directory):
         twin = copy(ids[0])
         twin.group = 1
         assert len({ids[0], copy(ids[0]), twin}) == 2
-        with pytest.raises(ConfigurationError, match="no group 1 here"):
+        with pytest.raises(ConfigurationError, match="unknown group: 1"):
             await client.group(0).resubmit(ids[1])
         with pytest.raises(ConfigurationError, match="name one"):
             await client.resubmit(tuple(ids[1]))

@@ -75,7 +75,9 @@ def notes_by(parameter):
     return Notes
 
 
-@pytest.mark.parametrize(("name", "text"), [("nme", "no parameter"), ("self", "no parameter"), ("topic", "to be str")])
+@pytest.mark.parametrize(
+    ("name", "text"), [("nme", "no parameter"), ("self", "no parameter"), ("topic", "must be str")]
+)
 def test_shard_by_names_a_parameter_with_the_type_of_a_key(name, text):
     with pytest.raises(ConfigurationError, match=text):
         TypedMachine(notes_by(name)())
@@ -163,7 +165,7 @@ async def test_a_scan_returns_all_groups_or_raises():
         for call in (cluster.call(Dict.scan), scan(cluster.group(0).within(1)), scan(cluster.nodes[2])):
             with pytest.raises(ConfigurationError, match="3 groups"):
                 await call
-        with pytest.raises(TypeError, match="only a query without shard_by"):
+        with pytest.raises(TypeError, match="requires a query without shard_by"):
             await cluster.query_all(Dict.get, "other")
         await cluster.advance(timedelta(hours=2))
         assert await cluster.query_all(Dict.size) == [0, 0, 0]

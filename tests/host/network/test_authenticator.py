@@ -131,8 +131,8 @@ async def test_a_vote_before_the_hello(cluster):
 async def test_a_valid_certificate_with_the_name_of_another(cluster):
     async with under_attack(cluster) as victim:
         told = await try_to_connect(cluster, victim, name="n0", files=cluster.files("node", "n2"))
-        assert "the certificate of 'n2' cannot be used as 'n0'" in told
-        assert "the certificate of 'n2' cannot be used as 'n0'" in await refused(victim)
+        assert "issued to 'n2', presented by 'n0'" in told
+        assert "issued to 'n2', presented by 'n0'" in await refused(victim)
 
 
 async def test_a_certificate_of_another_authority(cluster):
@@ -183,8 +183,8 @@ async def test_a_name_that_is_no_member(cluster):
 async def test_a_member_with_another_key(cluster):
     async with under_attack(cluster) as victim:
         told = await try_to_connect(cluster, victim, name="n0", key=SigningKey.generate())
-        assert "the key of 'n0' is not the registered one" in told
-        assert "the key of 'n0' is not the registered one" in await refused(victim)
+        assert "public key mismatch for 'n0'" in told
+        assert "public key mismatch for 'n0'" in await refused(victim)
 
 
 async def test_a_client_at_the_port_for_peers(cluster):
@@ -199,8 +199,8 @@ async def test_differing_settings(cluster):
     async with under_attack(cluster) as victim:
         config = (("view_timeout_ms", bytes(8)),)
         told = await try_to_connect(cluster, victim, name="n0", config_digest=bytes(32), config=config)
-        assert "settings of epoch 0 differ (view_timeout_ms: n1 has nothing, n0 has " in told
-        assert "settings of epoch 0 differ (view_timeout_ms: n1 has nothing, n0 has " in await refused(victim)
+        assert "the settings of epoch 0 differ (view_timeout_ms: n1 has nothing, n0 has " in told
+        assert "the settings of epoch 0 differ (view_timeout_ms: n1 has nothing, n0 has " in await refused(victim)
 
 
 async def test_another_member_at_the_dialled_address(cluster):
@@ -208,9 +208,9 @@ async def test_another_member_at_the_dialled_address(cluster):
         endpoint = Authenticator(
             cluster.identity("n2"), cluster.members, credentials=cluster.files("node", "n2"), tuning=QUICK
         )
-        with pytest.raises(HandshakeRefused, match="'n1' answers at the address of 'n0'"):
+        with pytest.raises(HandshakeRefused, match="peer name mismatch: expected 'n0', got 'n1'"):
             await dial(endpoint, victim.transport.address, "n0")
-        assert "'n1' answers at the address of 'n0'" in await refused(victim)
+        assert "peer name mismatch: expected 'n0', got 'n1'" in await refused(victim)
 
 
 @pytest.mark.parametrize("spoken", [b"", b"\x16\x03\x01"], ids=["silent", "one byte and no more"])

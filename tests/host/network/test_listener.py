@@ -261,7 +261,7 @@ async def test_a_failed_handshake_delays_the_next_and_a_probe_or_a_success_does_
         connections = listener._pools.common
         fail(connections, "127.0.0.1", FREE_FAILURES + 1)
         await (await anyio.connect_tcp(*host_and_port(listener.address))).aclose()
-        with pytest.raises(HandshakeRefused, match="answers at the address of"):
+        with pytest.raises(HandshakeRefused, match="peer name mismatch"):
             await dial(member, listener.address, "another")
         await until(lambda: refusals.total == 2)
         began = anyio.current_time()

@@ -162,10 +162,10 @@ async def test_a_client_cannot_connect_as_an_operator(tmp_path):
 
 async def test_a_client_refuses_another_replica_than_the_expected_one(cluster):
     async with open_port(cluster) as (_, _, connect):
-        with pytest.raises(HandshakeRefused, match="'n0' answers at the address of 'n1'"):
+        with pytest.raises(HandshakeRefused, match="peer name mismatch: expected 'n1', got 'n0'"):
             await connect(expected_name="n1")
         cluster.members["n0"] = cluster.members["n1"]
-        with pytest.raises(HandshakeRefused, match="the key of 'n0' is not the registered one"):
+        with pytest.raises(HandshakeRefused, match="public key mismatch for 'n0'"):
             await connect()
 
 

@@ -95,7 +95,7 @@ def test_the_events_of_a_failed_command_vanish_and_events_are_limited():
     assert "events of one call" in str(results[2])
     assert "events of one block" in str(results[-1])
     assert len(runner.emitted.events) == 2 + BLOCK_EVENT_BYTES // CALL_EVENT_BYTES
-    with pytest.raises(RuntimeError, match="only the commands and hooks"):
+    with pytest.raises(RuntimeError, match="cannot emit events outside"):
         emit(b"")
 
 

@@ -219,7 +219,7 @@ async def test_a_client_trusts_only_the_observer_that_it_has_named(tmp_path):
     async with members(tmp_path), observer(tmp_path, "o1") as first:
         member = cluster_of(tmp_path).members[0].client_address
         for address, words in {
-            f"o2@{first.address}": "'o1' answers at the address of 'o2'",
+            f"o2@{first.address}": "peer name mismatch: expected 'o2', got 'o1'",
             member: "not an observer",
         }.items():
             with pytest.raises(NotReady, match=words):

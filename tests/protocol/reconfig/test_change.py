@@ -37,7 +37,7 @@ REFUSED = {
     "another application": ({"application": "Bank"}, "the application of a running group cannot be changed"),
     "nothing": ({"engine": "scripted"}, "nothing would change"),
     "no members": ({"members": ()}, "at least one member"),
-    "a member twice": ({"members": (*MEMBERS, MEMBERS[0])}, "the same name"),
+    "a member twice": ({"members": (*MEMBERS, MEMBERS[0])}, "duplicate member name"),
     "a key that is none": ({"members": (*MEMBERS[:3], Member("n3", b"short"))}, "the minimum is 32"),
     "a name that no node can have": (
         {"learners": (Member("n4\x1b[2K", KEYS[4].public_key),)},

@@ -235,5 +235,5 @@ def test_fewer_than_a_quorum_cannot_abandon_an_epoch():
 
 
 def test_an_epoch_without_a_fallback_cannot_be_abandoned():
-    with pytest.raises(ValueError, match="no engine to fall back to"):
+    with pytest.raises(ValueError, match="no fallback engine"):
         replace(LINK, fell_back=True)

@@ -141,7 +141,7 @@ def test_an_observers_certificate_does_not_make_a_member():
 def test_an_observer_under_a_members_name_needs_the_members_key():
     initiator = side(identity("n2", role="observer", key=KEYS["client"]), True, channel("n1"))
     responder = side(identity("n1"), False, channel("n2", "observer"), accepted_roles=frozenset({"observer"}))
-    assert_refused(initiator, responder, "the key of 'n2' is not the registered one", WRONG_KEY)
+    assert_refused(initiator, responder, "public key mismatch for 'n2'", WRONG_KEY)
 
 
 def test_replicas_of_different_epochs_connect_with_different_settings():
@@ -181,23 +181,21 @@ REFUSALS = [
     ),
     pytest.param({"genesis": b""}, "another genesis: none", "", id="peer without genesis"),
     pytest.param({"role": "client"}, "role 'client' is not accepted", "role", id="client on the peer port"),
-    pytest.param({"name": "n2"}, "the certificate of 'n0' cannot be used as 'n2'", "", id="another member's name"),
-    pytest.param({"name": "n9"}, "the certificate of 'n0' cannot be used as 'n9'", "", id="an unknown name"),
-    pytest.param(
-        {"key": KEYS["n2"]}, "the key of 'n0' is not the registered one", WRONG_KEY, id="another member's key"
-    ),
-    pytest.param({"key": KEYS["n1"]}, "this side's own key", "", id="the receiver's key"),
+    pytest.param({"name": "n2"}, "issued to 'n0', presented by 'n2'", "", id="another member's name"),
+    pytest.param({"name": "n9"}, "issued to 'n0', presented by 'n9'", "", id="an unknown name"),
+    pytest.param({"key": KEYS["n2"]}, "public key mismatch for 'n0'", WRONG_KEY, id="another member's key"),
+    pytest.param({"key": KEYS["n1"]}, "duplicate key", "", id="the receiver's key"),
     pytest.param({"certificate_digest": b"x" * 32}, "does not match the TLS certificate", "", id="certificate"),
     pytest.param({"certificate_digest": b""}, "does not match the TLS certificate", "", id="no certificate"),
     pytest.param(
         {"config": shown_settings(SETTINGS | {"window": b"9"})},
-        "settings of epoch 3 differ",
+        "the settings of epoch 3 differ",
         "window: n1 has 2, n0 has 9",
         id="setting",
     ),
     pytest.param(
         {"config": shown_settings({**SETTINGS, "window": b"9", "extra": b"4"})},
-        "settings of epoch 3 differ",
+        "the settings of epoch 3 differ",
         "extra: n1 has nothing, n0 has 4; window: n1 has 2, n0 has 9",
         id="two settings",
     ),
@@ -220,13 +218,11 @@ def test_the_responder_refuses(changes, reason, key):
 
 def test_the_initiator_refuses_a_key_that_is_not_registered():
     initiator, responder = pair(responder=identity("n1", key=KEYS["n2"]))
-    assert_refused(initiator, responder, "the key of 'n1' is not the registered one", WRONG_KEY, refuser="initiator")
+    assert_refused(initiator, responder, "public key mismatch for 'n1'", WRONG_KEY, refuser="initiator")
     assert (initiator.is_key_refused, responder.is_key_refused) == (False, True)
 
 
-@pytest.mark.parametrize(
-    ("reason", "key"), [("any words", WRONG_KEY), ("the key of 'n0' is not the registered one", "")]
-)
+@pytest.mark.parametrize(("reason", "key"), [("any words", WRONG_KEY), ("public key mismatch for 'n0'", "")])
 def test_only_the_refusal_code_marks_a_key_as_refused(reason, key):
     initiator, _ = pair()
     initiator.receive(*frames_of([refuse_frame(reason, key)]))
@@ -236,7 +232,7 @@ def test_only_the_refusal_code_marks_a_key_as_refused(reason, key):
 def test_the_initiator_refuses_another_member_than_it_dialled():
     initiator = side(identity("n0"), True, channel("n1"), expected_name="n2")
     responder = side(identity("n1"), False, channel("n0"))
-    assert_refused(initiator, responder, "'n1' answers at the address of 'n2'", refuser="initiator")
+    assert_refused(initiator, responder, "peer name mismatch: expected 'n2', got 'n1'", refuser="initiator")
 
 
 def test_a_valid_certificate_with_another_members_name_and_key_in_the_hello_is_refused():
@@ -244,7 +240,7 @@ def test_a_valid_certificate_with_another_members_name_and_key_in_the_hello_is_r
     impostor = identity("n0", key=KEYS["n2"], certificate_digest=CERTIFICATES["n2"])
     initiator = side(impostor, True, channel("n1"))
     responder = side(identity("n1"), False, IMPERSONATED)
-    assert_refused(initiator, responder, "the certificate of 'n2' cannot be used as 'n0'")
+    assert_refused(initiator, responder, "issued to 'n2', presented by 'n0'")
 
 
 def test_a_removed_member_is_refused():
@@ -282,7 +278,7 @@ def test_a_claimed_public_key_without_its_private_key_fails_at_the_proof():
     initiator = side(identity("n0", key=WrongKey(), certificate_digest=b""), True, None)
     responder = side(identity("n1", certificate_digest=b""), False, None)
     run(initiator, responder)
-    with pytest.raises(HandshakeRefused, match="proof from 'n0' is not signed by its key"):
+    with pytest.raises(HandshakeRefused, match="invalid signature on the handshake proof from 'n0'"):
         _ = responder.result
 
 
@@ -301,7 +297,7 @@ def test_a_proof_cannot_be_replayed_to_its_author():
     (hello,) = frames_of(initiator.start())
     _, proof = frames_of(responder.receive(hello))
     responder.receive(proof)
-    with pytest.raises(HandshakeRefused, match="not signed by its key"):
+    with pytest.raises(HandshakeRefused, match="invalid signature"):
         _ = responder.result
 
 
@@ -315,7 +311,7 @@ def test_the_same_side_of_two_handshakes_cannot_be_exchanged():
     crossed = side(identity("n1"), True, channel("n0"))
     crossed.receive(hello)
     crossed.receive(own_proof)
-    with pytest.raises(HandshakeRefused, match="not signed by its key"):
+    with pytest.raises(HandshakeRefused, match="invalid signature"):
         _ = crossed.result
 
 
@@ -325,7 +321,7 @@ def test_a_recorded_handshake_does_not_pass_a_second_time():
     again = side(identity("n1", nonce=b"fresh".ljust(32, b".")), False, channel("n0"))
     again.receive(recorded[0])
     again.receive(recorded[-1])
-    with pytest.raises(HandshakeRefused, match="not signed by its key"):
+    with pytest.raises(HandshakeRefused, match="invalid signature"):
         _ = again.result
 
 
@@ -378,7 +374,7 @@ def test_an_attacker_cannot_force_an_older_protocol_version():
     answer, proof = frames_of(responder.receive(lowered(frames_of(initiator.start())[0])))
     initiator.receive(lowered(answer))
     initiator.receive(proof)
-    with pytest.raises(HandshakeRefused, match="not signed by its key"):
+    with pytest.raises(HandshakeRefused, match="invalid signature"):
         _ = initiator.result
 
 
@@ -456,7 +452,7 @@ def test_no_result_before_the_end():
 
 @pytest.mark.parametrize("changes", [{"nonce": b"short"}, {"name": ""}, {"epoch": -1}, {"genesis": bytes(33)}])
 def test_an_invalid_hello_of_this_side_is_a_configuration_error(changes):
-    with pytest.raises(ConfigurationError, match="not valid in a handshake"):
+    with pytest.raises(ConfigurationError, match="invalid local name or settings"):
         side(identity("n0", **changes), True, channel("n1"))
 
 
@@ -497,5 +493,5 @@ def test_a_proof_for_another_hello_is_refused(changes):
     again = side(identity("n1", certificate_digest=b""), False, None, **options)
     again.receive(frames_of(side(changed, True, None).start())[0])
     again.receive(proof)
-    with pytest.raises(HandshakeRefused, match="not signed by its key"):
+    with pytest.raises(HandshakeRefused, match="invalid signature"):
         _ = again.result

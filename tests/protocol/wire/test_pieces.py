@@ -21,5 +21,5 @@ def test_messages_are_joined_as_they_were_cut(size):
 def test_pieces_without_an_end_do_not_fill_the_memory():
     joiner = PieceJoiner()
     assert joiner.join([Frame(FrameType.PIECE, bytes(10))] * 3, 30) == []
-    with pytest.raises(FrameTooLarge, match="31 bytes or more, but the group's limits allow 30"):
+    with pytest.raises(FrameTooLarge, match="at least 31 bytes, but the group's limits allow 30"):
         joiner.join([Frame(FrameType.PIECE, b"x")], 30)

@@ -118,7 +118,7 @@ def test_a_handshake_of_an_earlier_run_is_refused():
     forged = RunKey(STOLEN, replace(run_key_of(member).certificate, number=9))
     for key, reason in (
         (run_key_of(member, 1), ""),
-        (forged, "not signed by its key"),
+        (forged, "invalid signature"),
         (run_key_of(member, 2), ""),
         (run_key_of(member, 1), "run key 1, which run key 2 has superseded"),
         (run_key_of(member, 2), ""),

@@ -44,7 +44,7 @@ class BlockHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
     @property
     def time(self) -> datetime:
-        """Return the agreed time, in UTC."""
+        """The block's agreed time as a UTC datetime."""
         return UNIX_EPOCH + self.time_ms * _MILLISECOND
 
     @classmethod
@@ -142,7 +142,7 @@ def milliseconds_of(moment: datetime) -> int:
         TypeError: `moment` has no time zone.
     """
     if getattr(moment, "tzinfo", None) is None:
-        raise TypeError("a time must be a datetime with a time zone, such as now() + timedelta(seconds=5)")
+        raise TypeError("invalid time: expected a datetime with a time zone, such as now() + timedelta(seconds=5)")
     return min(max(0, -((UNIX_EPOCH - moment) // _MILLISECOND)), MAX_TIME_MS)
 
 
@@ -220,7 +220,7 @@ def note_block_use() -> None:
 def _current() -> tuple[BlockHeader, Any, Limits]:
     current = current_block.get()
     if current is None:
-        raise RuntimeError("there is no block outside a node: use a Sandbox to test this code")
+        raise RuntimeError("cannot access the current block outside a node: use a Sandbox to test this code")
     note_block_use()
     return current
 
@@ -228,7 +228,7 @@ def _current() -> tuple[BlockHeader, Any, Limits]:
 def require_time(limits: Limits) -> None:
     """Raise Rejected if a cluster with these limits has no agreed time."""
     if not limits.clock_ms:
-        raise Rejected("this cluster has no agreed time, because its limit clock_ms is 0")
+        raise Rejected("agreed time is disabled: clock_ms is 0; set this limit to a positive value")
 
 
 def now() -> datetime:

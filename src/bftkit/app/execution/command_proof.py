@@ -34,7 +34,7 @@ class ClientCommand(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CommandProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything that a verifier needs to find a command in the log."""
+    """A self-contained proof that a client command is included in the log."""
 
     command: ClientCommand
     genesis: Genesis
@@ -65,7 +65,7 @@ def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: T
         The zero-based index of the command in its batch.
 
     Raises:
-        NotProved: Some part of the proof is invalid.
+        NotProved: The proof is invalid.
     """
     problem = proof.genesis.first_epoch_problem()
     if problem is not None:
@@ -130,7 +130,7 @@ def _envelopes_in(batch: InclusionProof) -> Iterator[tuple[int, SignedCommands, 
     except ValueError as error:
         raise NotProved(str(error)) from error
     if ref.control:
-        raise NotProved("the batch contains a reconfiguration command instead of client commands")
+        raise NotProved("wrong batch type: expected client commands, got a reconfiguration command")
     place = 0
     for request, commands in open_batch(batch.blob, ref.count):
         if isinstance(request, SignedCommands) and len(commands) == request.count:

@@ -34,7 +34,7 @@ def caller() -> bytes:
     """
     client = command_context().client
     if client is None:
-        raise RuntimeError("a hook has no caller: do not use caller() in a hook or in a command scheduled by a hook")
+        raise RuntimeError("cannot call caller() in a hook or in a command scheduled by a hook: a hook has no caller")
     return client
 
 
@@ -60,7 +60,7 @@ def command_context() -> CommandContext:
     """
     context = _current.get()
     if context is None:
-        raise RuntimeError("no command is being executed: only commands have a caller")
+        raise RuntimeError("cannot determine the caller: no command is being executed")
     return context
 
 

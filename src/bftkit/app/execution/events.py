@@ -81,9 +81,15 @@ class BlockEvents:
             self._call, self._bytes_before_call = event.command, self._bytes
         total = self._bytes + _size_of(event)
         if total - self._bytes_before_call > CALL_EVENT_BYTES:
-            raise Rejected(f"the events of one call exceed {CALL_EVENT_BYTES:,} bytes: emit fewer or smaller events")
+            raise Rejected(
+                f"event size limit exceeded: the events of one call exceed {CALL_EVENT_BYTES:,} bytes; emit fewer or "
+                "smaller events"
+            )
         if total > BLOCK_EVENT_BYTES and event.command >= 0:
-            raise Rejected(f"the events of one block exceed {BLOCK_EVENT_BYTES:,} bytes: submit the command again")
+            raise Rejected(
+                f"event size limit exceeded: the events of one block exceed {BLOCK_EVENT_BYTES:,} bytes; submit the "
+                "command again"
+            )
         self.events.append(event)
         self._described.add(kind)
         self._bytes = total

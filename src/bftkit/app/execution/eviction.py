@@ -60,14 +60,14 @@ class EvictionOrder(Generic[S]):
             self.add(session)
 
     def add(self, session: S) -> None:
-        """Add a session."""
+        """Add a session to the eviction order."""
         self._sessions[session.id] = session
         for heap in (self._all, self._by_holder.setdefault(session.holder, [])):
             heappush(heap, (session.last_height, session.id))
         self._count(session.holder, 1)
 
     def remove(self, session: S) -> None:
-        """Remove a session."""
+        """Remove a session from the eviction order."""
         del self._sessions[session.id]
         self._count(session.holder, -1)
         self._removed += 1

@@ -79,7 +79,7 @@ It starts with 0xC1 because no valid msgpack or UTF-8 query starts with that byt
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
-    """A reply, with the key of the client that receives it."""
+    """A reply paired with its recipient's public key."""
 
     public_key: bytes
     reply: AnyReply
@@ -251,7 +251,8 @@ class Executor:
         if supported < needed:
             name = application_name(self.application)
             raise ConfigurationError(
-                f"the state requires version {needed} of {name}, but this program supports only version {supported}"
+                f"unsupported application version: the state requires version {needed} of {name}, but this program "
+                f"supports only version {supported}"
             )
 
     def enter_epoch(self, epoch: int) -> None:
@@ -275,7 +276,7 @@ class Executor:
         batch. Pass `is_verified` if the batch's origin is trusted to have verified the signatures.
 
         Raises:
-            ApplicationError: `height` is not the next height, or if the state machine raises a fatal exception.
+            ApplicationError: `height` is not the next height, or the state machine raises a fatal exception.
         """
         # Skipping or repeating a batch would make this replica diverge silently.
         if height != self.height + 1:
@@ -512,7 +513,7 @@ class Executor:
         return state_root_of(self.application, self.height), own
 
     def roots_with_snapshot(self, chunk_bytes: int) -> tuple[bytes, bytes, bytes]:
-        """Return the two `roots`, followed by the Merkle root of the snapshot's chunks.
+        """Return the state root and the sessions root, followed by the Merkle root of the snapshot's chunks.
 
         The snapshot root is empty unless `certifies_snapshots` is set.
         """
@@ -527,7 +528,7 @@ class Executor:
     def _typed_rows(self) -> Rows:
         if self.rows is None:
             raise TypeError(
-                f"only a typed application has rows, but {application_name(self.application)} is not derived from "
+                f"cannot access rows: {application_name(self.application)} is not a typed application; derive it from "
                 "Replicated"
             )
         return self.rows
@@ -582,7 +583,7 @@ class Executor:
         try:
             self.sessions.load(header.sessions)
         except DECODE_ERRORS as error:
-            raise StorageError(f"the sessions in the snapshot cannot be decoded: {error}") from error
+            raise StorageError(f"cannot decode the sessions in the snapshot: {error}") from error
         application, unreadable = self.application, list[BaseException]()
         try:
             if isinstance(application, LargeStateMachine):
@@ -634,7 +635,7 @@ def state_root_of(application: StateMachine, height: int) -> bytes:
     root = call(f"state_root() failed at height {height}", own_root)
     if not isinstance(root, bytes) or len(root) != DIGEST_BYTES:
         raise ApplicationError(
-            f"state_root() must return 32 bytes, such as a SHA-256 digest, but did not at height {height}"
+            f"invalid state root at height {height}: state_root() must return 32 bytes, such as a SHA-256 digest"
         )
     return root
 

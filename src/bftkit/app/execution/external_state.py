@@ -44,7 +44,7 @@ class CheckpointRoots(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """Pending reconfigurations at the checkpoint's height."""
 
     def is_of(self, checkpoint: Checkpoint) -> bool:
-        """Return whether a checkpoint has the same height and roots."""
+        """Return whether a checkpoint matches this record's height and roots."""
         certified = (checkpoint.height, checkpoint.state_root, checkpoint.sessions_root)
         return (self.height, self.state_root, self.sessions_root) == certified
 
@@ -58,7 +58,7 @@ class ExecutorState(Protocol):
     sessions: SessionTable
 
     def require_version(self, changes: ChangeState) -> None:
-        """Raise ConfigurationError if `changes` requires a newer application version."""
+        """Raise ConfigurationError if `changes` requires an unsupported application version."""
 
 
 class DurableState:
@@ -98,12 +98,12 @@ class DurableState:
                 if name.startswith(_ROOTS)
             }
         except (KeyError, *DECODE_ERRORS) as error:
-            raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
+            raise ApplicationError(f"corrupt commit notes in the application's database: {error!r}") from error
         # With the height of another cluster, this replica would skip the first batches of its own.
         if self._last_commit is not None and self._last_commit.genesis != self._genesis:
             raise ConfigurationError(
-                "the state machine's database belongs to another cluster: use this cluster's database or start with an"
-                " empty one"
+                "genesis mismatch: the state machine's database belongs to another cluster; use this cluster's "
+                "database or start with an empty one"
             )
         if self._last_commit is not None:
             self._executor.require_version(self._last_commit.changes)
@@ -148,8 +148,8 @@ class DurableState:
             # The log is synced before each commit, so a database made by this node is never ahead of its log.
             if commit.height > logged:
                 raise ConfigurationError(
-                    f"the state machine's database is at height {commit.height}, but the log ends at {logged}; "
-                    "remove the database, so that the node rebuilds the state from its snapshot and the log"
+                    f"cannot resume: the state machine's database is at height {commit.height}, but the log ends at "
+                    f"{logged}; remove the database, so that the node rebuilds the state from its snapshot and the log"
                 )
             executor = self._executor
             executor.height, executor.changes = commit.height, ChangeStateMachine(commit.changes)
@@ -157,7 +157,7 @@ class DurableState:
             try:
                 executor.sessions.load_each(self._sessions)
             except DECODE_ERRORS as error:
-                raise ApplicationError(f"the notes of the last commit are damaged: {error!r}") from error
+                raise ApplicationError(f"corrupt commit notes in the application's database: {error!r}") from error
             # Loading has marked every session as changed. The database holds them already, so the record of changes
             # starts again.
             executor.sessions.watch()

@@ -44,7 +44,7 @@ def run_genesis(
     if not callable(hook):
         if values:
             raise ConfigurationError(
-                f"there are genesis arguments ({', '.join(values)}), but {name} has no genesis method: define one or "
+                f"unexpected genesis arguments: {', '.join(values)}; {name} has no genesis method, so define one or "
                 "remove the arguments"
             )
         return
@@ -54,5 +54,5 @@ def run_genesis(
     except ConfigurationError:
         raise
     except (Exception, SystemExit) as error:
-        problem = f"refuses to start: {error}" if isinstance(error, Rejected) else f"raised {shown(error)}"
+        problem = f"failed: {error}" if isinstance(error, Rejected) else f"raised {shown(error)}"
         raise ConfigurationError(f"the genesis of {name} {problem}") from error

@@ -88,7 +88,7 @@ class GroupCalls:
         """
         waiting = self.view.requests + self.requests
         if len(waiting) >= MAX_REQUESTS:
-            raise Rejected(f"{MAX_REQUESTS} reconfiguration requests are already pending: try again later")
+            raise Rejected(f"too many pending reconfiguration requests (limit: {MAX_REQUESTS}); try again later")
         for earlier in waiting:
             config = config_with(config, earlier)
         next_step(config, request, self.height)
@@ -101,7 +101,7 @@ class GroupCalls:
 
 
 class BlockRunner(Protocol):
-    """The part of `CommandRunner` that reconfiguration requests use."""
+    """The subset of the `CommandRunner` interface needed to request a reconfiguration."""
 
     group_calls: GroupCalls | None
 
@@ -164,7 +164,7 @@ def change_members(*, add: Iterable[Member] = (), remove: Iterable[str] = (), la
         RuntimeError: No command or hook is running.
     """
     if isinstance(remove, str):
-        raise TypeError(f"remove takes a list of names: write remove=[{remove!r}]")
+        raise TypeError(f"`remove` must be a list of names, not a string: write remove=[{remove!r}]")
     _request(RequestedChange(0, lasts, tuple(add), tuple(remove)))
 
 
@@ -184,7 +184,9 @@ def change_engine(engine: EngineChoice, *, allow_downgrade: bool = False, lasts:
         RuntimeError: No command or hook is running.
     """
     if not isinstance(engine, EngineChoice):
-        raise TypeError('change_engine takes an EngineChoice, such as EngineChoice.of(load_engine("raft"))')
+        raise TypeError(
+            f"`engine` must be an EngineChoice, not {type(engine).__name__}: create one with EngineChoice.of()"
+        )
     _request(RequestedChange(0, lasts, engine=engine, allow_downgrade=allow_downgrade))
 
 
@@ -198,16 +200,16 @@ def _config() -> EpochConfig:
 def _request(request: RequestedChange) -> None:
     config, runner = _config(), current_runner.get()
     if runner is None or runner.group_calls is None or runner.running is None:
-        raise RuntimeError("only a command or a hook can request a reconfiguration")
+        raise RuntimeError("cannot request a reconfiguration outside a command or a hook")
     if problem := bounds_problem(request):
         raise Rejected(problem)
     try:
         # Struct constructors do not validate types, and an ill-typed value would make snapshots undecodable.
         request = msgspec.msgpack.decode(canonical(request), type=RequestedChange)
     except (msgspec.MsgspecError, OverflowError, UnicodeError) as error:
-        raise TypeError(f"the reconfiguration request is malformed: {error}") from error
+        raise TypeError(f"malformed reconfiguration request: {error}") from error
     if not 1 <= request.lasts <= MAX_LASTS:
-        raise Rejected(f"`lasts` must be 1 to {MAX_LASTS:,} heights, not {request.lasts}")
+        raise Rejected(f"`lasts` must be between 1 and {MAX_LASTS:,} heights, got {request.lasts}")
     height, index = runner.running
     runner.group_calls.add(index, config, replace(request, height=height))
 
@@ -281,7 +283,7 @@ class GovernedBlock:
                 self._finish(refusal.reason)
 
     def finish(self, after: ChangeState, calls: GroupCalls | None) -> ChangeState:
-        """Return the reconfiguration state `after`, extended with the requests made in this block."""
+        """Return a copy of the `after` state, extended with the requests made in this block."""
         if calls is not None and calls.made:
             # If the queue was empty, the first request was validated against this configuration and cannot fail.
             self._requests += calls.requests

@@ -16,18 +16,18 @@ def require_machine(machine: Any) -> None:
     """Raise ConfigurationError if `machine` cannot be replicated."""
     if isinstance(machine, type):
         name = machine.__name__
-        raise ConfigurationError(f"a node needs an instance of {name}, not the class itself: write {name}()")
+        raise ConfigurationError(f"expected an instance of {name}, got the class itself: write {name}()")
     if sys.getrecursionlimit() > HIGHEST_LIMIT:
         raise ConfigurationError(
-            f"sys.getrecursionlimit() is {sys.getrecursionlimit():,}; in a program with a node it must be at most "
-            f"{HIGHEST_LIMIT:,}, because recursive commands must overflow at the same depth on all members"
+            f"recursion limit too high: sys.getrecursionlimit() is {sys.getrecursionlimit():,}; it must be at most "
+            f"{HIGHEST_LIMIT:,}, so that recursive commands overflow at the same depth on all members"
         )
     name = type(machine).__name__
     missing = [method for method in _REQUIRED if not callable(getattr(machine, method, None))]
     if missing:
         raise ConfigurationError(
-            f"{name} has no {' and no '.join(missing)}: a state machine must define apply, snapshot and restore, or be "
-            "derived from bftkit.Replicated"
+            f"invalid state machine: {name} has no {' and no '.join(missing)}; define apply, snapshot and restore, or "
+            "derive from bftkit.Replicated"
         )
     for method in _SYNCHRONOUS:
         if inspect.iscoroutinefunction(getattr(machine, method, None)):

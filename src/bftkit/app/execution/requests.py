@@ -132,7 +132,7 @@ class RefusalCode(IntEnum):
     UNCHECKABLE = 1
     """The state machine's `check` raised an exception other than `Rejected`."""
     EXECUTED = 2
-    """The commands were executed before, and their client has acknowledged the results."""
+    """The commands were already executed, and their client has acknowledged the results."""
     READS_ARE_ORDERED = 3
     """The replica cannot confirm that its state is current, so the read must go through the log."""
     OVERLOADED = 4
@@ -224,7 +224,7 @@ class ReplyMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class SessionOpened(ReplyMessage, frozen=True, tag=0):
-    """The session that an `OpenSession` request opened."""
+    """The reply to an `OpenSession` request, which carries the session id."""
 
     nonce: Nonce
     session: SessionId

@@ -97,7 +97,7 @@ class _Kept(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=Fals
 
 
 class Session(msgspec.Struct, array_like=True):
-    """One client's session."""
+    """The replicated state of a client session, used to deduplicate its commands."""
 
     id: SessionId
     public_key: bytes
@@ -466,7 +466,7 @@ class SessionTable:
 
     def _load(self, stored: list[_StoredSession]) -> None:
         if not _are_distinct(stored):
-            raise msgspec.ValidationError("two sessions have the same id, or the same key and nonce")
+            raise msgspec.ValidationError("duplicate session: two sessions have the same id, or the same key and nonce")
         # This includes sessions that the snapshot lacks: `take_changed` must report them as closed.
         for known in (*self._entries(), *(entry.id for entry in stored)):
             self._touch(known)

@@ -31,7 +31,7 @@ class Shard:
 
     @classmethod
     def of(cls, first: Genesis) -> Self:
-        """Describe a group from its genesis.
+        """Create a `Shard` from a group's genesis.
 
         Args:
             first: The genesis of the group's first epoch.
@@ -89,7 +89,9 @@ class Shard:
             Rejected: Another group owns the key.
         """
         if not self.owns(key):
-            raise Rejected(f"the key belongs to group {self.group_of(key)}, but this is group {self.group}")
+            raise Rejected(
+                f"wrong group: the key belongs to group {self.group_of(key)}, but this is group {self.group}"
+            )
 
 
 current_shard: ContextVar[Shard | None] = ContextVar("bftkit_shard", default=None)

@@ -24,7 +24,7 @@ _LENGTH_BYTES = 8
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The library's own part of the replicated state."""
+    """The first part of a snapshot, which holds the replicated state managed by bftkit."""
 
     height: Number
     sessions: Annotated[bytes, Meta(max_length=2**32 - 1)]
@@ -43,7 +43,7 @@ class SnapshotStream:
         self._parts = parts
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the stream.
+        """Yield the encoded snapshot in chunks.
 
         Raises:
             ApplicationError: The state machine fails to return its parts.
@@ -81,10 +81,10 @@ def open_snapshot_stream(stream: Iterable[bytes | memoryview]) -> tuple[Snapshot
     try:
         header = reader.part()
         if header is None:
-            raise StorageError("the snapshot is empty")
+            raise StorageError("missing snapshot header: the snapshot is empty")
         return msgspec.msgpack.decode(header, type=SnapshotHeader), iter(reader.part, None)
     except DECODE_ERRORS as error:
-        raise StorageError(f"the snapshot header cannot be decoded: {error}") from error
+        raise StorageError(f"cannot decode the snapshot header: {error}") from error
 
 
 class _Reader:
@@ -99,15 +99,12 @@ class _Reader:
         if not self._fill(_LENGTH_BYTES):
             if self._buffer:
                 raise StorageError(
-                    f"the snapshot is truncated within a length prefix: expected {_LENGTH_BYTES} bytes, got "
-                    f"{len(self._buffer)}"
+                    f"truncated snapshot: expected a length prefix of {_LENGTH_BYTES} bytes, got {len(self._buffer)}"
                 )
             return None
         length = int.from_bytes(self._take(_LENGTH_BYTES), "big")
         if not self._fill(length):
-            raise StorageError(
-                f"the snapshot is truncated within a part: expected {length:,} bytes, got {len(self._buffer):,}"
-            )
+            raise StorageError(f"truncated snapshot: expected a part of {length:,} bytes, got {len(self._buffer):,}")
         return self._take(length)
 
     def _fill(self, length: int) -> bool:

@@ -143,7 +143,7 @@ class CommandRunner:
         self._hook: int | None = None
         """Index of the hook that is being executed."""
         self.emitted: BlockEvents = BlockEvents(self._running_index)
-        """The events of the last block."""
+        """The events emitted in the last executed block."""
 
     def _running_index(self) -> int:
         return (self.running or (0, 0))[1]
@@ -463,8 +463,7 @@ def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
     calls = padding_frames()
     if calls > HIGHEST_LIMIT:
         raise ApplicationError(
-            f"sys.getrecursionlimit() must be at most {HIGHEST_LIMIT:,} in a program with a node, but is "
-            f"{sys.getrecursionlimit():,}"
+            f"sys.getrecursionlimit() must be at most {HIGHEST_LIMIT:,} to run a node, got {sys.getrecursionlimit():,}"
         )
     return _descend(calls, function, argument)
 

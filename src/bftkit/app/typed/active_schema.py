@@ -38,7 +38,7 @@ ReadRow = Callable[[bytes], bytes | None]
 
 
 class Calls:
-    """Decodes either the command calls or the query calls of one schema."""
+    """A decoder for calls to either the commands or the queries of a schema."""
 
     def __init__(self, name: str, procedures: Iterable[Procedure], kind: str) -> None:
         self.procedures: list[Procedure] = [each for each in procedures if each.schema.kind == kind]
@@ -122,7 +122,7 @@ class Program:
         )
         if len(self.encoded) > MAX_SCHEMA_BYTES:
             raise ConfigurationError(
-                f"the schema of {name} has {len(self.encoded):,} bytes, but the limit is {MAX_SCHEMA_BYTES:,}"
+                f"the schema of {name} is too large: {len(self.encoded):,} bytes, but the limit is {MAX_SCHEMA_BYTES:,}"
             )
         self.schema: Schema = decode_schema(self.encoded)
         self.own: Binding = self.bind(self.schema)
@@ -147,9 +147,8 @@ class Program:
         """Raise ConfigurationError, listing the differences, unless this program extends `schema`."""
         if found := list(differences(schema, self.schema, is_sharded=is_sharded)):
             raise ConfigurationError(
-                f"the program of {self.name} does not match the schema of its state, so it is older than the state or "
-                f"has an incompatible change: {'; '.join(found)}. Run the program of the cluster, or keep these "
-                "definitions and add new ones"
+                f"incompatible program: {self.name} does not match the schema of its state: {'; '.join(found)}. Run "
+                "the cluster's current program, or keep these definitions and add new ones"
             )
 
 

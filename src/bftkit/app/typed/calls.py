@@ -17,7 +17,7 @@ K = TypeVar("K")
 
 
 class HasResult(Protocol):
-    """The part of a receipt that typed calls use."""
+    """The receipt interface that typed calls depend on."""
 
     @property
     def result(self) -> bytes:
@@ -112,10 +112,10 @@ class TypedCalls(Routed, ABC):
         """
         procedure = procedure_of(method)
         if not procedure.is_query or procedure.shard_by:
-            raise TypeError(f"only a query without shard_by goes to all groups: use `call` for {procedure.name}")
+            raise TypeError(f"`query_all` requires a query without shard_by: use `call` for {procedure.name}")
         if self._count > 1 and not self._groups:
             raise ConfigurationError(
-                f"this object represents only one of {self._count} groups and cannot query the others: use `call`"
+                f"cannot query all groups: this object represents only one of {self._count} groups; use `call`"
             )
         groups: Sequence[TypedCalls] = self._groups or (self,)
         return await in_all(groups, lambda group: group.call(method, *args, **kwargs))
@@ -154,7 +154,7 @@ class RowProofs(Routed, ABC):
 
 
 class _Within(TypedCalls):
-    """A view of a node or client with a different default timeout."""
+    """A view of a node or client that overrides its default timeout."""
 
     def __init__(self: Self, target: TypedCalls, seconds: float) -> None:
         self._target = target

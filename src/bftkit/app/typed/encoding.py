@@ -118,7 +118,7 @@ decode_plain: Callable[[bytes], Any] = msgspec.msgpack.Decoder(ext_hook=_big_int
 
 def _argument_integer(code: int, data: memoryview) -> int:
     if (value := _big_integer(code, data)).bit_length() > MAX_ARGUMENT_BITS:
-        raise msgspec.ValidationError(f"an integer has more than {MAX_ARGUMENT_BITS} bits")
+        raise msgspec.ValidationError(f"integer too large: more than {MAX_ARGUMENT_BITS} bits")
     return value
 
 
@@ -165,7 +165,9 @@ def require_bounded(call: bytes) -> None:
     if _may_be_deep(call) or 0xDE in call or 0xDF in call:  # other maps have at most 15 keys
         is_too_deep, has_too_many_keys = _scan(call)
         if is_too_deep:
-            raise msgspec.ValidationError(f"an argument is nested more than {MAX_DEPTH} deep: use a flatter structure")
+            raise msgspec.ValidationError(
+                f"an argument exceeds the maximum nesting depth of {MAX_DEPTH}: use a flatter structure"
+            )
         if has_too_many_keys:
             raise msgspec.ValidationError(TOO_MANY_KEYS)
 

@@ -37,16 +37,19 @@ def emit(event: object) -> None:
     """
     events = current_events.get()
     if events is None:
-        raise RuntimeError("only the commands and hooks that a node runs in a block can emit events")
+        raise RuntimeError("cannot emit events outside a command or hook that runs in a block")
     if type(event) is bytes:
         events.add("", event)
         return
     schema, kind = executing_schema(), type(event)
     if schema is None:
-        raise TypeError(f"only a Replicated class can emit a {kind.__name__}: emit bytes instead")
+        raise TypeError(f"cannot emit {kind.__name__}: typed events require a Replicated class; emit bytes instead")
     declared = schema.binding().events
     if kind not in declared:
-        raise TypeError(f"the event {kind.__name__} is not declared: add `events=[{kind.__name__}]` after `Replicated`")
+        raise TypeError(
+            f"undeclared event {kind.__name__}: add `events=[{kind.__name__}]` after `Replicated` in the class "
+            "definition"
+        )
     if (known := declared[kind]) is not None:
         codec, shape = known
         events.add(kind.__name__, codec.encode(event), shape)
@@ -66,7 +69,7 @@ def declared_events(owners: Iterable[Any]) -> dict[type, ValueCodec]:
             except TypeError as error:
                 raise ConfigurationError(f"invalid `events` of {owner.__name__}: {error}") from None
             if len({each.__name__ for each in codecs}) < len(codecs):
-                raise ConfigurationError(f"two event classes are named {kind.__name__}: rename one")
+                raise ConfigurationError(f"duplicate event class name: {kind.__name__}; rename one of the classes")
     return codecs
 
 
@@ -118,5 +121,5 @@ def _decoder(kind: Any, encoded_shape: bytes) -> Callable[[bytes], Any]:
     name, codec, shape = kind.__name__, event_codec(kind), decode_shape(encoded_shape)
     own = codec.layout.shape
     if event_differences(name, own, shape) and (found := event_differences(name, shape, own)):
-        raise ApplicationError(f"this subscriber does not match the schema of the cluster: {'; '.join(found)}")
+        raise ApplicationError(f"schema mismatch between this subscriber and the cluster: {'; '.join(found)}")
     return codec.decode_newer

@@ -47,13 +47,15 @@ class GenesisMethod:
         self.method = method
         self._title = title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
-            raise ConfigurationError(f"{title} must be an ordinary method: no `async def`, no `yield`")
+            raise ConfigurationError(f"{title} must be an ordinary method, not a coroutine or generator")
         hints = type_hints(method, title)
         self.parameters: dict[str, inspect.Parameter] = {}
         """The method's parameters by name, with resolved annotations."""
         for each in list(inspect.signature(method).parameters.values())[1:]:
             if each.kind not in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY):
-                raise ConfigurationError(f"{title} takes `{each}`: genesis arguments require named parameters")
+                raise ConfigurationError(
+                    f"unsupported parameter `{each}` in {title}: genesis arguments require named parameters"
+                )
             require_encodable(hints.get(each.name, Any), f"{title}: {each.name}")
             self.parameters[each.name] = each.replace(annotation=hints.get(each.name, Any))
 
@@ -73,7 +75,7 @@ class GenesisMethod:
                     raise ConfigurationError(f"invalid genesis argument {name} of {self._title}: {error}") from None
             elif parameter.default is parameter.empty:
                 raise ConfigurationError(
-                    f"{self._title} needs the genesis argument `{parameter}`: add it to [genesis_arguments]"
+                    f"missing genesis argument `{parameter}` for {self._title}: add it to [genesis_arguments]"
                 )
         return arguments
 
@@ -98,6 +100,8 @@ def call_genesis(methods: Sequence[tuple[Any, GenesisMethod]], application: Any,
     for name in values:
         if name not in known:
             owner = type(application).__name__
-            raise ConfigurationError(f"{owner} takes no genesis argument {name}; it takes {', '.join(known) or 'none'}")
+            raise ConfigurationError(
+                f"unknown genesis argument {name} for {owner}; expected {', '.join(known) or 'none'}"
+            )
     for target, each in methods:
         each.method(target, **each.arguments_in(values))

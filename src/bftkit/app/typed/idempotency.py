@@ -75,7 +75,7 @@ class KeyState(IntEnum):
     EXECUTED = 0
     REPEATED = 1
     REUSED = 2
-    """The idempotency key was already used for a different call."""
+    """The idempotency key was already used with a different method or different arguments."""
     NO_ROOM = 3
     LATE = 4
 

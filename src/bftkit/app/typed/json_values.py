@@ -41,18 +41,18 @@ def parse_json(text: str | bytes) -> Any:
         members: dict[str, Any] = {}
         for name, value in pairs:
             if name in members:
-                raise ValueError(f"the name {name!r} occurs twice in a JSON object")
+                raise ValueError(f"duplicate key in a JSON object: {name!r}")
             members[name] = value
         return members
 
     def refuse(word: str) -> NoReturn:
-        raise ValueError(f"{word} is not JSON: write it as a quoted string")
+        raise ValueError(f"invalid JSON value: {word}; write it as a quoted string")
 
     try:
         text = text if isinstance(text, str) else text.decode()
         return json.loads(text, parse_float=Decimal, parse_constant=refuse, object_pairs_hook=unique)
     except (RecursionError, ArithmeticError):
-        raise ValueError("the JSON is nested too deeply, or has a number that is too large") from None
+        raise ValueError("cannot parse JSON: nested too deeply, or a number is too large") from None
 
 
 def takes_text(shape: Shape, text: str) -> bool:
@@ -155,7 +155,7 @@ def _bytes(text: str, in_hex: bool) -> bytes:
     try:
         return bytes.fromhex(text) if in_hex else b64decode(text, validate=True)
     except ValueError:
-        raise ValueError(f"write bytes in {'hexadecimal digits' if in_hex else 'base64'}") from None
+        raise ValueError(f"invalid bytes value: expected {'hexadecimal digits' if in_hex else 'base64'}") from None
 
 
 def _number(value: int | Decimal, kinds: set[str]) -> Any:
@@ -169,11 +169,11 @@ def _number(value: int | Decimal, kinds: set[str]) -> Any:
         or (value and not near)
         or (isinstance(value, int) and value not in (near, Decimal(repr(near))))
     ):
-        raise ValueError("A float cannot hold this number")
+        raise ValueError("Number cannot be represented as a float")
     # JSON Schema counts 5.0 as an integer, and some languages write every number that way.
     if not kinds & {"float", "Any"} and value == int(value):
         if abs(near) > LARGEST_SAFE_INTEGER:
-            raise ValueError("The sender may have rounded this number: write a large integer with only digits")
+            raise ValueError("Number may have lost precision: write large integers without a decimal point or exponent")
         return int(value)
     return value if isinstance(value, int) and "enum" in kinds else near
 
@@ -187,7 +187,7 @@ def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str, in_hex:
             raise ValueError(f"{TOO_MANY_KEYS} - at `{path}`")
         with suppress(msgspec.ValidationError):  # the decoder names the key that does not fit
             if len(set(map(decoder_for(wire_type(keys)), map(dump, names)))) < len(names):
-                raise ValueError(f"Two keys have the same value - at `{path}`")
+                raise ValueError(f"Duplicate key after type conversion - at `{path}`")
         return {
             name: _plain(item, items, f"{path}[...]", in_hex) for name, item in zip(names, value.values(), strict=True)
         }
@@ -195,7 +195,7 @@ def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str, in_hex:
     for name in value:
         if name not in known:
             raise ValueError(
-                f"Object contains unknown field `{name}` - at `{path}`; it has {', '.join(known) or 'none'}"
+                f"Object contains unknown field `{name}` - at `{path}`; expected {', '.join(known) or 'none'}"
             )
     return {name: _plain(item, known[name], f"{path}.{name}", in_hex) for name, item in value.items()}
 

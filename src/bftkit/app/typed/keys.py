@@ -80,7 +80,7 @@ class KeyCodec:
 
 def _encoder(kind: types.Type, title: str, *, is_partial: bool) -> Encode:
     def refuse(key: Any, expected: str) -> TypeError:
-        return TypeError(f"{title} needs {expected} in its key, not {type(key).__name__}")
+        return TypeError(f"invalid key for {title}: expected {expected}, got {type(key).__name__}")
 
     def text(key: Any) -> bytes:
         if not isinstance(key, str):
@@ -97,7 +97,7 @@ def _encoder(kind: types.Type, title: str, *, is_partial: bool) -> Encode:
             raise refuse(key, "int")
         length = (abs(key).bit_length() + 7) // 8
         if length >= _ZERO:
-            raise OverflowError(f"{title} takes integers of up to {8 * (_ZERO - 1)} bits in its key")
+            raise OverflowError(f"invalid key for {title}: integer exceeds {8 * (_ZERO - 1)} bits")
         if key < 0:
             return _INTEGER + bytes([_ZERO - length]) + (key + (1 << 8 * length)).to_bytes(length)
         return _INTEGER + bytes([_ZERO + length]) + key.to_bytes(length)
@@ -128,9 +128,9 @@ def _tuple_encoder(kind: types.TupleType | types.VarTupleType, title: str, *, is
 
     def encode(key: Any) -> bytes:
         if not isinstance(key, tuple):
-            raise TypeError(f"{title} needs a tuple in its key, not {type(key).__name__}")
+            raise TypeError(f"invalid key for {title}: expected a tuple, got {type(key).__name__}")
         if is_fixed and (len(key) > len(parts) or (len(key) < len(parts) and not is_partial)):
-            raise TypeError(f"{title} needs a tuple of {len(parts)} items in its key, not {len(key)}")
+            raise TypeError(f"invalid key for {title}: expected a tuple of {len(parts)} items, got {len(key)}")
         encoded = [parts[place if is_fixed else 0](item) for place, item in enumerate(key)]
         return _TUPLE + b"".join(encoded) + _END_OF_TUPLE
 
@@ -183,7 +183,7 @@ def _decode(data: bytes, at: int) -> tuple[Any, int]:
     if tag == _UUID:
         return UUID(bytes=data[at : at + 16]), at + 16
     if tag != _TUPLE:
-        raise ValueError(f"the key has an unknown type tag {tag!r}")
+        raise ValueError(f"unknown type tag in row key: {tag!r}")
     items = []
     while data[at]:
         item, at = _decode(data, at)

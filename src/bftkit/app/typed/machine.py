@@ -38,7 +38,7 @@ class Interface:
     """The fields, commands, queries and hooks of a typed class and its parts."""
 
     def __init__(self, owner: type) -> None:
-        """Inspect a class.
+        """Collect and validate the fields and methods of a typed class.
 
         Raises:
             ConfigurationError: The class cannot be replicated.
@@ -49,11 +49,12 @@ class Interface:
         fields = [field for part in self.parts for field in part.fields.values()]
         if len({field.name for field in fields}) < len(fields):
             raise ConfigurationError(
-                f"{owner.__name__} has a field with a name that `renamed_from` declares: rename it"
+                f"duplicate field name in {owner.__name__}: a field reuses a name that `renamed_from` declares; "
+                "rename the field"
             )
         self.fields: dict[str, StateField] = {field.name: field for field in fields if field.part is None}
         if any(name.startswith(LIBRARY_FIELDS) for name in self.fields):
-            raise ConfigurationError(f"{owner.__name__} has a part named bftkit, which is reserved: rename it")
+            raise ConfigurationError(f"reserved part name in {owner.__name__}: bftkit; rename the part")
         for field in self.fields.values():
             _ = field.values, field.default  # accessing these properties validates the field
         self.part_of: dict[Procedure, Part] = _place_procedures(self.parts)
@@ -72,7 +73,7 @@ class Interface:
         commands = [procedure for procedure in procedures if not procedure.is_query]
         self._public = [procedure for procedure in commands if not procedure.is_internal]
         if not self._public:
-            raise ConfigurationError(f"{owner.__name__} has no @command for clients, so its state could never change")
+            raise ConfigurationError(f"{owner.__name__} has no @command for clients: define at least one")
         self.events: dict[type, ValueCodec] = declared_events(part.owner for part in self.parts)
         prefixes = [part.prefix for part in self.parts]
         self.program: Program = Program(self.name, self.fields, procedures, prefixes, self.events)
@@ -99,7 +100,7 @@ class Interface:
         """
         tables = {field.name: field for field in self.fields.values() if field.keys is not None}
         if name not in tables:
-            raise Rejected(f"{self.name} has no table {name!r}; it has {', '.join(tables) or 'none'}")
+            raise Rejected(f"unknown table {name!r} in {self.name}; available tables: {', '.join(tables) or 'none'}")
         return tables[name]
 
     def procedure_in(self, call: bytes) -> Procedure | None:
@@ -140,8 +141,8 @@ def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
             if first is not part or any(each.name == procedure.name and each is not procedure for each in placed):
                 application, name = parts[0].owner.__name__, procedure.name
                 raise ConfigurationError(
-                    f"{application}.{first.prefix}{name} and {application}.{part.prefix}{name} share a name, so a "
-                    "call could mean either: rename one, and use each class as a part only once"
+                    f"duplicate method name: {application}.{first.prefix}{name} and "
+                    f"{application}.{part.prefix}{name}; rename one, and use each class as a part only once"
                 )
             placed[procedure] = part
     return placed
@@ -173,8 +174,8 @@ class TypedMachine:
         """
         if PART in application.__dict__:
             raise ConfigurationError(
-                f"this {type(application).__name__} is a part of a larger application: give the node the whole "
-                "application"
+                f"cannot run this {type(application).__name__} instance: it is a part of a larger application; pass "
+                "the whole application to the node"
             )
         self.application = application
         self.interface: Interface = interface_of(application_class(application))

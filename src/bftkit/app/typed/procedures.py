@@ -168,7 +168,7 @@ def _marked(mark: _Mark, method: F) -> F:
             return method(application, *arguments, **options)
         if is_command and state.initial is not None:
             raise RuntimeError(
-                "a node runs this object, so its commands cannot be called directly: write `await "
+                "cannot call a command directly on an instance owned by a node: write `await "
                 f"node.call({method.__qualname__}, ...)`"
             )
 
@@ -229,7 +229,7 @@ class Procedure:
     """A command or a query of a typed class."""
 
     def __init__(self, method: Callable[..., Any], mark: _Mark) -> None:
-        """Inspect a method.
+        """Validate a method's signature and build its argument and result codecs.
 
         Raises:
             ConfigurationError: The method's arguments or result cannot be serialized.
@@ -240,19 +240,22 @@ class Procedure:
         self.is_query: bool = mark.kind == "query"
         self._title = method.__qualname__
         if inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method):
-            raise ConfigurationError(f"{self._title} must be an ordinary method: no `async def`, no `yield`")
+            raise ConfigurationError(f"{self._title} must be an ordinary method, not a coroutine or generator")
         self.signature: inspect.Signature = inspect.signature(method)
         parameters = list(self.signature.parameters.values())[1:]
         hints = type_hints(method, self._title)
         self.shard_by: str = mark.shard_by
         """Name of the parameter that selects the group, or an empty string if the method has no shard key."""
         if self.shard_by and self.shard_by not in [parameter.name for parameter in parameters]:
-            raise ConfigurationError(f"{self._title} has no parameter {self.shard_by!r}, which shard_by names")
+            raise ConfigurationError(f"invalid shard_by: {self._title} has no parameter {self.shard_by!r}")
         self._has_keywords = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
         fields: list[Any] = []
         for parameter in parameters:
             if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-                raise ConfigurationError(f"{self._title} takes `{parameter}`: use a named parameter for each argument")
+                raise ConfigurationError(
+                    f"unsupported variadic parameter `{parameter}` in {self._title}: use a named parameter for each "
+                    "argument"
+                )
             field = parameter.name, hints.get(parameter.name, Any)
             fields.append(field if parameter.default is parameter.empty else (*field, parameter.default))
         self.result: Any = hints.get("return", Any)
@@ -260,7 +263,7 @@ class Procedure:
             require_encodable(annotation, f"{self._title}: {name}")
         if self.shard_by and not _is_key(types.type_info(hints.get(self.shard_by, Any))):
             raise ConfigurationError(
-                f"{self._title}: shard_by needs {self.shard_by} to be str, bytes, int, UUID, or a tuple of them"
+                f"{self._title}: shard key {self.shard_by} must be str, bytes, int, UUID, or a tuple of them"
             )
         self.results: ValueCodec = ValueCodec(self.result, f"{self._title}: its result", is_stored=False)
         # Required fields come first, as only a keyword-only parameter may follow an optional one.
@@ -307,7 +310,7 @@ class Procedure:
         )
 
     def restricted(self, schema: MethodSchema) -> "Procedure":
-        """Return this procedure as an earlier schema defines it."""
+        """Return this procedure restricted to its definition in an earlier schema."""
         if schema == self.schema:
             return self
         procedure = copy(self)
@@ -447,7 +450,9 @@ def procedure_of(method: Callable[..., Any]) -> Procedure:
     mark = getattr(method, _MARK, None)
     if mark is None:
         name = getattr(method, "__qualname__", repr(method))
-        raise TypeError(f"{name} is neither a @command nor a @query; call one as `call(Bank.deposit, ...)`")
+        raise TypeError(
+            f"{name} is neither a @command nor a @query; pass a decorated method, as in `call(Bank.deposit, ...)`"
+        )
     return Procedure(method.__wrapped__, mark)  # type: ignore[attr-defined]  # see `_marked`
 
 
@@ -481,8 +486,8 @@ def checks_of(owner: type, procedures: Mapping[str, Procedure]) -> Iterator[tupl
         command = procedures.get(getattr(method, CHECKS))
         if command is None or command.is_query:
             raise ConfigurationError(
-                f"{method.__qualname__} checks {getattr(method, CHECKS)}, which is not a command of {owner.__name__}: "
-                "a check must not have the same name as its command"
+                f"invalid check {method.__qualname__}: {getattr(method, CHECKS)} is not a command of "
+                f"{owner.__name__}; a check must not have the same name as its command"
             )
         _validate_check(method, command)
         yield command.name, method
@@ -491,7 +496,7 @@ def checks_of(owner: type, procedures: Mapping[str, Procedure]) -> Iterator[tupl
 def _validate_check(check: Check, command: Procedure) -> None:
     title = check.__qualname__
     if inspect.iscoroutinefunction(check) or inspect.isgeneratorfunction(check) or inspect.isasyncgenfunction(check):
-        raise ConfigurationError(f"{title} must be an ordinary method: no `async def`, no `yield`")
+        raise ConfigurationError(f"{title} must be an ordinary method, not a coroutine or generator")
     if _parameters(check) != _parameters(command.method):
         raise ConfigurationError(
             f"{title} must have the parameters of {command.name}, with the same names and types: {command.signature}"

@@ -89,7 +89,8 @@ class Replicated:
                 and attribute not in annotations
             ):
                 raise TypeError(
-                    f"{cls.__name__}.{attribute} needs an annotation: write `{attribute}: {type(value).__name__} = ...`"
+                    f"missing type annotation for {cls.__name__}.{attribute}: write `{attribute}: "
+                    f"{type(value).__name__} = ...`"
                 )
         for attribute, annotation in annotations.items():
             if not _CLASS_VARIABLE.match(str(annotation)):
@@ -116,7 +117,7 @@ class Replicated:
         field = getattr(type(self), name, None)
         if not hasattr(field, "__set__"):
             if isinstance(field, _PartOfClass):
-                raise TypeError(f"{type(self).__name__}.{name} is a part: set its fields one by one")
+                raise TypeError(f"cannot assign to part {type(self).__name__}.{name}: set its fields individually")
             raise AttributeError(f"{type(self).__name__} has no field {name}: only annotated fields are replicated")
         super().__setattr__(name, value)
 
@@ -191,27 +192,27 @@ class StateField:
             return None
         outer = (self._owner,) if self._within is None else self._within.classes
         if kind in outer:
-            raise ConfigurationError(
-                f"{self._title} makes {kind.__name__} a part of itself: parts cannot be nested recursively"
-            )
+            raise ConfigurationError(f"recursive part {self._title}: {kind.__name__} cannot contain itself")
         if RETIRED in self._declaration[1]:
-            raise ConfigurationError(f"{self._title} is a part: retire its fields and methods one by one")
+            raise ConfigurationError(f"cannot retire part {self._title}: retire its fields and methods individually")
         advice = "set its fields in the `__init__` of the application"
         if self._default is not MISSING:
-            raise ConfigurationError(f"{self._title} is a part, which takes no default: {advice}")
+            raise ConfigurationError(f"part {self._title} cannot have a default: {advice}")
         if inspect.getattr_static(kind, "__init__") is not Replicated.__init__:
-            raise ConfigurationError(f"{self._title} is a part, so {kind.__name__}.__init__ would never run: {advice}")
+            raise ConfigurationError(f"invalid part {self._title}: {kind.__name__}.__init__ would never run; {advice}")
         return Part(kind, f"{self.name}.", outer)
 
     @cached_property
     def keys(self) -> KeyCodec | None:
         """Return the table's key codec, or None for a plain field."""
         if self.annotation is Table:
-            raise ConfigurationError(f"{self._title} needs the types of keys and rows: write `Table[str, int]`")
+            raise ConfigurationError(
+                f"missing key and row types for {self._title}: write, for example, `Table[str, int]`"
+            )
         if get_origin(self.annotation) is not Table:
             return None
         if self._default is not MISSING and self._default != {}:
-            raise ConfigurationError(f"{self._title} is a Table, which starts empty: give it no default")
+            raise ConfigurationError(f"table {self._title} cannot have a default: tables always start empty")
         return KeyCodec(self.name, get_args(self.annotation)[0], self._title)
 
     @cached_property
@@ -229,14 +230,16 @@ class StateField:
         if type(default).__name__ == "Field":  # of msgspec or of dataclasses
             default = default.default
         if not callable(factory) and (default is MISSING or default is msgspec.NODEFAULT):
-            raise ConfigurationError(f"{self._title} needs a default, or the type Table if it grows")
+            raise ConfigurationError(
+                f"missing default for {self._title}: add one, or use a Table for a growing collection"
+            )
         try:
             first, second = (values.encode(factory() if callable(factory) else default) for _ in range(2))
         except TypeError as error:
-            raise ConfigurationError(f"the default of {error}") from None
+            raise ConfigurationError(f"invalid default: {error}") from None
         if first != second:
             raise ConfigurationError(
-                f"{self._title} has a default that differs from call to call: use a constant so that all replicas agree"
+                f"nondeterministic default for {self._title}: use a constant so that all replicas agree"
             )
         return first
 
@@ -247,7 +250,7 @@ class StateField:
             TypeError: The field is not a table or the key has the wrong type.
         """
         if self.keys is None:
-            raise TypeError(f"{self._title} is not a Table, so it has no keys")
+            raise TypeError(f"cannot look up a key: {self._title} is not a Table")
         return self.keys.encode(key)
 
     def __get__(self, application: Replicated | None, owner: type | None = None) -> Any:
@@ -277,9 +280,7 @@ class StateField:
             table.clear()
             table.update(rows)
         else:
-            raise TypeError(
-                f"{self._title} is a Table, and cannot hold {type(value).__name__}: assign a mapping instead"
-            )
+            raise TypeError(f"cannot assign {type(value).__name__} to table {self._title}: expected a mapping")
 
     def __repr__(self) -> str:
         return f"<field {self._title}>"

@@ -45,7 +45,9 @@ class Routed:
             return self
         if not procedure.shard_by:
             other = ", or query all groups with `query_all`" if procedure.is_query else ""
-            raise ConfigurationError(f"{procedure.name} has no shard_by, and {self._needs_group()}{other}")
+            raise ConfigurationError(
+                f"cannot route the call: {procedure.name} has no shard_by, and {self._needs_group()}{other}"
+            )
         return self._for_key(procedure.key_in(call))
 
     def _needs_group(self) -> str:
@@ -85,8 +87,8 @@ class GroupAccess(Routed):
         """
         numbers = range(self._number, self._number + len(self.groups))
         if number not in numbers:
-            known = f"the groups 0 to {numbers[-1]}" if self._groups else f"group {self._number}"
-            raise ConfigurationError(f"there is no group {number!r} here, only {known}")
+            known = f"0 to {numbers[-1]}" if self._groups else str(self._number)
+            raise ConfigurationError(f"unknown group: {number!r}; expected {known}")
         return self.groups[numbers.index(number)]
 
     def group_of(self, key: ShardKey) -> int:

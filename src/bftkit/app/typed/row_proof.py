@@ -90,7 +90,7 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             data = proved_value(self.checkpoint.checkpoint, schema_row_of(self.row), self.schema_steps)
             return None if data is None else decode_field_schema(data)
         except (StateDamaged, *DECODE_ERRORS) as error:
-            raise NotProved("the proof of the table's schema is not valid") from error
+            raise NotProved("invalid Merkle proof for the table's schema") from error
 
     def schema_problem(self, table: StateField) -> str | None:
         """Return why `table` is incompatible with the proved schema, or None if either extends the other.
@@ -114,7 +114,9 @@ def table_field(table: Table[Any, Any]) -> StateField:
     """
     field: Any = table
     if not isinstance(field, StateField) or field.keys is None:
-        raise TypeError(f"{field!r} is not a Table of a class: write `prove(Bank.accounts, key)`")
+        raise TypeError(
+            f"invalid table: {field!r}; expected a Table field of a class, as in `prove(Bank.accounts, key)`"
+        )
     return field
 
 
@@ -181,7 +183,9 @@ class RowProof(Generic[V]):
         # Every other group can prove that it lacks the row.
         expected = Shard.of(evidence.genesis).group_of(self.key) if group is None else group
         if self.group != expected:
-            raise NotProved(f"the proof is from group {self.group}, but the row belongs to group {expected}")
+            raise NotProved(
+                f"group mismatch: the proof is from group {self.group}, but the row belongs to group {expected}"
+            )
         data = evidence.value(trusted)
         if self._field is not None and (problem := evidence.schema_problem(self._field)):
             raise NotProved(problem)
@@ -194,7 +198,7 @@ class RowProof(Generic[V]):
             decode = decode_plain if self._field is None else self._field.values.decode_newer
             return None if data is None else cast(V, decode(data))
         except (TypeError, *DECODE_ERRORS) as error:
-            raise NotProved(f"the key or the row has the wrong type: {error}") from error
+            raise NotProved(f"key or row type mismatch: {error}") from error
 
     def encode(self) -> bytes:
         """Serialize the proof, for example to pass it to a command.
@@ -221,7 +225,7 @@ class RowProof(Generic[V]):
         try:
             evidence = _decode_evidence(data)
         except _MALFORMED as error:  # its text depends on the versions of libraries, and replicas must agree
-            raise NotProved("the data is not a valid row proof") from error
+            raise NotProved("malformed row proof: expected the output of `RowProof.encode`") from error
         return cls._about(evidence, table)
 
     def save(self, path: str | Path) -> None:
@@ -236,7 +240,7 @@ class RowProof(Generic[V]):
         try:
             Path(path).write_bytes(msgspec.json.format(self.encode(), indent=1) + b"\n")
         except OSError as error:
-            raise ConfigurationError(f"{path} cannot be written: {error.strerror}") from error
+            raise ConfigurationError(f"cannot write {path}: {error.strerror}") from error
 
     @classmethod
     def load(cls, path: str | Path, table: Table[Any, V] | None = None) -> "RowProof[V]":
@@ -261,7 +265,7 @@ class RowProof(Generic[V]):
         field = None if table is None else table_field(table)
         proof = cls(evidence, field)
         if field is not None and proof.table != field.name:
-            raise NotProved(f"the proof is about the table {proof.table}, not {field.name}")
+            raise NotProved(f"table mismatch: expected a proof for {field.name}, got one for {proof.table}")
         return proof
 
     def __repr__(self) -> str:
@@ -283,7 +287,7 @@ def read_row_evidence(path: Path) -> RowEvidence:
     try:
         return _decode_evidence(read_json_file(path, ROW_PROOF_FORMAT))
     except OSError as error:
-        raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
     except _MALFORMED as error:
         raise ConfigurationError(f"{path} is not a valid row proof: {error}") from error
 
@@ -292,5 +296,5 @@ def _decode_evidence(data: bytes) -> RowEvidence:
     evidence = msgspec.json.decode(data, type=RowEvidence)
     # A non-canonical encoding never has a row, so it could be used to prove the absence of any key.
     if encode_key(*decode_key(evidence.row)) != evidence.row:
-        raise ValueError("the row key is malformed: its encoding is not canonical")
+        raise ValueError("malformed row key: its encoding is not canonical")
     return evidence

@@ -26,7 +26,7 @@ LARGEST = 3
 
 
 def random_call(procedure: Procedure, random: Random) -> bytes:
-    """Return a call with random arguments of the right types."""
+    """Return an encoded call with random arguments that match the procedure's signature."""
     described: Any = types.type_info(procedure.arguments)
     return procedure.layout.encode([procedure.name, *(random_value(field.type, random) for field in described.fields)])
 
@@ -98,12 +98,12 @@ def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -
         else None
     )
     if procedure is None:
-        raise Rejected(f"expected one of: {', '.join(map(usage, procedures.values()))}")
+        raise Rejected(f"missing or unknown method; expected one of: {', '.join(map(usage, procedures.values()))}")
     parameters = list(procedure.signature.parameters.values())[1:]
     if len(words) - 1 > len(parameters):
-        raise Rejected(f"usage: {usage(procedure)}")
+        raise Rejected(f"too many arguments; usage: {usage(procedure)}")
     if any(each.default is each.empty for each in parameters[len(words) - 1 :]):
-        raise Rejected(f"usage: {usage(procedure)}")
+        raise Rejected(f"too few arguments; usage: {usage(procedure)}")
     attributes = dict(zip(procedure.arguments.__struct_fields__, procedure.schema.arguments.attributes, strict=True))
     given = zip((attributes[each.name] for each in parameters), words[1:], strict=False)
     try:
@@ -134,7 +134,7 @@ def key_from_words(annotation: Any, words: Sequence[str]) -> Any:
     is_tuple, parts = get_origin(annotation) is tuple, get_args(annotation)
     kinds = (annotation,) if not is_tuple else parts[:1] * len(words) if Ellipsis in parts else parts
     if len(words) != len(kinds):
-        raise Rejected(f"expected {len(kinds)} word{'s' * (len(kinds) != 1)} for a key of this table")
+        raise Rejected(f"wrong number of key components: expected {len(kinds)}, got {len(words)}")
     values = tuple(_value(word, kind, "key") for word, kind in zip(words, kinds, strict=True))
     return values if is_tuple else values[0]
 
@@ -156,7 +156,7 @@ def _value(word: str, annotation: Any, name: str) -> Any:
         if annotation is bytes:
             return bytes.fromhex(word)
     except ValueError:
-        raise Rejected(f"{name.upper()}: write bytes in hexadecimal digits") from None
+        raise Rejected(f"invalid {name.upper()}: expected bytes in hexadecimal digits") from None
     try:
         return msgspec.convert(word, annotation, strict=False)
     except msgspec.ValidationError as error:

@@ -79,7 +79,7 @@ class Attribute(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Shape(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
-    """The description of a type."""
+    """A serializable structural description of a type."""
 
     kind: str
     """The category of the type.
@@ -246,14 +246,14 @@ def _attribute(field: types.Field, with_aliases: bool) -> Attribute:
 
 
 def _is_mutable(value: Any) -> bool:
-    """Return whether a value, or a part of it, can be changed in place."""
+    """Return whether a value is mutable or contains a mutable value."""
     options = getattr(value, "__struct_config__", None) or getattr(value, "__dataclass_params__", None)
     is_open = isinstance(value, list | dict | bytearray) if options is None else not options.frozen
     return is_open or any(map(_is_mutable, contents_of(value)))
 
 
 def contents_of(value: Any) -> list[Any]:
-    """Return the values directly within a container or an object."""
+    """Return the direct children of a container or an object."""
     if isinstance(value, dict):
         return [*value, *value.values()]
     if isinstance(value, msgspec.Struct):

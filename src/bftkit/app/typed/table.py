@@ -215,10 +215,10 @@ class Table(MutableMapping[K, V]):
 
     def _scan(self, scan: Scan, result: Callable[[K], Any] = lambda key: key) -> Iterator[Any]:
         if unknown := [name for name in scan if name not in Scan.__optional_keys__]:
-            raise TypeError(f"a scan takes start, stop, prefix, reverse and limit, not {unknown[0]}")
+            raise TypeError(f"unknown scan option: {unknown[0]}; expected start, stop, prefix, reverse or limit")
         limit = scan.get("limit")
         if limit is not None and operator.index(limit) < 0:
-            raise ValueError(f"the limit of a scan must not be negative, but is {limit}")
+            raise ValueError(f"scan limit must not be negative, got {limit}")
         bounds = self._keys.bounds(scan.get("start"), scan.get("stop"), scan.get("prefix"))
         return _Cursor(self._state, bounds, sys.maxsize if limit is None else limit, scan.get("reverse", False), result)
 

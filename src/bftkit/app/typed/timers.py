@@ -184,5 +184,5 @@ def executing_schema() -> ActiveSchema | None:
 def _current_timers() -> Timers:
     current = current_block.get()
     if current is None or not isinstance(current[1], Timers):
-        raise RuntimeError("only the commands and hooks of a typed class that a node runs can schedule commands")
+        raise RuntimeError("cannot use timers outside a command or hook of a typed application running on a node")
     return current[1]

@@ -145,7 +145,7 @@ class ObjectState:
         for key in list(self._written):
             if (field := decode_key(key)[0]) in self.absent_fields:
                 if self.absent_fields[field]:
-                    raise RuntimeError(f"the field {field} is retired, and cannot be written")
+                    raise RuntimeError(f"cannot write to field {field}: it is retired")
                 del self._written[key]
                 self.rows.index(key, False)
 
@@ -260,7 +260,7 @@ class ObjectState:
 
     def _require_writable(self) -> None:
         if not self._may_write:
-            raise RuntimeError("only a command that the cluster has ordered can change the state")
+            raise RuntimeError("the state is read-only outside a command that the cluster has ordered")
 
 
 def large_field_warning(field: str, size: int) -> str:

@@ -53,11 +53,9 @@ class Layout:
         self.has_objects: bool = any(each.kind in ("object", "array") for each in list(self.shape.walk())[is_call:])
         self.has_aliases: bool = self.aliased != self.shape
         if self.has_aliases and any(each.kind in ("Raw", "Ext") for each in self.shape.walk()):
-            raise ConfigurationError(
-                f"{title} has `renamed_from` together with a Raw or an Ext, which is not supported"
-            )
+            raise ConfigurationError(f"{title} cannot combine `renamed_from` with msgspec's Raw or Ext types")
         self.encode: Callable[[Any], bytes] = dump
-        """Encodes a value without checking it."""
+        """A function that encodes a value without validation."""
         self.decode: Callable[[bytes], Any] = decode
         if self.has_aliases:
             self.encode = lambda value: dump(rename(decode_plain(dump(value)), self.aliased))
@@ -81,7 +79,7 @@ class ValueCodec:
         self._is_stored = is_stored
         parts = list(_parts(annotation))
         self.is_mutable: bool = any(isinstance(part, _MUTABLE) for part in parts)
-        """Whether a value can be changed in place."""
+        """Whether values of this type are mutable."""
         self._may_nest = any(isinstance(part, types.AnyType) for part in parts)
         self._equality_is_whole = equality_is_whole(annotation)
         self._has_post_init = any(hasattr(_class_of(part), "__post_init__") for part in parts)
@@ -123,14 +121,14 @@ class ValueCodec:
             if type(value) is self._simple:
                 return data
             if self._may_nest and is_nested_too_deep(data):
-                raise ValueError(f"the value is nested more than {MAX_DEPTH} deep")
+                raise ValueError(f"the value exceeds the maximum nesting depth of {MAX_DEPTH}")
             copy = self.decode(data)
             if not (self._equality_is_whole and _is_equal(copy, value)):
                 _require_same_types(value, copy, is_strict=self._is_stored)
                 data = encode(copy)  # includes any changes made by `__post_init__`
                 if self._is_stored and encode(self.decode(data)) != data:
                     raise ValueError(
-                        "`__post_init__` would change the value each time it is read: make the method idempotent"
+                        "`__post_init__` must be idempotent: it would change the value each time it is read"
                     )
             if self._has_post_init and self._is_stored:
                 self.decode(data := encode(copy))  # `__post_init__` may have left another type, such as 1.0 for 1
@@ -139,7 +137,7 @@ class ValueCodec:
             if is_local(error):
                 raise
             # One type for all causes: the depth at which msgspec raises RecursionError differs among machines.
-            raise TypeError(f"{self._title} cannot hold this value: {error}") from None
+            raise TypeError(f"invalid value for {self._title}: {error}") from None
 
     def user_error(self, error: Exception) -> BaseException | None:
         """Return the application exception that caused a `decode` error, or None if the data itself is invalid."""
@@ -169,20 +167,22 @@ def _require_same_types(value: Any, copy: Any, *, is_strict: bool) -> None:
     while waiting:
         one, other = waiting.pop()
         if isinstance(one, set | frozenset):
-            raise TypeError("every replica iterates a set in a different order: use a sorted list or a dict")
+            raise TypeError(
+                "sets are not supported: their iteration order is nondeterministic; use a sorted list or a dict"
+            )
         if not is_strict and _is_object(one) and not _is_object(other):
             # The schema would not describe the object, so a new attribute would change the result's bytes.
-            raise TypeError(f"the annotation does not name the class {type(one).__name__}")
+            raise TypeError(f"undeclared class {type(one).__name__}: add it to the type annotation")
         inner, inner_copy = contents_of(one), contents_of(other)
         is_alike = isinstance(one, type(other)) if not _is_object(one) else type(one) is type(other)
         is_alike |= isinstance(one, list | tuple) and isinstance(other, list | tuple)
         if is_strict and not is_alike and (type(one), type(other)) != (int, float):
             raise TypeError(
-                f"{type(one).__name__} would be decoded as {type(other).__name__}: convert the value or change the "
-                "annotation"
+                f"type mismatch: {type(one).__name__} would be decoded as {type(other).__name__}; convert the value "
+                "or change the annotation"
             )
         if is_strict and len(inner) != len(inner_copy):
-            raise TypeError("the value has keys that its type does not declare")
+            raise TypeError("the value has undeclared keys: remove them, or add them to its type")
         if _is_object(other) or (isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys()):
             # By name: the order and the number of attributes differ among compatible programs.
             given, found = (_attributes_of(each) if _is_object(each) else each for each in (one, other))
@@ -204,7 +204,7 @@ def require_unchanged(sent: Any, arrived: Any) -> None:
     while waiting:
         one, other = waiting.pop()
         if (pairs := _paired_contents(one, other)) is None:
-            raise TypeError(f"{reprlib.repr(one)} would arrive as {reprlib.repr(other)}")
+            raise TypeError(f"lossy conversion: {reprlib.repr(one)} would be decoded as {reprlib.repr(other)}")
         waiting += pairs
 
 
@@ -267,7 +267,7 @@ def equality_is_whole(annotation: Any) -> bool:
 
 
 def _may_ignore_attributes(part: types.Type) -> bool:
-    """Return whether a type is a class whose objects may be equal although their attributes differ."""
+    """Return whether instances of a type may compare equal even if their attributes differ."""
     if not isinstance(part, types.StructType | types.DataclassType):
         return False
     owner = _class_of(part)
@@ -321,21 +321,23 @@ def require_encodable(annotation: Any, title: str) -> None:
         for part in _parts(annotation):
             if isinstance(part, types.SetType | types.FrozenSetType):
                 raise ConfigurationError(
-                    f"{title} has a set, which every replica iterates in a different order: use a dict with the values "
-                    "as keys, or a sorted list"
+                    f"unsupported set type in {title}: iteration order is nondeterministic; use a dict with the "
+                    "values as keys, or a sorted list"
                 )
             if part is _RECURSION:
                 raise ConfigurationError(
-                    f"{title} has a type that contains itself, but the state keeps no references: use keys of a Table"
+                    f"unsupported recursive type in {title}: store the items in a Table and refer to them by key"
                 )
             if isinstance(part, types.DictType) and isinstance(
                 part.key_type, _OBJECTS | types.DictType | types.ListType
             ):
-                raise ConfigurationError(f"{title} has a dict whose keys are objects: use strings, numbers or tuples")
+                raise ConfigurationError(
+                    f"unsupported dict key type in {title}: use strings, numbers or tuples instead of objects"
+                )
             if isinstance(part, types.CustomType):
                 kind = _class_of(part).__name__
                 advice = ": a Table cannot be nested, so use tuple keys instead" if kind == "Table" else ""
-                raise ConfigurationError(f"{title} has the type {kind}, which msgpack cannot encode{advice}")
+                raise ConfigurationError(f"unsupported type {kind} in {title}: msgpack cannot encode it{advice}")
     except (TypeError, NameError) as error:
         raise ConfigurationError(f"{title}: {error}") from None
 

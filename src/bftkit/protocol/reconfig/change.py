@@ -270,7 +270,7 @@ def _names_problem(config: EpochConfig) -> str | None:
 
 
 def operators_problem(operators: Operators) -> str | None:
-    """Return why a group cannot have these operators, or None."""
+    """Return why an operator configuration is invalid, or None if it is valid."""
     if len(set(operators.keys)) != len(operators.keys):
         return "an operator's key is listed twice"
     for problem in map(public_key_problem, operators.keys):

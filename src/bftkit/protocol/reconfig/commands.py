@@ -131,7 +131,7 @@ def ready_needed(old: EpochConfig, change: Change) -> int:
 
 
 def unready_problem(old: EpochConfig, change: Change, ready: Collection[ReplicaIndex]) -> str | None:
-    """Return why too few members are ready for the epoch to end, or None if the epoch can end.
+    """Return an error message if too few members are ready for the epoch to end, and None otherwise.
 
     Args:
         old: The current configuration.
@@ -358,7 +358,7 @@ class ChangeStateMachine:
 
 
 class Followed(NamedTuple):
-    """A height at which `ChangeState` changed."""
+    """A record of a `ChangeState` transition at one height."""
 
     height: int
     command: AnyControl | None

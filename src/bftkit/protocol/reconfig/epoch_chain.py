@@ -93,10 +93,10 @@ Longer chains take several requests.
 """
 
 Links = Annotated[tuple[EpochTransition, ...], Meta(max_length=MAX_LINKS)]
-"""Successive transitions in one message."""
+"""A bounded sequence of consecutive epoch transitions, as sent in one message."""
 
 MAX_EPOCHS = 1 << 20
-"""Maximum number of transitions in a file."""
+"""Maximum number of epoch transitions in a stored chain or proof."""
 
 WholeChain = Annotated[tuple[EpochTransition, ...], Meta(max_length=MAX_EPOCHS)]
 """All epoch transitions since the first epoch."""

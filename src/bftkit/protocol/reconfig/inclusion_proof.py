@@ -34,7 +34,7 @@ class InclusionPath(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
 
 
 class InclusionProof(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A whole batch with its path to a signed checkpoint."""
+    """Proof that a batch is in the log, consisting of the batch and its hash chain to a signed checkpoint."""
 
     path: InclusionPath
     checkpoint: CheckpointCertificate

@@ -1,4 +1,4 @@
-"""How many Byzantine members a group tolerates right now (decision 0099).
+"""Compute a group's effective Byzantine fault tolerance (decision 0099).
 
 A party that is unaware of a reconfiguration still applies the earlier epoch's thresholds. A higher fault tolerance
 therefore takes effect only after that epoch is *closed* and one more lease period has passed.
@@ -28,7 +28,7 @@ Each entry pairs an epoch with a time by which the replica had entered that epoc
 
 
 class Tolerance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The Byzantine faults that a group tolerates from end to end, as far as one member knows."""
+    """One member's view of the group's end-to-end Byzantine fault tolerance."""
 
     epoch: Number
     target: Number

@@ -1,4 +1,4 @@
-"""How far the keys of an earlier epoch can still be trusted after a reconfiguration (decision 0099).
+"""Rules for trusting the keys of an earlier epoch after a reconfiguration (decision 0099).
 
 The thresholds of an epoch assume that fewer than `Quorum.weak` of its keys are hostile. A reconfiguration can break
 this assumption in two ways: the next epoch tolerates more Byzantine members, or it removes a key. Nothing protects a

@@ -101,7 +101,7 @@ def open_record(record: bytes) -> tuple[bytes, int, bytes]:
         StateDamaged: If the record does not match its checksum.
     """
     if sha256(record[HASHED_BYTES:]).digest() != record[PATH_BYTES:HASHED_BYTES]:
-        raise StateDamaged(f"a row does not match its checksum (tree path {record[:8].hex()})")
+        raise StateDamaged(f"row checksum mismatch at Merkle tree path {record[:8].hex()}")
     piece, length = _PIECE.unpack_from(record, HASHED_BYTES)
     return record[_KEY_AT : _KEY_AT + length], piece, record[_KEY_AT + length :]
 
@@ -128,7 +128,7 @@ def open_leaf(ref: Ref, data: bytes) -> list[bytes]:
         records = []
     # A short record would shift the bytes that the digest covers into its neighbours.
     if not records or min(map(len, records)) < HASHED_BYTES or leaf_digest(records) != ref[0]:
-        raise StateDamaged(f"a Merkle tree leaf does not match its digest {ref[0].hex()[:16]}")
+        raise StateDamaged(f"digest mismatch in a Merkle tree leaf: expected {ref[0].hex()[:16]}")
     return records
 
 
@@ -139,7 +139,7 @@ def check_inner(ref: Ref, data: bytes) -> bytes:
         StateDamaged: If the node does not match the digest in `ref`.
     """
     if inner_digest(data) != ref[0]:
-        raise StateDamaged(f"an inner Merkle tree node does not match its digest {ref[0].hex()[:16]}")
+        raise StateDamaged(f"digest mismatch in an inner Merkle tree node: expected {ref[0].hex()[:16]}")
     return data
 
 

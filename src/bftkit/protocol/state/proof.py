@@ -67,7 +67,7 @@ def proved_value(checkpoint: Checkpoint, key: bytes, proof: Sequence[bytes]) -> 
     steps = iter(proof)
     trees = Trees.from_top(next(steps, b""))
     if not trees.are_of(checkpoint):
-        raise StateDamaged("the proof does not match the certified state")
+        raise StateDamaged("root mismatch: the proof does not match the certified state")
     pieces: list[bytes] = []
     while True:
         path, ref, depth = path_of(key, len(pieces)), trees.application, 0

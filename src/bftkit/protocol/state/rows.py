@@ -64,7 +64,7 @@ class Rows:
         self.use(NodeStore(MemoryDatabase()), Trees())
 
     def use(self, nodes: NodeStore, trees: Trees) -> None:
-        """Switch to another state and drop all pending changes.
+        """Replace the current state and drop all pending changes.
 
         The new state's database must already contain the key index.
         """
@@ -129,7 +129,7 @@ class Rows:
         keys = self.nodes.database.keys(start, stop, limit, reverse)
         in_order = sorted(dict.fromkeys(keys), reverse=reverse)
         if keys != in_order or (keys and not start <= min(keys[0], keys[-1]) <= max(keys[0], keys[-1]) < stop):
-            raise StateDamaged("the key index is out of order, so the state database is corrupt")
+            raise StateDamaged("corrupt state database: the key index is out of order")
         return keys
 
     def write_keys(self) -> None:

@@ -64,7 +64,7 @@ class Trees(NamedTuple):
             StateDamaged: If the header has the wrong length.
         """
         if len(top) != TOP_BYTES:
-            raise StateDamaged(f"the state header has the wrong length: {len(top)} bytes instead of {TOP_BYTES}")
+            raise StateDamaged(f"invalid state header length: expected {TOP_BYTES} bytes, got {len(top)}")
         return cls(*((digest, size, is_leaf, 0) for digest, size, is_leaf in SLOT.iter_unpack(top)))
 
     @property
@@ -87,7 +87,7 @@ class Trees(NamedTuple):
         return self.roots == (checkpoint.state_root, checkpoint.sessions_root)
 
     def head(self, chunk_bytes: int) -> MerkleRoot:
-        """Return the identity under which replicas offer and request the stream."""
+        """Return the `MerkleRoot` that identifies the stream during state transfer."""
         return MerkleRoot(self.size, chunk_bytes, digest_of("stream", self.roots))
 
 
@@ -202,7 +202,7 @@ class StreamReader:
         top = self._take(TOP_BYTES)
         trees = Trees.from_top(top)
         if trees.top != top or (checkpoint is not None and not trees.are_of(checkpoint)):
-            raise StateDamaged("the state's roots differ from the certified roots")
+            raise StateDamaged("root mismatch: the state's roots differ from the certified roots")
         return trees
 
     def node(self, ref: Ref) -> bytes:
@@ -224,14 +224,14 @@ class StreamReader:
     def require_end(self) -> None:
         """Check that the stream has no trailing data."""
         if self._buffer or any(self._stream):
-            raise StateDamaged("unexpected bytes follow the end of the state")
+            raise StateDamaged("unexpected trailing data in the state stream")
 
 
 def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
     """Verify that a stream contains exactly the state at a checkpoint.
 
     Raises:
-        StateDamaged: If the stream is corrupt, is incomplete, or contains a different state.
+        StateDamaged: If the stream is corrupt, is incomplete, or does not match the checkpoint.
     """
     reader = StreamReader(stream)
     trees = reader.top(checkpoint)

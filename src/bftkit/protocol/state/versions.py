@@ -38,7 +38,7 @@ _CATALOGUE = 0
 
 
 class Version(msgspec.Struct, frozen=True, array_like=True):
-    """A committed state."""
+    """An immutable, committed version of the state."""
 
     position: int
     """Position of the version's checkpoint, or -1 for the head version."""
@@ -75,7 +75,7 @@ def _sealed(number: int, value: msgspec.Struct) -> bytes:
 def _unsealed(database: Database, number: int, kind: type[T]) -> T:
     blob = database.blob(number) or b""
     if sha256(b"%d " % number + blob[DIGEST_BYTES:]).digest() != blob[:DIGEST_BYTES]:
-        raise StateDamaged(f"blob {number} of the version catalogue is missing or does not match its checksum")
+        raise StateDamaged(f"corrupt version catalogue: blob {number} is missing or does not match its checksum")
     return msgspec.msgpack.decode(blob[DIGEST_BYTES:], type=kind)
 
 
@@ -222,7 +222,9 @@ class StateVersions:
                     continue
                 for key, _, _ in map(open_record, records):
                     if rows.keys(key, LAST_KEY, 1) != [key]:
-                        raise StateDamaged("the key index lacks a row that is in the Merkle tree")
+                        raise StateDamaged(
+                            "corrupt state database: the key index lacks a row that is in the Merkle tree"
+                        )
                 self._scanned = records[-1][:PATH_BYTES]
                 most_bytes -= sum(map(len, records))
                 if most_bytes <= 0:

@@ -23,7 +23,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.protocol.wire.run_key import is_signed_by_run_key
 
 SEED_BYTES: Final = 32
-"""The length of a private seed."""
+"""Length of an Ed25519 private key seed, in bytes."""
 
 # PyNaCl's wrapper releases the interpreter lock. Next to a busy thread, getting it back takes up to 100 times as long
 # as the verification. A PYFUNCTYPE call holds on to the lock.
@@ -52,7 +52,7 @@ class SigningKey:
             raise ConfigurationError(f"a signing key's seed must be {SEED_BYTES} bytes, not {len(seed)}")
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
         self.public_key: bytes = self._key.public_key().public_bytes_raw()
-        """The 32 bytes of the public key."""
+        """The raw 32-byte Ed25519 public key."""
         # The method of the library itself, which saves a call for each signature.
         self.sign: Callable[[bytes], bytes] = self._key.sign
         """Return the 64-byte signature for a message, which takes about 40 microseconds."""

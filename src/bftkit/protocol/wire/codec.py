@@ -48,7 +48,7 @@ class Codec(Generic[M]):
             # Suppress the original exception, whose text may quote untrusted input.
             raise MalformedMessage(_explain(error)) from None
         if not canonical:
-            raise MalformedMessage("the message is not in its canonical encoding")
+            raise MalformedMessage("non-canonical message encoding")
         return message
 
 

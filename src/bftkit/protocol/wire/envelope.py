@@ -61,9 +61,9 @@ def decode_envelope(payload: Buffer) -> Envelope:
         envelope = _decode(payload)
         canonical = same_bytes(_encode(envelope), payload)
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
-        raise MalformedMessage(f"the frame payload is not a valid envelope ({type(error).__name__})") from None
+        raise MalformedMessage(f"malformed envelope in frame payload ({type(error).__name__})") from None
     if not canonical:
-        raise MalformedMessage("the envelope is not in its canonical encoding")
+        raise MalformedMessage("non-canonical envelope encoding")
     return envelope
 
 
@@ -73,7 +73,7 @@ def encode_body(header: bytes, blob: Buffer) -> list[Buffer]:
     The payload consists of a 16-bit header length, the header and the blob.
     """
     if len(header) > MAX_HEADER_BYTES:
-        raise MalformedMessage(f"a body header of {len(header)} bytes exceeds the limit of {MAX_HEADER_BYTES}")
+        raise MalformedMessage(f"body header too large: {len(header)} bytes exceeds the limit of {MAX_HEADER_BYTES}")
     return [_U16.pack(len(header)) + header, blob]
 
 
@@ -85,7 +85,7 @@ def decode_body(payload: Buffer) -> tuple[bytes, memoryview]:
     """
     view = memoryview(payload)
     if len(view) < _U16.size:
-        raise MalformedMessage(f"a body of {len(view)} bytes is too short to contain a header")
+        raise MalformedMessage(f"truncated body: expected at least {_U16.size} bytes, got {len(view)}")
     (length,) = _U16.unpack_from(view)
     end = _U16.size + length
     if length > MAX_HEADER_BYTES or end > len(view):

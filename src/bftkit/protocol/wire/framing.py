@@ -223,7 +223,7 @@ class FrameDecoder:
         return len(self._rest) + held
 
     def accept(self, accepted: Iterable[FrameType]) -> list[Frame]:
-        """Accept these types from now on, and return the frames that arrived after the handshake."""
+        """Set the allowed frame types, and return the frames that arrived after the handshake."""
         self._kinds = _kinds_of(frozenset(accepted))
         self._pause = _NEVER
         held, self._held = self._held, None
@@ -336,7 +336,7 @@ class FrameDecoder:
         return start
 
     def _begin(self, frame_type: FrameType, length: int) -> None:
-        """Allocate the buffer for a payload whose length was checked."""
+        """Allocate the payload buffer. The caller must have validated the length."""
         self._type = frame_type
         self._buffer = bytearray(length)
         self._filled = 0

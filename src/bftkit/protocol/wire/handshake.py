@@ -118,7 +118,7 @@ class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbi
     name: _Name
     """The sender's name."""
     epoch: Number
-    """The epoch that the sender is in."""
+    """The sender's current epoch."""
     config_digest: _OptionalDigest
     """Digest of all consensus-critical settings in the sender's epoch."""
     config: Annotated[tuple[_Setting, ...], msgspec.Meta(max_length=MAX_CONFIG_KEYS)]
@@ -155,7 +155,7 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     role: Role
     """The role in which this side connects."""
     name: str
-    """This side's name."""
+    """The local party's name."""
     key: PrivateKey
     """The key that signs this side's handshake proof."""
     nonce: bytes
@@ -268,7 +268,7 @@ class Handshake:
         self.failure: WireError | None = None
         """The error that ended the handshake, or None if it has not failed."""
         self.is_key_refused: bool = False
-        """Whether the other side refused the connection because it expects a different key."""
+        """Whether the other side refused the connection because the local key is not the registered key."""
 
     @property
     def finished(self) -> bool:
@@ -337,7 +337,7 @@ class Handshake:
     def _on_proof(self, remote: HelloMessage, payload: bytes) -> list[bytes]:
         proof = _PROOF.decode(payload)
         if not verify(remote.public_key, self._statement(initiator=not self._initiator), proof.signature):
-            raise HandshakeRefused(f"the handshake proof from {remote.name!r} is not signed by its key")
+            raise HandshakeRefused(f"invalid signature on the handshake proof from {remote.name!r}")
         self._check_run(remote, proof.signature)
         self._result = PeerIdentity(
             remote.role,
@@ -359,8 +359,8 @@ class Handshake:
         newest = self._newest_runs.get(remote.public_key, 0)
         if certificate.number < newest:
             raise HandshakeRefused(
-                f"{remote.name!r} uses run key {certificate.number}, which run key {newest} has superseded: "
-                "stop any other node that runs as this member, and restart the refused node"
+                f"stale run key: {remote.name!r} uses run key {certificate.number}, which run key {newest} has "
+                "superseded; stop any other node that runs as this member, and restart the refused node"
             )
         self._newest_runs[remote.public_key] = certificate.number
 
@@ -383,7 +383,9 @@ class Handshake:
         """Raise `HandshakeRefused` with the first reason for refusing the sender of this hello."""
         local = self._local
         if remote.cluster != local.cluster:
-            raise HandshakeRefused(f"the peer belongs to cluster {remote.cluster!r}; this is cluster {local.cluster!r}")
+            raise HandshakeRefused(
+                f"cluster mismatch: the peer belongs to cluster {remote.cluster!r}; this is cluster {local.cluster!r}"
+            )
         self._check_genesis(remote)
         if remote.role not in self._accepted_roles:
             raise HandshakeRefused(f"role {remote.role!r} is not accepted on this connection", OTHER_ROLE)
@@ -394,7 +396,8 @@ class Handshake:
             raise HandshakeRefused(problem, REVOKED)
         if self._expected_name is not None and remote.name != self._expected_name:
             raise HandshakeRefused(
-                f"{remote.name!r} answers at the address of {self._expected_name!r}; check the configured addresses"
+                f"peer name mismatch: expected {self._expected_name!r}, got {remote.name!r}; check the configured "
+                "addresses"
             )
         problem = public_key_problem(remote.public_key)
         if problem is not None:
@@ -402,7 +405,8 @@ class Handshake:
         # The replica has connected to itself, or two nodes were started with one key.
         if remote.public_key == local.key.public_key:
             raise HandshakeRefused(
-                "the other side uses this side's own key; check the address, and give each party a separate key"
+                "duplicate key: both ends of the connection use the same key; check the address, and give each party "
+                "a separate key"
             )
         # An observer needs no entry in `members`. But one that uses a member's name must have that member's key.
         if remote.role == "peer" or (remote.role == "observer" and remote.name in self._members):
@@ -439,9 +443,13 @@ class Handshake:
                 f"the hello from {remote.name!r} does not match the TLS certificate; check for a TLS proxy"
             )
         if channel.role != CERTIFICATE_ROLES[remote.role]:
-            raise HandshakeRefused(f"a certificate for role {channel.role!r} cannot be used as {remote.role!r}")
+            raise HandshakeRefused(
+                f"certificate role mismatch: a certificate for role {channel.role!r} cannot be used as {remote.role!r}"
+            )
         if channel.name != remote.name:
-            raise HandshakeRefused(f"the certificate of {channel.name!r} cannot be used as {remote.name!r}")
+            raise HandshakeRefused(
+                f"certificate name mismatch: issued to {channel.name!r}, presented by {remote.name!r}"
+            )
 
     def _check_member(self, remote: HelloMessage) -> None:
         if not self._checks_members:
@@ -451,7 +459,7 @@ class Handshake:
             raise HandshakeRefused(f"{remote.name!r} is not a member of epoch {self._local.epoch}")
         if registered != remote.public_key:
             shown = f"it has {remote.public_key.hex()[:16]}, {self._local.name} expects {registered.hex()[:16]}"
-            raise HandshakeRefused(f"the key of {remote.name!r} is not the registered one: {shown}", WRONG_KEY)
+            raise HandshakeRefused(f"public key mismatch for {remote.name!r}: {shown}", WRONG_KEY)
 
     def _check_config(self, remote: HelloMessage) -> None:
         """Refuse a peer whose consensus-critical settings differ from the local settings.
@@ -465,7 +473,7 @@ class Handshake:
         if ours.get(SKIP_SETTING) != theirs.get(SKIP_SETTING):
             here, there = ({SKIP_SETTING: of.get(SKIP_SETTING, b"")} for of in (ours, theirs))
             named = differences(local.name, here, remote.name, there)
-            raise HandshakeRefused("the members would not execute the same commands", named)
+            raise HandshakeRefused("`node.skip` mismatch: the members would not execute the same commands", named)
         if remote.epoch != local.epoch or (remote.config_digest, remote.config) == (local.config_digest, local.config):
             return
         if differing_keys(ours, theirs) == [PROGRAM_SETTING]:
@@ -503,7 +511,7 @@ def _encode_hello(local: LocalIdentity) -> bytes:
         # refusal by each peer instead of an error at the start.
         _decode_hello(payload)
     except MalformedMessage as error:
-        raise ConfigurationError(f"the local name or settings are not valid in a handshake: {error}") from error
+        raise ConfigurationError(f"invalid local name or settings for the handshake: {error}") from error
     return payload
 
 
@@ -527,8 +535,8 @@ def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
     if common < _FIRST_UPGRADABLE:
         advice = "no release speaks both; use the same release on both sides (the newer release needs a new cluster)"
     raise HandshakeRefused(
-        f"{local.name} speaks protocol version {_span(*local.protocols)}, but its peer speaks the {age} version "
-        f"{_span(oldest, newest)}: {advice}"
+        f"protocol version mismatch: {local.name} speaks protocol version {_span(*local.protocols)}, but its peer "
+        f"speaks the {age} version {_span(oldest, newest)}: {advice}"
     )
 
 

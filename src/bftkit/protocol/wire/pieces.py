@@ -45,7 +45,9 @@ class PieceJoiner:
             received, self.received = self.received or bytearray(), None
             size = len(received) + len(frame.payload)
             if size > longest:
-                raise FrameTooLarge(f"a reply has {size:,} bytes or more, but the group's limits allow {longest:,}")
+                raise FrameTooLarge(
+                    f"reply too large: at least {size:,} bytes, but the group's limits allow {longest:,}"
+                )
             received += frame.payload
             if frame.type is FrameType.PIECE:
                 self.received = received

@@ -59,7 +59,7 @@ class RunKey:
         """Combine a run key with its verified certificate.
 
         Raises:
-            ValueError: If the certificate was issued for a different key.
+            ValueError: If the certificate was not issued for `key`.
         """
         if certificate.run_key != key.public_key:
             raise ValueError("the certificate was issued for another run key; request a certificate for this key")

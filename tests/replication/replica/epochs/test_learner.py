@@ -141,9 +141,9 @@ def test_learners_stand_behind_all_members_and_count_for_nothing():
     assert membership.quorum.quorum == 3
     assert (membership.index("a4"), membership.voter("a4"), membership.voter("n3")) == (4, None, 3)
     assert [membership.name(index) for index in range(5)] == ["n0", "n1", "n2", "n3", "a4"]
-    with pytest.raises(ValueError, match="two members have the same name"):
+    with pytest.raises(ValueError, match="duplicate member name"):
         replace(WITH_LEARNER, learners=(WITH_LEARNER.members[0],)).membership()
-    with pytest.raises(ValueError, match="two members have the same key"):
+    with pytest.raises(ValueError, match="duplicate public key"):
         replace(WITH_LEARNER, learners=(replace(OTHER, public_key=KEYS[0].public_key),)).membership()
 
 
