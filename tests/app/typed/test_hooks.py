@@ -20,7 +20,7 @@ def test_a_hook_that_raises_has_changed_nothing_and_the_commands_of_its_block_st
     chain = Chain()
     chain.call(Agenda.break_hook, True)
     assert (chain.application.blocks, chain.application.is_broken) == (1, True)
-    assert [(failed.index, str(failed.error)[:20]) for failed in chain.failed] == [(-1, "a hook has no caller")]
+    assert [(failed.index, str(failed.error)[-20:]) for failed in chain.failed] == [(-1, "a hook has no caller")]
     chain.call(Agenda.break_hook, False)
     assert chain.application.blocks == 2
 
