@@ -139,7 +139,7 @@ MUTANTS = (
         "An application's own database may be past that state. Each restart then begins the period again.",
         "bftkit.replication.replica.sync.checkpointing:Checkpointing.vote",
         rewriting("if is_overdue:", "if False:"),
-        (GroupTest(test_frequent_restarts.test_the_log_stays_short, ("database", 0, 12)),),
+        (GroupTest(test_frequent_restarts.test_a_database_past_an_overdue_snapshot_saves_the_next_checkpoint),),
     ),
     Mutant(
         "sizes: no snapshot is due at the end of an epoch",

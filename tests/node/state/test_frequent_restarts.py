@@ -91,3 +91,30 @@ def test_the_log_stays_short(kind, lag, run):
         host.state.close()
     assert slow.replica.commits.executed == 400 - lag
     assert most <= 150
+
+
+def test_a_database_past_an_overdue_snapshot_saves_the_next_checkpoint():
+    """The snapshot at 32 is lost in a crash. The database is then at 37, past the stable checkpoint at 36."""
+    tuning = ReplicaTuning(snapshot_spread=0, snapshot_positions=32)
+    net = Net(KeepingHost(settings_of(own, tuning=tuning), "database") for own in range(4)).start()
+
+    def advance(positions: int) -> list[int]:
+        for _ in range(positions):
+            for host in net.hosts.values():
+                decide(host, 1)
+            net.run()
+        snapshots = [host.replica.serving.snapshot for host in net.hosts.values()]
+        return [snapshot[0].position if snapshot else 0 for snapshot in snapshots]
+
+    assert advance(37) == [32] * 4
+    crashed = net.hosts[3]
+    crashed.state.close()
+    crashed.storage = MemoryStorage()  # holds only the snapshots
+    net.hosts[3] = KeepingHost(crashed.settings, "database", crashed)
+    net.hosts[3].start()
+    net.connect()
+    before, after = advance(2), advance(1)
+    for host in net.hosts.values():
+        host.state.close()
+    assert before == [32, 32, 32, 0]
+    assert after == [32, 32, 32, 40]
