@@ -219,14 +219,13 @@ def promote(net: Journey, by: tuple[int, ...]) -> None:
 
 
 def test_a_larger_group_needs_more_offers():
-    """Two of the seven offer a snapshot that no member has."""
+    """Two of the seven may be Byzantine, and correct members need not have a snapshot of the second new epoch."""
     net = Journey(learners=3)
-    net.away(3)
-    promote(net, (0, 1, 2))
-    links = net[0].replica.transitions
-    insisted(net, (4, links), (5, links))
-    net.back(3)
-    assert (net.epochs, net.agree()) == ([1] * 7, True)
+    grown = link_from(net.genesis, change_of(net.genesis, promoted(net)))
+    links = grown, link_from(grown.genesis())
+    assert not keeps_final_state(grown.config, links[1].config)
+    assert insisted(net, (4, links), (5, links)) == 0
+    assert offered(net, (0, links)) == 2
 
 
 @pytest.mark.parametrize("positions", [1, 25], ids=["commits", "snapshot"])
