@@ -248,6 +248,14 @@ def test_an_acknowledgement_may_pass_an_envelope_of_its_own_batch():
     assert [type(answer.reply) for answer in answers] == [Reply, Reply]
 
 
+def test_a_batch_with_a_sequence_above_the_limit_is_not_executed():
+    runner = Runner()
+    session = runner.session()
+    runner.run(envelope(session, LAST_SEQUENCE + 1, [b"above"], acknowledged=LAST_SEQUENCE))
+    runner.run(envelope(session, LAST_SEQUENCE, [b"last"], acknowledged=LAST_SEQUENCE - 1))
+    assert runner.application.commands == [b"last"]
+
+
 def test_an_acknowledgement_far_ahead_is_harmless():
     runner = Runner()
     session = runner.session()

@@ -2,14 +2,13 @@
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, get_args
+from typing import Any
 
 import anyio
 import msgspec
 import pytest
 
 from bftkit.app.execution.requests import (
-    AnyRequest,
     ClientRequest,
     CloseSession,
     OpenSession,
@@ -17,14 +16,10 @@ from bftkit.app.execution.requests import (
     SignedCommands,
 )
 from bftkit.core.skip import BATCH
-from bftkit.errors import ConfigurationError, MalformedMessage
-from tests.app.execution import test_ordered_queries, test_sessions
+from bftkit.errors import ConfigurationError
+from tests.app.execution import test_executor, test_ordered_queries, test_sessions
 from tests.app.typed import test_user_code_in_codecs as codecs
 from tests.core import test_bounds
-from tests.hostile import simulated
-from tests.hostile.campaign import draw
-from tests.hostile.moves import moves
-from tests.hostile.record import Record
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, answering, fails, rewriting
 from tests.protocol.wire import test_permissions
 from tests.replication.member import test_skip_gate
@@ -43,15 +38,6 @@ class _Unbounded(ClientRequest, frozen=True, tag=1):
 def _decode_unbounded(blob: bytes) -> list[Any]:
     requests = msgspec.msgpack.decode(blob, type=list[OpenSession | _Unbounded | ReadRequest | CloseSession])
     return [SignedCommands(*msgspec.structs.astuple(one)) if isinstance(one, _Unbounded) else one for one in requests]
-
-
-def generated_batches_leave_the_state_encodable() -> None:
-    strategy = moves({"member in a batch": get_args(AnyRequest)})
-    for seed in range(3):
-        try:
-            simulated.attack(simulated.Scenario("pbft", seed, "typed"), draw(strategy, seed, 300), Record())
-        except (OverflowError, msgspec.ValidationError, MalformedMessage) as error:
-            pytest.fail(str(error))
 
 
 def a_node_denies_what_the_table_does_not_list() -> None:
@@ -74,7 +60,7 @@ MUTANTS = [
         "Sums of the numbers in a request can be encoded.",
         "bftkit.app.execution.requests:decode_batch",
         lambda original: _decode_unbounded,
-        (GroupTest(generated_batches_leave_the_state_encodable),),
+        fails(test_executor.test_a_batch_with_a_sequence_above_the_limit_is_not_executed),
     ),
     Mutant(
         "hostile: an engine may have unbounded messages",
