@@ -148,7 +148,7 @@ MUTANTS = (
     ),
     Mutant(
         "state database: a program is recorded before its results are known",
-        "The program before a refused one can start again (decision 0066).",
+        "A refused program leaves neither its code digest nor its schema in the program file (decision 0066).",
         f"{_KEEPER}.resume",
         _recording_at_once,
         (_in_cluster(test_program_file.test_the_earlier_program_starts_after_one_with_wider_types_and_other_results),),

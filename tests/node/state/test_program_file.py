@@ -9,6 +9,7 @@ from bftkit import Cluster, Replicated, Table, command, query
 from bftkit.cli.main import run
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.node.state.in_database import COMMIT_ROWS
+from bftkit.node.state.program_file import PROGRAM_FILE
 from tests.node.state.clusters import (
     INTERVAL,
     NO_SNAPSHOTS,
@@ -342,6 +343,9 @@ async def test_the_earlier_program_starts_after_one_with_wider_types_and_other_r
         await disks.open(3)
         await disks.deposit(2)
         await cluster.stop("n0")
+        program_file = tmp_path / "n0" / PROGRAM_FILE
+        accepted = program_file.read_bytes()
         await refused_twice(disks, StampedRows, "different results")
+        assert program_file.read_bytes() == accepted
         await cluster.start("n0")
         await disks.check("n0")
