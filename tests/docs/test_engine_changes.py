@@ -21,6 +21,7 @@ def test_by_a_command_and_then_by_an_edit(page: Page) -> None:
 
     page.shell("touch up.log; bftkit up net >up.log 2>&1 &")
     wait_for("4 of 4 nodes are ready")
+    wait_for("the cluster runs pbft, not the engine in genesis.toml")
     page.shell("""sed -i.bak 's/^engine = "raft"/engine = "hotstuff"/' net/genesis.toml""")
     wait_for("names the engine hotstuff")
     wait_for("hotstuff is live after height")

@@ -50,6 +50,8 @@ def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> in
 
     DIRECTORY is a cluster or node directory. Nodes started by an earlier `up` are left running, and the directories of
     removed members are retired. On a machine without the cluster's client directory, use `node run`.
+
+    Without --detach, editing the engine or its options in the cluster's genesis.toml requests a hot swap.
     """
     from bftkit.admin.processes.cluster import NodeProcess, node_dirs, read_record
     from bftkit.errors import ConfigurationError
@@ -98,7 +100,7 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
     from bftkit.host.config.chain_file import GENESIS_FILE
     from bftkit.node.reconfig.config_watch import RequestedEngines
 
-    genesis_file = RequestedEngines(directory / GENESIS_FILE)
+    genesis_file = RequestedEngines(directory / GENESIS_FILE, print_progress)
     try:
         for node in nodes:
             node.start()
@@ -193,6 +195,8 @@ def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool)
     from bftkit.admin.processes.cluster import stop_nodes
     from bftkit.admin.processes.joining import wait_until_joined
     from bftkit.admin.retirement import retired_dirs
+    from bftkit.host.config.chain_file import GENESIS_FILE
+    from bftkit.node.reconfig.config_watch import read_requested
 
     outcome = anyio.run(wait_until_joined, _cluster_around(directory), nodes)
     stop_nodes([node for node in nodes if node.name in outcome.removed])
@@ -216,4 +220,7 @@ def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool)
     sys.stdout.flush()
     for problem in outcome.problems:
         print_progress(problem)
+    requested = read_requested(_cluster_around(directory) / GENESIS_FILE)
+    if requested is not None and (others := ", ".join(sorted(outcome.engines - {requested.engine}))):
+        print_progress(f"the cluster runs {others}, not the engine in {GENESIS_FILE}; to swap, run `{requested}`")
     return all_joined

@@ -13,7 +13,7 @@ from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.reconfig import config_watch
-from bftkit.node.reconfig.config_watch import read_requested, watch_genesis_file
+from bftkit.node.reconfig.config_watch import RequestedEngines, read_requested, watch_genesis_file
 from bftkit.protocol.reconfig.proposal import EngineProposal
 from tests.host.network.loopback_net import loopback_net
 from tests.node.parts import proposer_of
@@ -34,6 +34,14 @@ def test_a_half_written_file_is_no_request(tmp_path, text):
     (tmp_path / "genesis.toml").write_bytes(text.encode("latin-1"))
     assert read_requested(tmp_path / "genesis.toml") is None
     assert read_requested(tmp_path / "nothing") is None
+
+
+@pytest.mark.parametrize(("polls", "expected"), [(1, 0), (5, 1)])
+def test_a_file_that_stays_invalid_is_reported_once(tmp_path, polls, expected):
+    (path := tmp_path / "genesis.toml").write_text("[cluster]\nengine = hotstuff")
+    edits = RequestedEngines(path, (warnings := list[str]()).append)
+    assert not any(edits.newest() for _ in range(polls))
+    assert len(warnings) == expected
 
 
 @pytest.fixture

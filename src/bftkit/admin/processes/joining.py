@@ -45,6 +45,8 @@ class Joining(msgspec.Struct, kw_only=True):
     """The nodes that the cluster has removed."""
     problems: list[str] = []
     """Errors from updating the cluster directory."""
+    engines: set[str] = set()
+    """The engines that the responding groups run."""
 
 
 async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Joining:
@@ -65,6 +67,7 @@ async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Join
     results = await in_each_group(groups, lambda group: _wait_in(group, cluster, nodes, expected[group]))
     outcomes = all_results(results)
     whole = Joining(problems=[problem for each in outcomes.values() for problem in each.problems])
+    whole.engines = {name for each in outcomes.values() for name in each.engines}
     whole.answering = {name for each in outcomes.values() for name in each.answering}
     for name in (node.name for node in nodes):
         if reasons := [(group, each.not_joined[name]) for group, each in outcomes.items() if name in each.not_joined]:
@@ -109,6 +112,7 @@ async def _wait_in(
     for node in nodes:
         if not node.is_running and node.name not in outcome.removed:
             outcome.not_joined[node.name] = node.exit_summary().removeprefix(f"{node.name} ").partition("\n")[0]
+    outcome.engines = set() if newest is None else {newest.genesis.config.engine}
     if newest is not None and newest.links:
         directory = ClusterDirectory(cluster)
         directory.update_if_possible(newest)

@@ -3,6 +3,7 @@
 Editing the file has no direct effect, because the group must agree on the change.
 """
 
+import logging
 import tomllib
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
@@ -17,6 +18,8 @@ from bftkit.protocol.reconfig.proposal import EngineProposal
 
 POLL_S = 0.5
 """Polling interval for the genesis file, in seconds."""
+
+_LOGGER = logging.getLogger("bftkit.node.reconfig")
 
 
 def read_requested(path: Path) -> EngineProposal | None:
@@ -44,15 +47,21 @@ class RequestedEngines:
     """Detects edits to the engine in a genesis file.
 
     The file's initial content is not treated as a request, because that content may predate the running engine.
+    `warn` is called once if the file stays invalid.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, warn: Callable[[str], None] = _LOGGER.warning) -> None:
         self._path = path
+        self._warn = warn
+        self._invalid_reads = 0
         self._seen = read_requested(path)
 
     def newest(self) -> EngineProposal | None:
         """Return the engine settings if they have been edited since the last call, and None otherwise."""
         requested = read_requested(self._path)
+        self._invalid_reads = self._invalid_reads + 1 if requested is None else 0
+        if self._invalid_reads == 2:  # a single read may coincide with a write
+            self._warn(f"cannot read the engine from {self._path}; run `bftkit config check` to find the error")
         if requested is None or requested == self._seen:
             return None
         self._seen = requested

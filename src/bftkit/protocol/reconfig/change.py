@@ -304,6 +304,7 @@ def _faults_problem(old: EpochConfig, new: EpochConfig, change: Change, members:
     is_downgrade = old.fault_model is FaultModel.BYZANTINE and new.fault_model is FaultModel.CRASH
     if is_downgrade and not change.allow_downgrade:
         return (
-            f"unlike {old.engine}, {new.engine} does not tolerate Byzantine faults; to accept this, set allow_downgrade"
+            f"unlike {old.engine}, {new.engine} does not tolerate Byzantine faults; to accept this, set "
+            "allow_downgrade in the request (`bftkit engine swap --allow-downgrade`)"
         )
     return None
