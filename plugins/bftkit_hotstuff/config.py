@@ -15,7 +15,7 @@ class HotStuffOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options of the HotStuff engine, shared by all members of an epoch.
 
     Raises:
-        ValueError: If a value is out of range.
+        ValueError: A value is out of range.
     """
 
     scheme: ClassVar[CertificateScheme] = ED25519

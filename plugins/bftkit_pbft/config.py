@@ -12,7 +12,7 @@ class PbftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options of the PBFT engine, shared by all members of an epoch.
 
     Raises:
-        ValueError: If a value is out of range.
+        ValueError: A value is out of range.
     """
 
     in_flight: int = 8

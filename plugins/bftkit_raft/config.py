@@ -23,7 +23,7 @@ class RaftOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options of the Raft engine, shared by all members of an epoch.
 
     Raises:
-        ValueError: If a value is out of range.
+        ValueError: A value is out of range.
     """
 
     election_timeout_ms: int = 600

@@ -239,7 +239,7 @@ def run_demo(plan: DemoPlan, log: Log, show: Show) -> DemoResult:
     """Run the demo on a temporary cluster and return its result.
 
     Raises:
-        NotReady: If the cluster does not start.
+        NotReady: The cluster does not start.
     """
     testnet = temporary_testnet("demo", replicas=plan.replicas, engine=plan.engine, application=APPLICATION)
     with testnet as net, LocalCluster(net) as cluster:

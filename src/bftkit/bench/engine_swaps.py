@@ -114,8 +114,8 @@ def run_swaps(plan: SwapPlan, on_swap: Callable[[Swap], None], directory: Path |
     """Hot-swap the engine of a temporary cluster `plan.count` times under load, and return the results.
 
     Raises:
-        NotReady: If the cluster does not start or a node crashes.
-        Rejected: If the cluster rejects a swap.
+        NotReady: The cluster does not start or a node crashes.
+        Rejected: The cluster rejects a swap.
     """
     testnet = temporary_testnet(
         "swap", directory, replicas=plan.replicas, engine=plan.route[0], application=APPLICATION

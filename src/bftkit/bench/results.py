@@ -221,7 +221,7 @@ class Runs(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="run
     """The result of `bench run` or `bench simulate`.
 
     Raises:
-        ValueError: If `runs` is empty or contains a run of a different `mode`.
+        ValueError: `runs` is empty or contains a run of a different `mode`.
     """
 
     mode: Mode
@@ -331,7 +331,7 @@ def read_result(path: Path) -> Result:
     """Load a result that was saved from the `--json` output of a benchmark or the demo.
 
     Raises:
-        ConfigurationError: If the file does not contain a result.
+        ConfigurationError: The file does not contain a result.
     """
     try:
         content = msgspec.json.decode(path.read_bytes())

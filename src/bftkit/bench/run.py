@@ -34,7 +34,7 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Settings for one benchmark run.
 
     Raises:
-        ConfigurationError: If the network or the faults are incompatible with the other settings.
+        ConfigurationError: The network or the faults are incompatible with the other settings.
     """
 
     engine: str
@@ -123,7 +123,7 @@ def load_config(plan: RunPlan, client: str, directory: Path, only: int | None = 
     If `only` is set, the load is restricted to that group.
 
     Raises:
-        ConfigurationError: If no command belongs to the group `only`.
+        ConfigurationError: No command belongs to the group `only`.
     """
     file = directory / "commands.msgpack"
     groups: tuple[int | None, ...] = tuple(range(plan.groups)) if plan.groups > 1 else (None,)
@@ -161,7 +161,7 @@ def run_once(
     If `alone_s` is set, low-load latency is measured first, for that many seconds.
 
     Raises:
-        NotReady: If the cluster does not start or the load generator fails.
+        NotReady: The cluster does not start or the load generator fails.
     """
     spec = load_engine(plan.engine)
     setup = setup or (ClusterSetup() if plan.groups > 1 else CountingSetup())

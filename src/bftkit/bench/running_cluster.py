@@ -46,7 +46,7 @@ class RunningCluster(msgspec.Struct, frozen=True):
         For a sharded cluster, the status lists the engines of all groups, and the size is that of the largest group.
 
         Raises:
-            NotReady: If a group is unreachable or cannot commit.
+            NotReady: A group is unreachable or cannot commit.
         """
         groups = range(self.groups) if self.group is None and self.groups > 1 else (self.group,)
         statuses, sizes = zip(*(anyio.run(self._look, group) for group in groups), strict=True)
@@ -72,8 +72,8 @@ class RunningCluster(msgspec.Struct, frozen=True):
         """Apply a load and return the results.
 
         Raises:
-            NotReady: If the cluster stops responding.
-            Rejected: If the application refuses every command.
+            NotReady: The cluster stops responding.
+            Rejected: The application refuses every command.
         """
         with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as directory:
             config = load_config(plan, str(self.directory), Path(directory), self.group)
@@ -89,7 +89,7 @@ class RunningCluster(msgspec.Struct, frozen=True):
         """Submit the workload's cleanup commands, if it has any.
 
         Raises:
-            ClientError: If the cleanup fails in any group.
+            ClientError: The cleanup fails in any group.
         """
         if load.afterwards:
             failures: list[ClientError] = []

@@ -31,7 +31,7 @@ class Limit(msgspec.Struct, frozen=True):
         return inf if latency is None else float(latency)
 
     def holds(self, run: Run) -> bool:
-        """Return whether a run at a fixed rate stayed within the limit and kept up with the rate."""
+        """Return whether a run met the latency limit and sustained the offered rate."""
         # The last envelope may still be in flight when the measurement ends.
         envelope = 1 if run.submit == "single" else run.envelope_commands
         replied = run.throughput_tx_s + envelope / run.measured_s
@@ -61,7 +61,7 @@ def find_saturation(
     Rates above the lowest failing rate are ignored.
 
     Raises:
-        NotReady: If a cluster does not start.
+        NotReady: A cluster does not start.
     """
 
     def measure(rate: float | None) -> list[Run]:

@@ -41,7 +41,7 @@ class Measurement(msgspec.Struct, frozen=True, kw_only=True):
         """Measure a configuration from this machine and return the median run.
 
         Raises:
-            NotReady: If a cluster does not start.
+            NotReady: A cluster does not start.
         """
         if self.cluster is not None:
             return median_run([self.cluster.measure(plan, on_event) for _ in range(self.repeat)])
@@ -57,7 +57,7 @@ def measure_on_worker(how: tuple[Measurement, Mapping[str, Any]], plan: RunPlan)
     The worker may have joined after `environment_of_workers` ran, so its environment is checked again.
 
     Raises:
-        ConfigurationError: If this worker's machine differs from the other machines.
+        ConfigurationError: This worker's machine differs from the other machines.
     """
     measurement, expected = how
     expect_equal({"the others": expected, "a worker that joined later": measurement.environment()})
@@ -68,7 +68,7 @@ def environment_of_workers(measurement: Measurement, cluster: "DaskExecutor") ->
     """Return the hardware and software description shared by all machines in a Dask cluster.
 
     Raises:
-        ConfigurationError: If the machines differ, which makes their results incomparable, or if a machine has several
+        ConfigurationError: The machines differ, which makes their results incomparable, or if a machine has several
             worker threads, whose measurements would interfere with each other.
     """
     environments = cluster.ask_workers(measurement.environment)
@@ -85,7 +85,7 @@ def expect_equal(environments: Mapping[str, Mapping[str, Any]]) -> Mapping[str, 
     """Return the environment shared by the named workers.
 
     Raises:
-        ConfigurationError: If the environments differ.
+        ConfigurationError: The environments differ.
     """
     (first, expected), *others = environments.items()
     for name, found in others:

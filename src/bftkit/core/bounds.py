@@ -107,7 +107,7 @@ def unbounded_fields(annotation: Any) -> list[str]:
         One message per unbounded field, beginning with the field's name; an empty list for a bounded type.
 
     Raises:
-        TypeError: msgspec does not support the type.
+        TypeError: Msgspec does not support the type.
     """
     return list(dict.fromkeys(_unbounded(_type_info(annotation), "the value", ())))
 

@@ -19,7 +19,7 @@ def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
     """Encode the genesis arguments as canonical msgpack.
 
     Raises:
-        ConfigurationError: If the arguments are too large or cannot be serialized.
+        ConfigurationError: The arguments are too large or cannot be serialized.
     """
     if not arguments:
         return msgspec.UNSET

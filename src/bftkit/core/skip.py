@@ -14,7 +14,7 @@ def parse_entry(text: str) -> tuple[int, int]:
     """Parse a string such as "17/0" or "17/batch" into a height and an index.
 
     Raises:
-        ValueError: If the string is malformed.
+        ValueError: The string is malformed.
     """
     height, _, index = text.partition("/")
     return int(height), _INDICES.get(index) or int(index)

@@ -35,7 +35,7 @@ def spec_of(engine: str | EngineSpec) -> EngineSpec:
     """Return an engine's specification.
 
     Raises:
-        EngineError: If the named engine is not installed.
+        EngineError: The named engine is not installed.
     """
     return engine if isinstance(engine, EngineSpec) else _loaded(engine)
 
@@ -75,7 +75,7 @@ def default_options(spec: EngineSpec, settings: Settings = ()) -> Any:
     """Return an engine's default options with short timeouts and `settings` applied.
 
     Raises:
-        ConfigurationError: If a setting is unknown or invalid.
+        ConfigurationError: A setting is unknown or invalid.
     """
     return options_of(spec, (*short_timeouts(spec), *settings))
 
@@ -96,7 +96,7 @@ def options_of(spec: EngineSpec, settings: Settings) -> Any:
     """Return the default options with `settings` applied.
 
     Raises:
-        ConfigurationError: If a setting is unknown or invalid.
+        ConfigurationError: A setting is unknown or invalid.
     """
     try:
         return msgspec.convert(dict(settings), spec.options_type, strict=False)
@@ -116,7 +116,7 @@ def expect_accepted(settings: ReplicaSettings) -> None:
     """Check that the engine can be built with these settings.
 
     Raises:
-        ConfigurationError: If the engine rejects the settings by raising ValueError.
+        ConfigurationError: The engine rejects the settings by raising ValueError.
     """
     spec, members = settings.spec, len(settings.membership)
     try:

@@ -67,9 +67,9 @@ class Sandbox:
             genesis_arguments: Arguments for the `@genesis` methods.
 
         Raises:
-            ConfigurationError: If the class cannot be replicated, or its genesis fails.
-            TypeError: If `application` is not a `Replicated` instance, or `time` has no time zone.
-            ValueError: If `generation` is out of range.
+            ConfigurationError: The class cannot be replicated, or its genesis fails.
+            TypeError: `application` is not a `Replicated` instance, or `time` has no time zone.
+            ValueError: `generation` is out of range.
         """
         if Replicated not in type(application).__mro__:
             raise TypeError(f"Sandbox needs an instance of a Replicated class, such as Bank(), not {application!r}")
@@ -107,9 +107,9 @@ class Sandbox:
             A copy of the method's result.
 
         Raises:
-            TypeError: If the arguments do not match the method's signature.
-            Rejected: If the method or one of its checks rejects the call.
-            CommandFailed: If the method raises any other exception, or if a hook or timer raises, which a node would
+            TypeError: The arguments do not match the method's signature.
+            Rejected: The method or one of its checks rejects the call.
+            CommandFailed: The method raises any other exception, or if a hook or timer raises, which a node would
                 only log. The original exception is the `__cause__`.
         """
         procedure = procedure_of(method)
@@ -132,8 +132,8 @@ class Sandbox:
             duration: How far to advance. The last block carries the new time.
 
         Raises:
-            ValueError: If `duration` is negative.
-            CommandFailed: If a timer or hook raises. The clock stops at the time of the failure.
+            ValueError: `duration` is negative.
+            CommandFailed: A timer or hook raises. The clock stops at the time of the failure.
         """
         if duration < timedelta():
             raise ValueError(f"duration must not be negative, got {duration}")

@@ -144,8 +144,8 @@ def run_schedule(
         The outcome. Violations are reported in the outcome and never raised.
 
     Raises:
-        ConfigurationError: If the arguments do not describe a valid simulation.
-        EngineError: If the engine is not installed.
+        ConfigurationError: The arguments do not describe a valid simulation.
+        EngineError: The engine is not installed.
     """
     return finish(World(seed, profile, engine=engine, replicas=replicas, **extra))
 
@@ -243,7 +243,7 @@ def simulate(  # noqa: PLR0913  # all but the first are optional keywords
         The outcome. Check `ok` and `violations`; `raised` counts the commands that failed.
 
     Raises:
-        ConfigurationError: If the arguments are invalid, or the genesis fails.
+        ConfigurationError: The arguments are invalid, or the genesis fails.
     """
     make_command = commands or command_maker_of(make_machine)
     outcome = run_schedule(
@@ -274,7 +274,7 @@ def run(world: World) -> int:
     """Run the fault, recovery and comparison phases, and return the recovery time in milliseconds.
 
     Raises:
-        Violation: If the cluster violates a safety or liveness guarantee.
+        Violation: The cluster violates a safety or liveness guarantee.
     """
     world.start()
     _advance(world, world.context.drawn.duration_ms)
@@ -299,7 +299,7 @@ def settle(world: World) -> int:
         The recovery time in milliseconds.
 
     Raises:
-        Violation: If the cluster does not recover, or its members disagree.
+        Violation: The cluster does not recover, or its members disagree.
     """
     world.heal()
     healed_us, steps, commits = world.events.now_us, world.steps, world.checkers.commits
@@ -418,7 +418,7 @@ def _advance(world: World, duration_ms: int, stop: Any = None) -> bool:
     """Process events for `duration_ms`, or until `stop` returns True.
 
     Raises:
-        Violation: If the simulation exceeds `MAX_EVENTS`.
+        Violation: The simulation exceeds `MAX_EVENTS`.
     """
     end = world.events.now_us + duration_ms * 1_000
 

@@ -52,7 +52,7 @@ class SoloOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Options for the solo engine.
 
     Raises:
-        ValueError: If `batches_per_position` is out of range.
+        ValueError: `batches_per_position` is out of range.
     """
 
     batches_per_position: int = 16
@@ -235,7 +235,7 @@ def build(
     """Restore an engine from a checkpoint and the records that follow it.
 
     Raises:
-        ValueError: If the group has more than one member.
+        ValueError: The group has more than one member.
     """
     if len(context.membership) != 1:
         raise ValueError(

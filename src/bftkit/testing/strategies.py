@@ -68,7 +68,7 @@ def schedules(
         A strategy whose examples shrink towards the first profile, fewer and simpler commands, and a lower seed.
 
     Raises:
-        ConfigurationError: If Hypothesis is not installed, or `profiles` is empty or contains an unknown name.
+        ConfigurationError: Hypothesis is not installed, or `profiles` is empty or contains an unknown name.
     """
     try:
         from hypothesis import strategies

@@ -199,7 +199,7 @@ def app(
         The ASGI application.
 
     Raises:
-        ConfigurationError: If the application or the tokens cannot be loaded, or the client is an operator's.
+        ConfigurationError: The application or the tokens cannot be loaded, or the client is an operator's.
     """
     if client.directory is None:
         raise ConfigurationError("a gateway requires a client created by `Client.open`")

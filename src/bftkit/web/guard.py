@@ -105,7 +105,7 @@ def require(request: HTTPConnection, right: Right) -> Admission:
             f"authentication required: send a token with the '{right}' right as `Authorization: Bearer TOKEN`; create "
             "one with `bftkit gateway token add`",
         )
-    raise HttpProblem(ProblemCode.FORBIDDEN, f"permission denied: {admission.user} lacks the right '{right}'")
+    raise HttpProblem(ProblemCode.FORBIDDEN, f"permission denied: {admission.user} lacks the '{right}' permission")
 
 
 class Guard:

@@ -161,9 +161,9 @@ async def serving(
         The gateway's URL, such as `http://127.0.0.1:8080`.
 
     Raises:
-        ConfigurationError: If the address or the TLS files are invalid, the address is not loopback and `require_token`
+        ConfigurationError: The address or the TLS files are invalid, the address is not loopback and `require_token`
             is off, or the event loop is neither asyncio nor uvloop.
-        TemporaryProblem: If the address cannot be bound.
+        TemporaryProblem: The address cannot be bound.
     """
     if asyncio_loop() is None:
         raise ConfigurationError(

@@ -92,7 +92,7 @@ class Tokens:
             path: The token file, which need not exist yet; None keeps the tokens in memory.
 
         Raises:
-            ConfigurationError: If the file is malformed or accessible to other users.
+            ConfigurationError: The file is malformed or accessible to other users.
         """
         self.path: Path | None = None if path is None else Path(path)
         self._by_digest: dict[bytes, Token] = {}
@@ -111,7 +111,7 @@ class Tokens:
             The client's token store.
 
         Raises:
-            ConfigurationError: If no client is found, or its token file is invalid.
+            ConfigurationError: No client is found, or its token file is invalid.
         """
         return cls(find_client_file(Path(directory)).parent / TOKENS_FILE)
 
@@ -158,7 +158,7 @@ class Tokens:
             The bearer secret, which is not stored and cannot be retrieved later.
 
         Raises:
-            ConfigurationError: If the name is invalid or already in use.
+            ConfigurationError: The name is invalid or already in use.
         """
         if not re.fullmatch(r"[\w.@-]{1,64}", name):
             raise ConfigurationError(f"invalid token name {name!r}: use up to 64 letters, digits and . _ - @")
@@ -190,7 +190,7 @@ class Tokens:
             name: The token's name.
 
         Raises:
-            ConfigurationError: If no token has this name.
+            ConfigurationError: No token has this name.
         """
         with self._changing() as tokens:
             names = {token.name: token.digest for token in self}

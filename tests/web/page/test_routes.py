@@ -104,7 +104,7 @@ async def test_blocks_are_shown_only_with_their_right(directory, client):
     async with visiting(client, tokens=tokens, settings=GatewaySettings(require_token=True)) as http:
         await cluster_once(http, lambda cluster: cluster["blocks"], headers=bearer(explorer))
         cluster = await cluster_once(http, bool, headers=bearer(reader))
-    assert (cluster["blocks"], cluster["blocks_problem"]) == ([], "this token lacks the right 'blocks'")
+    assert (cluster["blocks"], cluster["blocks_problem"]) == ([], "this token lacks the 'blocks' permission")
 
 
 async def test_all_viewers_share_one_survey(client, monkeypatch):

@@ -66,7 +66,7 @@ def record_in_config_map(account: Path, path: str, identity: str) -> bool:
     # An admission policy rejects with the same status, and must not be mistaken for a lost volume.
     is_taken = answer.status == HTTPStatus.UNPROCESSABLE_ENTITY and "field is immutable" in text
     if answer.status != HTTPStatus.OK and not is_taken:
-        raise TemporaryProblem(f"the API server returned {answer.status}: {text}")
+        raise TemporaryProblem(f"the Kubernetes API server returned {answer.status}: {text}")
     return not is_taken
 
 

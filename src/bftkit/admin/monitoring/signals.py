@@ -31,7 +31,7 @@ class AlertRule(NamedTuple):
     """The alert summary, with label placeholders such as `{member}`."""
     remedy: str
     example: Mapping[str, tuple[str, str]]
-    """Good and bad test values for each time series, written as "FIRST+STEP" with one step per minute."""
+    """Healthy and alerting test values for each time series, written as "FIRST+STEP" with one step per minute."""
 
 
 class Signal(NamedTuple):

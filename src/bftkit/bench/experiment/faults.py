@@ -67,7 +67,7 @@ class TimedFault(msgspec.Struct, frozen=True, kw_only=True):
         members that are down, if any, because a killed leader is no longer the leader.
 
         Raises:
-            ConfigurationError: If a target matches no member.
+            ConfigurationError: A target matches no member.
         """
         found: list[int] = []
         for name in self.target.split("+"):
@@ -93,7 +93,7 @@ def parse_fault(text: str) -> TimedFault:
     """Parse a fault in `--fault` syntax.
 
     Raises:
-        ConfigurationError: If the string is not a valid fault.
+        ConfigurationError: The string is not a valid fault.
     """
     if (match := _FORM.fullmatch(text)) is None:
         raise ConfigurationError(f"invalid fault {text!r}; examples: kill:leader@20, slow:n1:300@5-10 or engine:raft@8")
@@ -134,8 +134,8 @@ def check_faults(faults: Sequence[TimedFault], replicas: int, network: Topology 
     """Validate faults against the group size and duration of a run.
 
     Raises:
-        ConfigurationError: If a fault cannot be injected in this run.
-        EngineError: If a hot swap targets an unknown engine.
+        ConfigurationError: A fault cannot be injected in this run.
+        EngineError: A hot swap targets an unknown engine.
     """
     for fault in faults:
         if fault.at_s >= seconds or (fault.until_s or 0) > seconds:

@@ -40,7 +40,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     The fields are also the TOML keys.
 
     Raises:
-        ConfigurationError: If the fields are inconsistent or out of range.
+        ConfigurationError: The fields are inconsistent or out of range.
     """
 
     name: str = ""
@@ -143,7 +143,7 @@ def load_network(source: str) -> Topology:
     """Load a built-in topology by name, or a custom topology from a TOML file.
 
     Raises:
-        ConfigurationError: If the file is unreadable or invalid.
+        ConfigurationError: The file is unreadable or invalid.
     """
     if source == FIVE_REGIONS.name:
         return FIVE_REGIONS

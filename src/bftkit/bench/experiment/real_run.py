@@ -167,7 +167,7 @@ def run_experiment(
     Return the load generator's events by name, and the additional `Run` fields of an experiment.
 
     Raises:
-        NotReady: If a node, the relay or the load generator fails.
+        NotReady: A node, the relay or the load generator fails.
     """
     nodes = list(cluster.nodes.values())
     raise_open_files(len(nodes) ** 2)

@@ -69,7 +69,7 @@ class ProcessFaults(FaultInjector):
         """Start and end the faults that are due, and return whether the load may stop.
 
         Raises:
-            NotReady: If a node exited unexpectedly.
+            NotReady: A node exited unexpectedly.
         """
         for member, node in enumerate(self._nodes):
             if member not in self._down and not node.is_running:
@@ -157,7 +157,7 @@ def run_load(
         The last event of each type, by name.
 
     Raises:
-        NotReady: If the load generator fails or times out, or a node exits unexpectedly.
+        NotReady: The load generator fails or times out, or a node exits unexpectedly.
     """
     timeout_s = config.alone_s + config.seconds + config.hold_s + 2 * config.settle_s + START_AND_END_S
     deadline, is_ending = time.monotonic() + timeout_s, False

@@ -41,7 +41,7 @@ class ProcessOwner:
         """Kill `member` and wait for its process to exit.
 
         Raises:
-            Rejected: If the member is already stopped.
+            Rejected: The member is already stopped.
         """
         if member in self.killed:
             raise Rejected(f"{member} is already stopped")
@@ -55,7 +55,7 @@ class ProcessOwner:
         """Restart a killed member.
 
         Raises:
-            Rejected: If the member is already running.
+            Rejected: The member is already running.
         """
         node = self.members[member]
         if node.is_running or member not in self.killed:

@@ -43,7 +43,7 @@ class OwnCommands:
         `share` is the index of the group in the command file.
 
         Raises:
-            NotReady: If the outcome of a command is unknown.
+            NotReady: The outcome of a command is unknown.
         """
         commands, refused = list(islice(self._commands[share], count)), 0
         while commands:

@@ -72,7 +72,7 @@ class LoadProcess:
         """Return the next event, or None after `timeout` seconds.
 
         Raises:
-            NotReady: If the load generator failed or exited.
+            NotReady: The load generator failed or exited.
         """
         try:
             event = self._lines.get(timeout=max(0.0, timeout))

@@ -40,7 +40,7 @@ def make_streams(count: int, payload_bytes: int, envelope_commands: int) -> list
     """Create `count` streams.
 
     Raises:
-        ConfigurationError: If the payload size is out of range.
+        ConfigurationError: The payload size is out of range.
     """
     if not SHORTEST_PAYLOAD <= payload_bytes <= LONGEST_PAYLOAD:
         raise ConfigurationError(f"payload must be {SHORTEST_PAYLOAD} to {LONGEST_PAYLOAD} bytes, not {payload_bytes}")

@@ -64,7 +64,7 @@ def read_document(path: Path) -> Runs:
     """Load the saved output of `bench run --json`.
 
     Raises:
-        ConfigurationError: If the file contains anything else.
+        ConfigurationError: The file contains anything else.
     """
     result = read_result(path)
     if not isinstance(result, Runs):
@@ -86,7 +86,7 @@ def compare(before: Runs, after: Runs, tolerance: float = 0.0) -> Comparison:
     Medians whose relative difference is at most `tolerance` are treated as noise.
 
     Raises:
-        ConfigurationError: If the results share no configuration, or one of them contains a configuration twice.
+        ConfigurationError: The results share no configuration, or one of them contains a configuration twice.
     """
     first, second = _by_settings(before.runs), _by_settings(after.runs)
     common = [key for key in first if key in second]

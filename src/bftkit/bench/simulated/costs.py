@@ -39,7 +39,7 @@ class CpuCosts(msgspec.Struct, frozen=True):
     """CPU cost of each unit of a node's work, in microseconds.
 
     Raises:
-        ConfigurationError: If a cost is negative or exceeds `HIGHEST_US`.
+        ConfigurationError: A cost is negative or exceeds `HIGHEST_US`.
     """
 
     sign: float
@@ -64,7 +64,7 @@ def parse_cpu_costs(text: str) -> CpuCosts:
     """Parse the value of `--cpu-costs`.
 
     Raises:
-        ConfigurationError: If a cost is missing or invalid.
+        ConfigurationError: A cost is missing or invalid.
     """
     try:
         return CpuCosts(**{name: float(cost) for name, cost in (each.split("=") for each in text.split(","))})
@@ -88,7 +88,7 @@ def measure_cpu_costs() -> CpuCosts:
     """Run a real cluster for a few seconds and fit the cost model to its CPU time.
 
     Raises:
-        NotReady: If the cluster fails, or the CPU time of its processes cannot be read.
+        NotReady: The cluster fails, or the CPU time of its processes cannot be read.
     """
     key, statement = SigningKey.generate(), bytes(100)
     signature = key.sign(statement)

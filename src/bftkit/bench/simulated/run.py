@@ -32,7 +32,7 @@ class SimulatedPlan(RunPlan, frozen=True, kw_only=True):
     """Settings for a simulated benchmark run.
 
     Raises:
-        ConfigurationError: If the plan has several groups, a custom application or an invalid fault.
+        ConfigurationError: The plan has several groups, a custom application or an invalid fault.
     """
 
     def __post_init__(self) -> None:
@@ -70,7 +70,7 @@ class SimulatedRun:
         """Start the members and the load, and wait for a steady state.
 
         Raises:
-            NotReady: If the group does not reply.
+            NotReady: The group does not reply.
         """
         plan, load = self._plan, self._load
         for node in self.world.machines:
@@ -92,7 +92,7 @@ class SimulatedRun:
         Call `warm_up` first.
 
         Raises:
-            Violation: If a safety invariant is violated.
+            Violation: A safety invariant is violated.
         """
         plan, load, world = self._plan, self._load, self.world
         began_us, timeline, before = world.events.now_us, load.measure(), self._totals()

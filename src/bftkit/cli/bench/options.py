@@ -92,7 +92,7 @@ def possible_groups(engines: list[str], replicas: list[int]) -> tuple[list[tuple
     """Return the valid combinations of engine and group size, and the skipped combinations with their reasons.
 
     Raises:
-        ConfigurationError: If no combination is valid.
+        ConfigurationError: No combination is valid.
     """
     from bftkit.admin.testnet import size_problem
     from bftkit.errors import ConfigurationError

@@ -49,7 +49,7 @@ def read_json_file(path: Path, own: str) -> bytes:
         own: The expected value of the `format` key, such as "bftkit chain 1".
 
     Raises:
-        ConfigurationError: the file has a different format version.
+        ConfigurationError: The file has a different format version.
         OSError, `DECODE_ERRORS`: the file is unreadable or is not a JSON object.
     """
     data = path.read_bytes()

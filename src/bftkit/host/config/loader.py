@@ -121,8 +121,8 @@ def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = T
     If `check_keys` is false, the key files may be missing or accessible to other users.
 
     Raises:
-        ConfigurationError: a file has errors. `problems` lists all problems, and the message shows them.
-        UnsupportedFormat: a file has errors, and another release wrote the node's data directory.
+        ConfigurationError: A file has errors. `problems` lists all problems, and the message shows them.
+        UnsupportedFormat: A file has errors, and another release wrote the node's data directory.
     """
     problems: list[Problem] = []
     file = Path(path) / NODE_FILE if Path(path).is_dir() else Path(path)
@@ -161,7 +161,7 @@ def load_genesis(path: str | Path, engines: Engines) -> GenesisConfig:
     """Load and validate a genesis file.
 
     Raises:
-        ConfigurationError: the file has errors. `problems` lists all problems, and the message shows them.
+        ConfigurationError: The file has errors. `problems` lists all problems, and the message shows them.
     """
     problems: list[Problem] = []
     genesis = _read_genesis(Path(path), engines, problems)
@@ -218,7 +218,7 @@ def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
     """Convert the engine options in a genesis file to the engine's options type.
 
     Raises:
-        ConfigurationError: the engine does not accept these options.
+        ConfigurationError: The engine does not accept these options.
     """
     try:
         return msgspec.convert(genesis.engine_options, engine.options_type)

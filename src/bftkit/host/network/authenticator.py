@@ -165,7 +165,7 @@ class Authenticator:
         `on_failed` is called if the handshake fails or is cancelled after the other side has sent something.
 
         Raises:
-            HandshakeRefused: one side refuses the other, or the handshake took too long; the stream is closed.
+            HandshakeRefused: One side refuses the other, or the handshake took too long; the stream is closed.
         """
         # If `DirectStream` cannot be created, the anyio stream itself has to be closed.
         opened: SocketStream | DirectStream = stream

@@ -264,7 +264,7 @@ class FramedConnection:
         This method works only if `run` was called without a frame callback. Only one task may wait at a time.
 
         Raises:
-            WireError: the connection is closed; see `reason`.
+            WireError: The connection is closed; see `reason`.
         """
         while not self._kept:
             if self.reason is not None:

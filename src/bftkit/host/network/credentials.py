@@ -243,7 +243,7 @@ def read_credentials(directory: Path, *, now: datetime | None = None) -> Credent
         The file paths and the identity in the certificate.
 
     Raises:
-        ConfigurationError: If any check fails.
+        ConfigurationError: Any check fails.
     """
     return credential_files(
         directory / CERTIFICATE_FILE, directory / CERTIFICATE_KEY_FILE, directory / AUTHORITY_FILE, now=now
@@ -350,7 +350,7 @@ def read_private_key(path: Path) -> SigningKey | TokenKey:
     A PKCS#11 token is not accessed until the first signature, unless the file omits the public key.
 
     Raises:
-        ConfigurationError: the file is unreadable or malformed. The message never contains a secret.
+        ConfigurationError: The file is unreadable or malformed. The message never contains a secret.
     """
     text = read_private_file(path).decode("ascii", "replace")
     if match := _SEED_LINE.fullmatch(text):
@@ -375,7 +375,7 @@ def read_signing_key(path: Path) -> SigningKey:
         The signing key.
 
     Raises:
-        ConfigurationError: If the file is unreadable, malformed or not private, or refers to a token.
+        ConfigurationError: The file is unreadable, malformed or not private, or refers to a token.
     """
     key = read_private_key(path)
     if isinstance(key, TokenKey):

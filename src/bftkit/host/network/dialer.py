@@ -63,8 +63,8 @@ async def dial(endpoint: Authenticator, address: str, expected_name: str | None)
     The host name is resolved on every call.
 
     Raises:
-        NoHandshake: the address is unusable or unreachable, or the other side did not respond in time.
-        HandshakeRefused: the other side is not the expected member, or one side refuses the other.
+        NoHandshake: The address is unusable or unreachable, or the other side did not respond in time.
+        HandshakeRefused: The other side is not the expected member, or one side refuses the other.
     """
     stream = await open_stream(address, endpoint.tuning)
     return await endpoint.authenticate(stream, address, initiator=True, expected_name=expected_name)

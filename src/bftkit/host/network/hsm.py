@@ -97,7 +97,7 @@ def create_token_key(uri: str, seed: bytes | None = None) -> TokenKey:
     """Generate a non-extractable key in a token, or import `seed`, and test the key with a signature.
 
     Raises:
-        ConfigurationError: the URI already refers to a different key.
+        ConfigurationError: The URI already refers to a different key.
     """
     address, public_key = _Address(uri), b"" if seed is None else SigningKey(seed).public_key
     with address.using() as pkcs11:

@@ -178,7 +178,7 @@ class UnauthenticatedConnections:
         open. A connection that is not delayed may also evict the last delayed connection.
 
         Raises:
-            HandshakeRefused: no slot is available, or the rank's rate limit is exceeded.
+            HandshakeRefused: No slot is available, or the rank's rate limit is exceeded.
         """
         now = self._clock.now_ms()
         rank = Rank(is_known, has_sent and not self._has_failed(host))
@@ -325,7 +325,7 @@ class Listener:
         If the host name or address is not available yet, `run` keeps retrying.
 
         Raises:
-            ConfigurationError: the address cannot be used for another reason.
+            ConfigurationError: The address cannot be used for another reason.
         """
         try:
             await self._bind()

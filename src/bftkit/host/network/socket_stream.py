@@ -60,7 +60,7 @@ class DirectStream:
             True if everything was written, False if `send` must write the rest.
 
         Raises:
-            OSError: the connection is lost.
+            OSError: The connection is lost.
         """
         # Bytes of an earlier write may still wait. New ones must not overtake them.
         if not self._left:

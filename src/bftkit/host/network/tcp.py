@@ -108,7 +108,7 @@ class TcpTransport:
         `task_status.started()` signals that peers can connect.
 
         Raises:
-            ConfigurationError: the listening address cannot be used.
+            ConfigurationError: The listening address cannot be used.
         """
         self._addresses.open()
         await self._listener.open()

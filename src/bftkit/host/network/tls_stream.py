@@ -144,7 +144,7 @@ class TlsStream:
         Raises:
             anyio.EndOfStream: the other side has closed the connection.
             ssl.SSLError: the bytes are not TLS, or carry an alert.
-            OSError, anyio.BrokenResourceError, anyio.ClosedResourceError: the connection is lost.
+            OSError, anyio.BrokenResourceError, anyio.ClosedResourceError: The connection is lost.
         """
         while not (data := self.decrypt(b"", max_bytes)):
             if self._incoming.eof:

@@ -255,7 +255,7 @@ class AuditChain:
         The chain may start at any sequence number, because older files may have been removed.
 
         Raises:
-            BrokenLine: the line is invalid or does not follow the previous entry.
+            BrokenLine: The line is invalid or does not follow the previous entry.
         """
         chained = decode_line(line)
         problem = _first_problem(chained.entry) if self.last is None else _next_problem(self.last, chained.entry)

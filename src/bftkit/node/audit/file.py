@@ -103,8 +103,8 @@ class AuditFile:
         """Write an entry and make it durable.
 
         Raises:
-            StorageFull: the entry is not written; the caller may try again.
-            StorageError: the disk has failed; nothing more can be written.
+            StorageFull: The entry is not written; the caller may try again.
+            StorageError: The disk has failed; nothing more can be written.
         """
         if self.finding is not None:
             found = self.finding

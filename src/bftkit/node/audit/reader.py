@@ -13,7 +13,7 @@ def audit_logs(path: Path) -> list[Path]:
     """Return the audit logs at `path`, which is a log file or a cluster, node, data or audit directory.
 
     Raises:
-        ConfigurationError: no audit log was found.
+        ConfigurationError: No audit log was found.
     """
     if path.is_file():
         return [path]

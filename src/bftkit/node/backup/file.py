@@ -135,8 +135,8 @@ class BackupFile:
         """Open the file and verify its entire content.
 
         Raises:
-            ConfigurationError: the file is unreadable, not a backup, damaged, truncated or not certified.
-            UnsupportedFormat: the file was written by an incompatible version of bftkit.
+            ConfigurationError: The file is unreadable, not a backup, damaged, truncated or not certified.
+            UnsupportedFormat: The file was written by an incompatible version of bftkit.
         """
         self.path = path
         try:

@@ -83,7 +83,7 @@ class BackupServer:
         `asker` is None for in-process requests, which need no signature.
 
         Raises:
-            Rejected: the request lacks a valid operator signature, or the chunk is unavailable.
+            Rejected: The request lacks a valid operator signature, or the chunk is unavailable.
         """
         if asker is not None:
             problem = self._authority_problem(request, asker.public_key)

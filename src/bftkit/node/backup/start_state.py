@@ -23,8 +23,8 @@ def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path
     The state takes its epoch and height from the genesis. Pending reconfigurations in the backup are discarded.
 
     Raises:
-        ConfigurationError: the file is missing or damaged, or holds a different state. No snapshot is written.
-        ApplicationError: the state machine cannot restore the state.
+        ConfigurationError: The file is missing or damaged, or holds a different state. No snapshot is written.
+        ApplicationError: The state machine cannot restore the state.
     """
     start = genesis.start
     if not path.is_file():

@@ -113,7 +113,7 @@ class Failpoints:
         """Arm the given failpoints.
 
         Raises:
-            ConfigurationError: a failpoint is unknown, is armed twice, or does not support its action.
+            ConfigurationError: A failpoint is unknown, is armed twice, or does not support its action.
         """
         self._act = act
         self._lock = threading.Lock()

@@ -123,7 +123,7 @@ class ClientConnection:
         Unauthorized requests are answered with a refusal.
 
         Raises:
-            MalformedMessage: a frame does not hold a request.
+            MalformedMessage: A frame does not hold a request.
         """
         for frame in frames:
             request = ADMIN_REQUESTS.decode(frame.payload)
@@ -285,7 +285,7 @@ class ClientListener:
         handler, or are refused if that handler is None.
 
         Raises:
-            ConfigurationError: the address is in use.
+            ConfigurationError: The address is in use.
         """
         await self._listener.open()
         task_status.started()

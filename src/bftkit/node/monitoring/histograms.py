@@ -22,7 +22,7 @@ class Histogram:
     This class is not thread-safe.
 
     Raises:
-        ConfigurationError: the bounds are empty or not strictly increasing.
+        ConfigurationError: The bounds are empty or not strictly increasing.
     """
 
     __slots__ = ("bounds", "counts", "total")
@@ -59,7 +59,7 @@ class LogLinearHistogram:
     Negative values count as 0.
 
     Raises:
-        ConfigurationError: the precision is not from 1 to 14 bits.
+        ConfigurationError: The precision is not from 1 to 14 bits.
     """
 
     __slots__ = ("_counts", "count", "greatest", "precision_bits")

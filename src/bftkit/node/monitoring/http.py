@@ -57,7 +57,7 @@ class MonitoringServer:
         If the address is not yet assigned to this machine, the server keeps trying to bind it.
 
         Raises:
-            ConfigurationError: the address is in use.
+            ConfigurationError: The address is in use.
         """
         is_waiting = False
         while True:

@@ -131,8 +131,8 @@ class Changes:
         If most members were replaced while this node was offline, the replica skips ahead to a later epoch.
 
         Raises:
-            ConfigurationError: the chain conflicts with the node's log.
-            EngineError: the later epoch's engine is not installed.
+            ConfigurationError: The chain conflicts with the node's log.
+            EngineError: The later epoch's engine is not installed.
         """
         chain, now_ms = self._parts.chain, self._parts.clock.now_ms
         if (epoch := first_fork(chain, self.replica.transitions)) is not None:
@@ -184,7 +184,7 @@ class Changes:
         The request is recorded in the audit log whether or not it is accepted.
 
         Raises:
-            Rejected: the command cannot take effect.
+            Rejected: The command cannot take effect.
         """
         self._require_effect(command, asker)
         self._audit.asked(command, None, asker)
@@ -214,9 +214,9 @@ class Changes:
         not ready within `timeout` seconds; None waits indefinitely.
 
         Raises:
-            Rejected: the change was refused, was cancelled or expired.
-            ChangePending: the change was not ordered in time, but may still take effect.
-            NotReady: the node stopped before the outcome was known.
+            Rejected: The change was refused, was cancelled or expired.
+            ChangePending: The change was not ordered in time, but may still take effect.
+            NotReady: The node stopped before the outcome was known.
         """
         keys = keys or self._parts.operators
         try:

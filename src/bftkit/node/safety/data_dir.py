@@ -26,9 +26,9 @@ def prepare_data_dir(path: Path) -> None:
     """Create the data directory if it is missing, and check that it is usable.
 
     Raises:
-        ConfigurationError: the path is a file.
-        TemporaryProblem: the directory is inaccessible, for example because its volume is not mounted yet.
-        UnsupportedFormat: the directory was written by an incompatible release.
+        ConfigurationError: The path is a file.
+        TemporaryProblem: The directory is inaccessible, for example because its volume is not mounted yet.
+        UnsupportedFormat: The directory was written by an incompatible release.
     """
     require_posix("a node's data directory")
     check_dir(path)

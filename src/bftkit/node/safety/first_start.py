@@ -59,7 +59,7 @@ class FirstStart:
         The log must already be durable.
 
         Raises:
-            ConfigurationError: the marker file cannot be written.
+            ConfigurationError: The marker file cannot be written.
         """
         replace_file(self._data / STARTED_FILE, _CONTENT)
         # Also sync the data directory's entry in its parent. If the parent is not writable, as on a read-only mount,

@@ -118,8 +118,8 @@ async def dial_signer(signer: SignerSection, hello: SignerHello) -> AsyncIterato
     """Connect to the signer, perform the handshake, and yield the channel and the greeting.
 
     Raises:
-        ChannelLost: the connection failed, either during the handshake or inside the block.
-        ConfigurationError: the TLS files are unusable.
+        ChannelLost: The connection failed, either during the handshake or inside the block.
+        ConfigurationError: The TLS files are unusable.
     """
     tls = signer_tls(signer)
     try:
@@ -149,6 +149,6 @@ def signer_tls(signer: SignerSection) -> ssl.SSLContext | None:
     """Return the TLS context for connecting to the signer, or None for a Unix socket.
 
     Raises:
-        ConfigurationError: the TLS files are unusable.
+        ConfigurationError: The TLS files are unusable.
     """
     return None if signer.address.startswith(UNIX) else client_context(read_credentials(Path(signer.certificates)))

@@ -176,7 +176,7 @@ class StateKeeper(Protocol):
         the caller must discard `incoming`.
 
         Raises:
-            ChunksDamaged: the stored chunks are corrupt.
+            ChunksDamaged: The stored chunks are corrupt.
         """
 
     def serve(self, height: int, number: int) -> ServedChunk | None:

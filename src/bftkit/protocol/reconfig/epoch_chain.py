@@ -146,7 +146,7 @@ def fallen_back_genesis(genesis: Genesis) -> Genesis:
     """Return the genesis that follows an abandoned epoch.
 
     Raises:
-        ValueError: If the epoch has no fallback.
+        ValueError: The epoch has no fallback.
     """
     # Nothing was decided, so the next epoch starts from the same state. Only the parent and the configuration differ.
     return Genesis(fallback_config(genesis.config), genesis.start, genesis.digest())
@@ -286,7 +286,7 @@ def verify_epoch_chain(
         The genesis of the last epoch.
 
     Raises:
-        BrokenChain: If a transition is invalid.
+        BrokenChain: A transition is invalid.
     """
     for link in links:
         problem = link_problem(genesis, link)

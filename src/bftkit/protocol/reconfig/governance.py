@@ -51,7 +51,7 @@ class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             The choice, with all options encoded.
 
         Raises:
-            Rejected: If an option is unknown or invalid.
+            Rejected: An option is unknown or invalid.
         """
         try:
             chosen = msgspec.convert(dict(options or {}), spec.options_type)
@@ -132,7 +132,7 @@ def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Cha
     single silent member could veto the change.
 
     Raises:
-        Rejected: If this step or a later step is not allowed.
+        Rejected: This step or a later step is not allowed.
     """
     if problem := _request_problem(config, request):
         raise Rejected(problem)

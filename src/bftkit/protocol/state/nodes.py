@@ -98,7 +98,7 @@ def open_record(record: bytes) -> tuple[bytes, int, bytes]:
     """Return a record's key, piece number and data.
 
     Raises:
-        StateDamaged: If the record does not match its checksum.
+        StateDamaged: The record does not match its checksum.
     """
     if sha256(record[HASHED_BYTES:]).digest() != record[PATH_BYTES:HASHED_BYTES]:
         raise StateDamaged(f"row checksum mismatch at Merkle tree path {record[:8].hex()}")
@@ -120,7 +120,7 @@ def open_leaf(ref: Ref, data: bytes) -> list[bytes]:
     """Decode the records in a leaf.
 
     Raises:
-        StateDamaged: If the leaf does not match the digest in `ref`.
+        StateDamaged: The leaf does not match the digest in `ref`.
     """
     try:
         records = _decode_leaf(data)
@@ -136,7 +136,7 @@ def check_inner(ref: Ref, data: bytes) -> bytes:
     """Verify an inner node and return it unchanged.
 
     Raises:
-        StateDamaged: If the node does not match the digest in `ref`.
+        StateDamaged: The node does not match the digest in `ref`.
     """
     if inner_digest(data) != ref[0]:
         raise StateDamaged(f"digest mismatch in an inner Merkle tree node: expected {ref[0].hex()[:16]}")

@@ -40,7 +40,7 @@ def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:
     """Build a Merkle proof for an application key.
 
     Raises:
-        StateDamaged: If a tree node is corrupt.
+        StateDamaged: A tree node is corrupt.
     """
     proof, piece = [trees.top], 0
     while True:
@@ -62,7 +62,7 @@ def proved_value(checkpoint: Checkpoint, key: bytes, proof: Sequence[bytes]) -> 
     """Verify a proof and return the key's value at a checkpoint, or None if the key is absent.
 
     Raises:
-        StateDamaged: If the proof is invalid.
+        StateDamaged: The proof is invalid.
     """
     steps = iter(proof)
     trees = Trees.from_top(next(steps, b""))

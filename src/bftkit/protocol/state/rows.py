@@ -91,7 +91,7 @@ class Rows:
         """Replace the state by loading a stream into memory.
 
         Raises:
-            StateDamaged: If the stream is malformed.
+            StateDamaged: The stream is malformed.
         """
         self.use(*load(MemoryDatabase(), stream))
 

@@ -61,7 +61,7 @@ class Trees(NamedTuple):
         """Parse a stream header into trees without blob numbers.
 
         Raises:
-            StateDamaged: If the header has the wrong length.
+            StateDamaged: The header has the wrong length.
         """
         if len(top) != TOP_BYTES:
             raise StateDamaged(f"invalid state header length: expected {TOP_BYTES} bytes, got {len(top)}")
@@ -136,7 +136,7 @@ def whole_stream(nodes: NodeStore, trees: Trees) -> Iterator[bytes]:
     """Serialize a state, yielding one tree node at a time.
 
     Raises:
-        StateDamaged: If a tree node is corrupt.
+        StateDamaged: A tree node is corrupt.
     """
     return (node for _, node in _stored(nodes, trees, 0, trees.size))
 
@@ -145,7 +145,7 @@ def chunk_of(nodes: NodeStore, trees: Trees, start: int, stop: int) -> tuple[byt
     """Return a range of the stream, and the bytes before and after it that form its proof.
 
     Raises:
-        StateDamaged: If a node is corrupt.
+        StateDamaged: A node is corrupt.
     """
     found = list(_stored(nodes, trees, start, stop))
     data = b"".join(node for _, node in found)
@@ -231,7 +231,7 @@ def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
     """Verify that a stream contains exactly the state at a checkpoint.
 
     Raises:
-        StateDamaged: If the stream is corrupt, is incomplete, or does not match the checkpoint.
+        StateDamaged: The stream is corrupt, is incomplete, or does not match the checkpoint.
     """
     reader = StreamReader(stream)
     trees = reader.top(checkpoint)
@@ -246,7 +246,7 @@ def row_in_stream(stream: Iterable[bytes], key: bytes) -> bytes | None:
     Memory use is bounded regardless of the stream's length.
 
     Raises:
-        StateDamaged: If the stream is corrupt.
+        StateDamaged: The stream is corrupt.
     """
     reader, pieces = StreamReader(stream), dict[int, bytes]()
     for root in reader.top():  # the application's tree is the last one
@@ -306,7 +306,7 @@ def load(database: Database, stream: Iterable[bytes | memoryview]) -> tuple[Node
     """Load a state stream into an empty database.
 
     Raises:
-        StateDamaged: If the stream's content does not match its header.
+        StateDamaged: The stream's content does not match its header.
     """
     reader = StreamReader(stream)
     library, application = reader.top()

@@ -83,7 +83,7 @@ def stored_versions(database: Database) -> tuple[Version, ...]:
     """Return the versions retained in a database.
 
     Raises:
-        StateDamaged: If the version catalogue is corrupt.
+        StateDamaged: The version catalogue is corrupt.
     """
     return _unsealed(database, _CATALOGUE, _Catalogue).kept
 
@@ -155,7 +155,7 @@ class StateVersions:
             position: If given, the state is also retained as the version for the checkpoint at this position.
 
         Raises:
-            StorageFull: If the disk is full, in which case nothing has changed.
+            StorageFull: The disk is full, in which case nothing has changed.
         """
         rows, nodes, old = self._rows, self._rows.nodes, self._catalogue
         with rows.lock:

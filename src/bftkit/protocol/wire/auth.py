@@ -42,7 +42,7 @@ class SigningKey:
         seed: The 32-byte secret seed.
 
     Raises:
-        ConfigurationError: If the seed has the wrong length.
+        ConfigurationError: The seed has the wrong length.
     """
 
     __slots__ = ("_key", "public_key", "sign")

@@ -23,7 +23,7 @@ class Codec(Generic[M]):
     """Encodes and decodes the messages of one union type.
 
     Raises:
-        ConfigurationError: If a field in the union is unbounded. See `bftkit.core.bounds`.
+        ConfigurationError: A field in the union is unbounded. See `bftkit.core.bounds`.
     """
 
     __slots__ = ("_decode", "encode")
@@ -39,7 +39,7 @@ class Codec(Generic[M]):
         """Decode a message.
 
         Raises:
-            MalformedMessage: If the bytes are not the canonical encoding of a valid message. No other error is raised.
+            MalformedMessage: The bytes are not the canonical encoding of a valid message. No other error is raised.
         """
         try:
             message: M = self._decode(data)

@@ -55,7 +55,7 @@ def decode_envelope(payload: Buffer) -> Envelope:
     """Decode an envelope, leaving its body as an undecoded view into `payload`.
 
     Raises:
-        MalformedMessage: If the payload is not a canonically encoded envelope.
+        MalformedMessage: The payload is not a canonically encoded envelope.
     """
     try:
         envelope = _decode(payload)
@@ -81,7 +81,7 @@ def decode_body(payload: Buffer) -> tuple[bytes, memoryview]:
     """Split a BODY or REQUEST payload into the header and a view of the blob.
 
     Raises:
-        MalformedMessage: If the payload is truncated or the header is too long.
+        MalformedMessage: The payload is truncated or the header is too long.
     """
     view = memoryview(payload)
     if len(view) < _U16.size:

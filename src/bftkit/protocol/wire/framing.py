@@ -164,7 +164,7 @@ def frame_header(frame_type: FrameType, payload_bytes: int) -> bytes:
     """Encode a frame header.
 
     Raises:
-        FrameTooLarge: If the payload exceeds the limit for the frame type.
+        FrameTooLarge: The payload exceeds the limit for the frame type.
     """
     # The receiver would close the connection, so report the error to the sender instead.
     if payload_bytes > CAPS[frame_type]:
@@ -234,8 +234,8 @@ class FrameDecoder:
         """Return the frames that this chunk completes.
 
         Raises:
-            FrameTooLarge: a header announces a payload above the limit of its type.
-            WireError: a header is malformed. In both cases the chunk's earlier frames are dropped.
+            FrameTooLarge: A header announces a payload above the limit of its type.
+            WireError: A header is malformed. In both cases the chunk's earlier frames are dropped.
         """
         # After an error the decoder cannot know where the next frame begins.
         if self._error is not None:

@@ -248,7 +248,7 @@ class Handshake:
             newest_runs: The highest run number seen for each member key, shared by all handshakes on a port.
 
         Raises:
-            ConfigurationError: If `local` does not produce a valid hello.
+            ConfigurationError: `local` does not produce a valid hello.
         """
         self._local = local
         self._initiator = initiator
@@ -280,7 +280,7 @@ class Handshake:
         """The authenticated identity of the other side.
 
         Raises:
-            WireError: If the handshake has failed or has not finished.
+            WireError: The handshake has failed or has not finished.
         """
         if self.failure is not None:
             raise self.failure
@@ -523,7 +523,7 @@ def _common_protocol(local: LocalIdentity, hello: bytes) -> int:
     """Return the highest protocol version that both sides support.
 
     Raises:
-        HandshakeRefused: If the two sides have no version in common.
+        HandshakeRefused: The two sides have no version in common.
     """
     oldest, newest = (int.from_bytes(hello[start : start + _VERSION_BYTES]) for start in (0, _VERSION_BYTES))
     newest = max(oldest, newest)

@@ -35,7 +35,7 @@ class PieceJoiner:
         """Return the messages that these frames complete.
 
         Raises:
-            FrameTooLarge: If a fragmented message exceeds `longest` bytes.
+            FrameTooLarge: A fragmented message exceeds `longest` bytes.
         """
         messages = []
         for frame in frames:

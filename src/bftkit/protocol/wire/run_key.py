@@ -59,7 +59,7 @@ class RunKey:
         """Combine a run key with its verified certificate.
 
         Raises:
-            ValueError: If the certificate was not issued for `key`.
+            ValueError: The certificate was not issued for `key`.
         """
         if certificate.run_key != key.public_key:
             raise ValueError("the certificate was issued for another run key; request a certificate for this key")
@@ -73,7 +73,7 @@ class RunKey:
         """Sign a statement with the run key.
 
         Raises:
-            ValueError: If the statement requires the member's own key.
+            ValueError: The statement requires the member's own key.
         """
         if not _PURPOSES.match(statement):
             raise ValueError("a run key cannot sign this statement; it requires the member's own key")

@@ -82,7 +82,7 @@ class MessageCodec(Protocol):
         """Encode a message as one frame.
 
         Raises:
-            FrameTooLarge: If the message exceeds the frame size limit.
+            FrameTooLarge: The message exceeds the frame size limit.
         """
         ...
 
@@ -92,7 +92,7 @@ class MessageCodec(Protocol):
         """Decode and verify a frame, or return None if the frame belongs to another group.
 
         Raises:
-            WireError: If the frame is invalid.
+            WireError: The frame is invalid.
         """
         ...
 
@@ -132,7 +132,7 @@ class PeerCodec:
         """Encode a message as one frame.
 
         Raises:
-            FrameTooLarge: If the message exceeds the frame size limit.
+            FrameTooLarge: The message exceeds the frame size limit.
         """
         kind, settings = self.frame_type(message), self.settings
         if kind is FrameType.BODY:
@@ -157,7 +157,7 @@ class PeerCodec:
         Messages from another epoch are returned only if they are `CROSS_EPOCH_MESSAGES`, whose format never changes.
 
         Raises:
-            WireError: If the frame is invalid.
+            WireError: The frame is invalid.
         """
         settings = self.settings
         if frame.type is FrameType.BODY:
@@ -187,7 +187,7 @@ def body_frame(header: bytes, blob: bytes | memoryview) -> Encoded:
     """Encode a batch body as one frame without copying its blob.
 
     Raises:
-        FrameTooLarge: If the body exceeds the frame size limit.
+        FrameTooLarge: The body exceeds the frame size limit.
     """
     start = bytes(encode_body(header, blob)[0])
     return Encoded(PROPOSALS, (frame_header(FrameType.BODY, len(start) + len(blob)) + start, blob))
@@ -197,7 +197,7 @@ def received_body(header: bytes, blob: bytes | memoryview) -> BatchBody:
     """Parse a batch body received from a peer.
 
     Raises:
-        MalformedMessage: If the batch header is invalid.
+        MalformedMessage: The batch header is invalid.
     """
     try:
         return parse_body(header, blob)

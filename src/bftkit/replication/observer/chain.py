@@ -132,8 +132,8 @@ class ObservedChain:
         `head` is None if there is no snapshot.
 
         Raises:
-            ConfigurationError: If a member wrote the log, or the observer cannot run one of its epochs.
-            CorruptLog: If a record cannot be decoded.
+            ConfigurationError: A member wrote the log, or the observer cannot run one of its epochs.
+            CorruptLog: A record cannot be decoded.
         """
         self.commits: CommitLog = CommitLog(certificate.checkpoint, self.newest.config.limits.checkpoint_interval)
         self._begin_at(certificate, head, changes)

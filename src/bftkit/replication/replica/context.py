@@ -102,6 +102,7 @@ class ReplicaContext:
     def append(self, kind: RecordKind, value: Any, *, barrier: bool, replaces_earlier: bool = False) -> int:
         """Append a record to the log and return its index.
 
+        With `barrier`, later outputs wait until the record is durable.
         Set `replaces_earlier` if the engine no longer needs any earlier record.
         """
         if barrier:

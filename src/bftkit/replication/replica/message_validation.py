@@ -86,7 +86,7 @@ def validate_message(
     for the message according to `is_redundant`.
 
     Raises:
-        MalformedMessage: If no correct replica would have sent the message.
+        MalformedMessage: No correct replica would have sent the message.
     """
     kind = type(message)
     _authorize(settings, sender, kind.__name__ if kind in _REPLICA_TYPES else ENGINE_MESSAGES)
@@ -175,7 +175,7 @@ def _verify_links(genesis: Genesis, links: Sequence[EpochTransition], verify: Ve
     """Verify a chain of epoch transitions and return the genesis of its last epoch.
 
     Raises:
-        MalformedMessage: If the chain is invalid.
+        MalformedMessage: The chain is invalid.
     """
     try:
         return verify_epoch_chain(genesis, links, verify)
@@ -224,7 +224,7 @@ def validate_body(
     contains the digest. Client signatures are verified when the batch is executed.
 
     Raises:
-        MalformedMessage: If the batch must not be ordered.
+        MalformedMessage: The batch must not be ordered.
     """
     _authorize(settings, sender, BatchBody.__name__)
     ref = body.ref

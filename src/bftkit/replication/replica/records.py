@@ -109,10 +109,10 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 def split_body(payload: bytes) -> tuple[bytes, memoryview]:
-    """Split a stored batch body into its header and its blob.
+    """Split a stored batch body into its header and its encoded requests.
 
     Raises:
-        ValueError: If the payload does not start with a complete header.
+        ValueError: The payload does not start with a complete header.
     """
     end, left = 0, 1  # the header is one msgpack array, of scalars and nested arrays
     while left:

@@ -80,8 +80,8 @@ def recover(
         The replica, which has not been started yet.
 
     Raises:
-        CorruptLog: If the records are inconsistent.
-        ConfigurationError: If this replica cannot run in the log's last epoch.
+        CorruptLog: The records are inconsistent.
+        ConfigurationError: This replica cannot run in the log's last epoch.
     """
     start = CheckpointCertificate(settings.genesis.start, None)
     history = _History(settings, snapshot[0] if snapshot else start, links)

@@ -112,7 +112,7 @@ class ReplicaSettings:
     """A replica's index, engine and configuration for one epoch.
 
     Raises:
-        ValueError: If the engine could stall permanently with these weights or this number of members, or if the
+        ValueError: The engine could stall permanently with these weights or this number of members, or if the
             installed application cannot run the epoch.
     """
 
@@ -244,7 +244,7 @@ class ReplicaSettings:
         `between` lists the genesis of each intermediate epoch.
 
         Raises:
-            ValueError: If the epoch does not include this replica, the installed engine version differs, the installed
+            ValueError: The epoch does not include this replica, the installed engine version differs, the installed
                 application is too old, or the engine rejects its options.
         """
         settings = ReplicaSettings.of(self.name, genesis, spec, self.tuning, self.application)
@@ -255,7 +255,7 @@ class ReplicaSettings:
         """Return a copy of the settings with `application` installed.
 
         Raises:
-            ValueError: If the application cannot run this epoch.
+            ValueError: The application cannot run this epoch.
         """
         settings = copy(self)  # the engine's context stays: it may have another schedule of leaders than a new one
         settings.application = application
@@ -276,7 +276,7 @@ class ReplicaSettings:
         """Return the settings for the replica `name`.
 
         Raises:
-            ValueError: If the epoch does not include the replica, or the engine or the application cannot run the
+            ValueError: The epoch does not include the replica, or the engine or the application cannot run the
                 epoch.
         """
         problem = engine_problem(genesis.config, spec)

@@ -97,7 +97,7 @@ class SignerMachine:
         EngineError.
 
         Raises:
-            ValueError: If the log has no record with the full state.
+            ValueError: The log has no record with the full state.
         """
         self._name = name
         self._keys = keys

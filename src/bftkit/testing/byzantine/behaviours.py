@@ -137,7 +137,7 @@ def make_behaviour(
         A function that maps a receiver and a message to the messages to send instead.
 
     Raises:
-        KeyError: If the name is unknown.
+        KeyError: The name is unknown.
     """
     kinds, tamper = BEHAVIOURS[name]
     member = ByzantineMember(spec, own, members, random, signer)

@@ -48,10 +48,10 @@ def choose_byzantine_members(
     choices: Choices,
     among: slice,
 ) -> ByzantineMembers:
-    """Add random members from `among` to `given`, up to the profile's count and the engine's fault tolerance.
+    """Return the Byzantine members: those in `given`, plus random ones within the profile's and the engine's limits.
 
     Raises:
-        ConfigurationError: If `given` exceeds the fault tolerance, or contains an index outside the group or an unknown
+        ConfigurationError: `given` exceeds the fault tolerance, or contains an index outside the group or an unknown
             behaviour.
     """
     given = {index: how if isinstance(how, str) or callable(how) else tuple(how) for index, how in given.items()}

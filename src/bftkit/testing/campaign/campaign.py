@@ -164,9 +164,9 @@ def run_campaign(  # noqa: PLR0913  # mostly optional keywords
         The aggregated statistics and violations.
 
     Raises:
-        ConfigurationError: If an argument is invalid.
-        EngineError: If the engine is not installed.
-        CampaignError: If a worker dies.
+        ConfigurationError: An argument is invalid.
+        EngineError: The engine is not installed.
+        CampaignError: A worker dies.
     """
     plan = make_plan(engine, replicas, profile, settings, workload)
     part = shard_of(seeds, *(shard or (1, 1)))
@@ -196,8 +196,8 @@ def make_plan(
     """Validate a campaign's arguments and combine them into a plan.
 
     Raises:
-        ConfigurationError: If the profile, a group size or an engine option is invalid.
-        EngineError: If the engine is not installed.
+        ConfigurationError: The profile, a group size or an engine option is invalid.
+        EngineError: The engine is not installed.
     """
     spec_of(engine)
     if isinstance(profile, str) and profile not in PROFILES:
@@ -228,7 +228,7 @@ def _state(plan: Plan, seeds: range, file: Path | None) -> CampaignState:
     """Load or create the campaign state.
 
     Raises:
-        ConfigurationError: If the file cannot be used to resume this campaign.
+        ConfigurationError: The file cannot be used to resume this campaign.
     """
     if file is None:
         return CampaignState(plan)
@@ -259,7 +259,7 @@ def shard_of(seeds: range, part: int, parts: int) -> range:
     """Split the seeds into `parts` shards, and return shard number `part`, counting from 1.
 
     Raises:
-        ConfigurationError: If the seeds or the shard number are invalid, or the shard is empty.
+        ConfigurationError: The seeds or the shard number are invalid, or the shard is empty.
     """
     if seeds.step != 1 or seeds.start < 0:
         raise ConfigurationError(f"seeds must be a range of consecutive, non-negative integers, not {seeds}")

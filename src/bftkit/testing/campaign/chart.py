@@ -79,7 +79,7 @@ def write_chart(
         names: Instance labels; n0, n1, ... by default. An annotation may follow ": ".
 
     Raises:
-        OSError: If the file cannot be written.
+        OSError: The file cannot be written.
     """
     page = chart_page(journal, title=title, violation=violation, names=names)
     Path(path).write_text(page, encoding="utf-8")

@@ -65,7 +65,7 @@ def dask_executor(address: str) -> Iterator[DaskExecutor]:
     seed produces the same schedule everywhere.
 
     Raises:
-        ConfigurationError: If Dask is not installed, the scheduler is unreachable, there are no workers, or a worker
+        ConfigurationError: Dask is not installed, the scheduler is unreachable, there are no workers, or a worker
             runs different code.
     """
     try:
@@ -109,7 +109,7 @@ def _expect_same_program(client: Any) -> None:
     """Check that the cluster's workers run the same source code as this process.
 
     Raises:
-        ConfigurationError: If the cluster has no workers, or a worker runs different code.
+        ConfigurationError: The cluster has no workers, or a worker runs different code.
     """
     answers: dict[str, Any] = client.run(pickle.loads, pickle.dumps(_Call(installation)), on_error="return")
     if not answers:

@@ -77,7 +77,7 @@ class RecordedCase(msgspec.Struct, frozen=True, omit_defaults=True):
         If the case was recorded with a custom engine or workload, pass the same `engine` or `workload` again.
 
         Raises:
-            ConfigurationError: If the file is invalid, or a required engine or workload is missing.
+            ConfigurationError: The file is invalid, or a required engine or workload is missing.
         """
         try:
             case = msgspec.json.decode(Path(path).read_bytes(), type=cls)
@@ -171,7 +171,7 @@ def shrink_case(
         The smallest failing case found, with statistics.
 
     Raises:
-        ConfigurationError: If the case does not reproduce its violation.
+        ConfigurationError: The case does not reproduce its violation.
     """
     attempt = _Attempts(case, max_runs, progress)
     if not attempt.fails(case):

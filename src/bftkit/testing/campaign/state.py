@@ -153,7 +153,7 @@ class CampaignState(msgspec.Struct):
         """Save this state to `path`, replacing any existing file.
 
         Raises:
-            ConfigurationError: If the file cannot be written.
+            ConfigurationError: The file cannot be written.
         """
         replace_file(path, msgspec.json.format(msgspec.json.encode(self)) + b"\n")
 
@@ -162,7 +162,7 @@ def read_state(path: Path, plan: Plan, program: str, seeds: range) -> CampaignSt
     """Load the campaign state from a file, or return an empty state if the file does not exist.
 
     Raises:
-        ConfigurationError: If the file is unreadable or belongs to another campaign.
+        ConfigurationError: The file is unreadable or belongs to another campaign.
     """
     try:
         state = msgspec.json.decode(path.read_bytes(), type=CampaignState)

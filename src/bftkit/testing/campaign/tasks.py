@@ -22,7 +22,7 @@ def map_ordered(work: Callable[[P, T], R], plan: P, pieces: Iterable[T], executo
     If `executor` is None, the tasks run in this process.
 
     Raises:
-        CampaignError: If a worker dies.
+        CampaignError: A worker dies.
     """
     if executor is None:
         yield from (work(plan, piece) for piece in pieces)

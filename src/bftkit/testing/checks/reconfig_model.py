@@ -201,7 +201,7 @@ class ChangeModel:
         """Apply a step to the model.
 
         Raises:
-            StepRefused: If the step violates a rule.
+            StepRefused: The step violates a rule.
         """
         member = self.members.setdefault(step.member, _Member(0))
         if step.what not in ("enters", "restarts"):

@@ -85,7 +85,7 @@ class ReferenceMachine:
         """Record the configuration, outcomes and evidence delivered with a block.
 
         Raises:
-            ConfigurationError: If the application requests a membership change that cannot be simulated.
+            ConfigurationError: The application requests a membership change that cannot be simulated.
         """
         self._configs[height] = group.config
         self.outcomes += group.outcomes

@@ -183,7 +183,7 @@ class Checkers:
                 return
         first = self._replies.setdefault(key, reply)
         if first != reply:
-            raise Violation(f"reply mismatch: n{member} answers {reply}, but another member answered {first}")
+            raise Violation(f"reply mismatch: n{member} answered {reply}, but another member answered {first}")
 
     def _compare_session(self, member: ReplicaIndex, reply: SessionOpened) -> None:
         """Check that a session was requested by a client and opened only once.
@@ -200,7 +200,7 @@ class Checkers:
         first = self._replies.setdefault((nonce,), reply)
         gone = self._settings is not None and len(self._sessions) > self._settings.limits.max_sessions
         if first != reply and not gone and not self._requested_nonces[nonce]:
-            raise Violation(f"reply mismatch: n{member} answers {reply}, but another member answered {first}")
+            raise Violation(f"reply mismatch: n{member} answered {reply}, but another member answered {first}")
 
     def acknowledged(self, reply: AnyReply, versions: tuple[tuple[bytes, ...], ...]) -> None:
         """Check a reply that a client has accepted against what was executed.

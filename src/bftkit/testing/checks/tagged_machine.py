@@ -69,7 +69,7 @@ def own_answer(machine: StateMachine, question: bytes, *, must_answer: bool) -> 
     name of its exception.
 
     Raises:
-        ApplicationError: If the query fails and `must_answer` is set.
+        ApplicationError: The query fails and `must_answer` is set.
     """
     if not must_answer and not hasattr(machine, "query"):
         return b""

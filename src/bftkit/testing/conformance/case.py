@@ -204,7 +204,7 @@ class Case(msgspec.Struct, frozen=True):
         """Run the test.
 
         Raises:
-            NotConforming: If the engine violates the property. The message shows the smallest failing scenario found.
+            NotConforming: The engine violates the property. The message shows the smallest failing scenario found.
         """
         failure = self.failure()
         if failure is not None:

@@ -73,7 +73,7 @@ def sizes_of(spec: EngineSpec) -> tuple[int, ...]:
     """Return the group sizes that the engine supports, up to `LARGEST_GROUP`.
 
     Raises:
-        ConfigurationError: If the engine cannot be built with its declared `min_members`.
+        ConfigurationError: The engine cannot be built with its declared `min_members`.
     """
     refusal = _refusal(spec, spec.min_members)
     if refusal is not None:
@@ -115,7 +115,7 @@ def conformance_cases(
         The cases. Call `run` on each.
 
     Raises:
-        ConfigurationError: If a property is unknown, a group size is unsupported, or an interpreter is missing.
+        ConfigurationError: A property is unknown, a group size is unsupported, or an interpreter is missing.
     """
     spec = load_engine(engine) if isinstance(engine, str) else engine
     settings = Settings(bound_ms, tuple(interpreters))
@@ -193,8 +193,8 @@ def check_engine(
         The result for each property.
 
     Raises:
-        NotConforming: If the engine violates any property. The exception lists all failures.
-        ConfigurationError: If a property is unknown, a group size is unsupported, or an interpreter is missing.
+        NotConforming: The engine violates any property. The exception lists all failures.
+        ConfigurationError: A property is unknown, a group size is unsupported, or an interpreter is missing.
     """
     report = examine_engine(
         engine, properties=properties, members=members, seeds=seeds, bound_ms=bound_ms, interpreters=interpreters

@@ -114,8 +114,8 @@ def check_application(
         The verdict, with the first difference if there is one.
 
     Raises:
-        ConfigurationError: If the class cannot be imported or instantiated, or its genesis fails.
-        ApplicationError: If the application terminates its process.
+        ConfigurationError: The class cannot be imported or instantiated, or its genesis fails.
+        ApplicationError: The application terminates its process.
     """
     name = application if isinstance(application, str) else f"{application.__module__}:{application.__qualname__}"
     if name.startswith("__main__:"):

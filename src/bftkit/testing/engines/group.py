@@ -252,7 +252,7 @@ class EngineGroup:
             The elapsed virtual milliseconds.
 
         Raises:
-            Violation: If the timeout expires.
+            Violation: The timeout expires.
         """
         begun = self.now
         while not condition():

@@ -96,7 +96,7 @@ class Scenario:
         """Execute one scenario line, ignoring comments and empty lines.
 
         Raises:
-            ScenarioError: If the line is not a valid command.
+            ScenarioError: The line is not a valid command.
         """
         if not line.strip() or line.startswith("#"):
             return
@@ -117,7 +117,7 @@ class Scenario:
         """Parse a space-separated list of instances.
 
         Raises:
-            ScenarioError: If an instance does not exist.
+            ScenarioError: An instance does not exist.
         """
         group = self.group
         numbers: list[int] = []
@@ -302,7 +302,7 @@ def replay_scenario(text: str, spec: EngineSpec, lies: Mapping[str, Lie] | None 
     """Run a scenario and return its text with updated traces.
 
     Raises:
-        ScenarioError: If a line cannot be executed.
+        ScenarioError: A line cannot be executed.
     """
     scenario = Scenario(spec, lies)
     out: list[str] = []

@@ -27,7 +27,7 @@ class GroupSigning:
         """Return whether the double-signing guard allows an instance to sign a message.
 
         Raises:
-            Violation: If an honest instance requests a forbidden signature.
+            Violation: An honest instance requests a forbidden signature.
         """
         statement = message.statement()
         problem = instance.guard.admit(statement)

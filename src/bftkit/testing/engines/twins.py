@@ -54,7 +54,7 @@ class TwinsPlan(msgspec.Struct, frozen=True):
         """Return the plan's scenario space.
 
         Raises:
-            ValueError: If the plan's parameters do not describe any valid scenario.
+            ValueError: The plan's parameters do not describe any valid scenario.
         """
         return _space(self.members, self.twins, self.views, self.losses, self.aimed, self.restarts)
 
@@ -62,7 +62,7 @@ class TwinsPlan(msgspec.Struct, frozen=True):
         """Return the engine's specification.
 
         Raises:
-            EngineError: If the engine is not installed.
+            EngineError: The engine is not installed.
         """
         return load_engine(self.engine) if isinstance(self.engine, str) else self.engine
 
@@ -70,7 +70,7 @@ class TwinsPlan(msgspec.Struct, frozen=True):
         """Return why the plan cannot be run, or None.
 
         Raises:
-            EngineError: If the engine is not installed.
+            EngineError: The engine is not installed.
         """
         spec = self.spec()
         if self.members < spec.min_members:
@@ -172,8 +172,8 @@ def run_twins(
         The totals and violations.
 
     Raises:
-        IndexError: If `places` is out of range.
-        CampaignError: If a worker dies.
+        IndexError: `places` is out of range.
+        CampaignError: A worker dies.
     """
     size = plan.space().size
     chosen = range(size) if places is None else places

@@ -149,7 +149,7 @@ class _Play:
         """Run all views, heal the network, and wait until every batch is decided.
 
         Raises:
-            Violation: If an engine violates safety or fails to make progress.
+            Violation: An engine violates safety or fails to make progress.
         """
         group, timing = self.group, self._timing
         group.start()

@@ -61,7 +61,7 @@ class TwinsScenario(msgspec.Struct, frozen=True):
     """A Twins scenario, given as a sequence of views.
 
     Raises:
-        ValueError: If the group size or any view is invalid.
+        ValueError: The group size or any view is invalid.
     """
 
     members: int
@@ -202,7 +202,7 @@ class ScenarioSpace:
         """Return the scenario at a zero-based index.
 
         Raises:
-            IndexError: If the index is out of range.
+            IndexError: The index is out of range.
         """
         if not 0 <= index < self.size:
             raise IndexError(f"scenario index must be between 0 and {self.size - 1}, got {index}")
@@ -271,7 +271,7 @@ def parse_scenario(text: str) -> TwinsScenario:
     """Parse the output of `scenario_text`, ignoring lines that start with `#`.
 
     Raises:
-        ValueError: If the text is not a valid scenario.
+        ValueError: The text is not a valid scenario.
     """
     lines = [line.strip() for line in text.splitlines()]
     lines = [line for line in lines if line and not line.startswith("#")]

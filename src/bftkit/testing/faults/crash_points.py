@@ -78,7 +78,7 @@ class CrashPlan:
         """Count an output that is about to be performed.
 
         Raises:
-            SimulatedCrash: If the member is due to crash before this output.
+            SimulatedCrash: The member is due to crash before this output.
         """
         if self._at_output is not None:
             self._outputs_left -= 1

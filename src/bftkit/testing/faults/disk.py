@@ -497,7 +497,7 @@ class SimulatedFile:
         """Append the buffers to the file.
 
         Raises:
-            StorageFull: If the disk fills up. The data that fits is still appended.
+            StorageFull: The disk fills up. The data that fits is still appended.
         """
         self._enter("write")
         start = self._file.append(buffers)

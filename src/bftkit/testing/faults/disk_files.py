@@ -212,7 +212,7 @@ class DirectoryTree:
         """Return the file at `path`.
 
         Raises:
-            StorageError: If the file does not exist.
+            StorageError: The file does not exist.
         """
         file = self.files.get(path)
         if file is None:
@@ -223,7 +223,7 @@ class DirectoryTree:
         """Return the parent directory of `path`.
 
         Raises:
-            StorageError: If the directory does not exist.
+            StorageError: The directory does not exist.
         """
         directory = parent(path)
         if directory not in self._directories:

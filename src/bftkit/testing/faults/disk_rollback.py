@@ -230,7 +230,7 @@ def _expect_no_votes(member: ReplicaIndex, outputs: list[Any]) -> list[Any]:
     """Check that a member does not vote after a detectable disk rollback.
 
     Raises:
-        Violation: If `outputs` contains a message that the member must not send.
+        Violation: `outputs` contains a message that the member must not send.
     """
     for output in outputs:
         if type(output) in (Send, Broadcast) and type(output.message) not in _UNSIGNED:

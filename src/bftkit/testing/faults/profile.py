@@ -288,7 +288,7 @@ def draw_profile(name: str, random: Random) -> Profile:
     """Draw a random subset of the faults in a named profile.
 
     Raises:
-        ConfigurationError: If the name is unknown.
+        ConfigurationError: The name is unknown.
     """
     if name not in _CLASSES:
         raise ConfigurationError(f"unknown profile {name!r}: use one of {', '.join(PROFILES)}")
@@ -350,7 +350,7 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
     """Return a `Profile` unchanged, or draw a random profile if given a name.
 
     Raises:
-        ConfigurationError: If the profile name is unknown.
+        ConfigurationError: The profile name is unknown.
     """
     if isinstance(profile, Profile):
         return profile

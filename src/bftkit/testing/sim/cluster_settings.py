@@ -41,7 +41,7 @@ def make_settings(
     a run with swaps starts at version 1 and any other run starts at the newest version.
 
     Raises:
-        ConfigurationError: If the engine rejects a group of this size.
+        ConfigurationError: The engine rejects a group of this size.
     """
     limits = _limits(workload.limits, profile)
     tuning = tuning or _tuning(profile, limits)

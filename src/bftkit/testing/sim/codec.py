@@ -101,7 +101,7 @@ class SimulatedCodec(PeerCodec):
         """Return the frame for an object received from the network.
 
         Raises:
-            WireError: If `carried` is a byte string that does not contain exactly one frame.
+            WireError: `carried` is a byte string that does not contain exactly one frame.
         """
         if not isinstance(carried, bytes):
             message = carried.message if type(carried) is EpochMessage else carried

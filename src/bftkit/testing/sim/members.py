@@ -139,8 +139,8 @@ class SimulatedMembers(Generic[NodeT]):
         """Handle a member that restarted without some of its durable records.
 
         Raises:
-            Violation: If the member's log was neither damaged nor rolled back.
-            StorageError: If the run may damage every disk. More than f members could then forget their votes, so the
+            Violation: The member's log was neither damaged nor rolled back.
+            StorageError: The run may damage every disk. More than f members could then forget their votes, so the
                 member must not continue; an operator would have to replace it.
         """
         if not node.log_unreliable:

@@ -105,8 +105,8 @@ class World:
             and damages fewer disks.
 
     Raises:
-        EngineError: If the engine is not installed.
-        ConfigurationError: If the engine rejects the options or does not tolerate the faults, or if both `options`
+        EngineError: The engine is not installed.
+        ConfigurationError: The engine rejects the options or does not tolerate the faults, or if both `options`
             and `settings` are given.
     """
 
@@ -349,8 +349,8 @@ class World:
             path: Path of the file on the member's simulated disk.
 
         Raises:
-            ConfigurationError: If `atlas` does not allow the damage.
-            StorageError: If the file is missing or empty.
+            ConfigurationError: `atlas` does not allow the damage.
+            StorageError: The file is missing or empty.
         """
         if not self.atlas.may_damage(member, path):
             may = ", ".join(f"n{victim}" for victim in self.atlas.victims) or "none"

@@ -26,8 +26,8 @@ def write_engine_package(name: str, directory: Path) -> list[Path]:
     A failed call leaves nothing behind.
 
     Raises:
-        ConfigurationError: If the name is invalid or taken, or the directory already exists.
-        OSError: If the files cannot be written.
+        ConfigurationError: The name is invalid or taken, or the directory already exists.
+        OSError: The files cannot be written.
     """
     if not _NAME.fullmatch(name) or len(name) > LONGEST_NAME:
         raise ConfigurationError(

@@ -131,7 +131,7 @@ class PageRoutes:
         document = ClusterDocument(
             **msgspec.structs.asdict(overview),
             blocks=blocks.excerpts if with_blocks else [],
-            blocks_problem=blocks.problem if with_blocks else f"this token lacks the right '{Right.BLOCKS}'",
+            blocks_problem=blocks.problem if with_blocks else f"this token lacks the '{Right.BLOCKS}' permission",
             engines=_engines_for(len(overview.members)),
             controls=None if owner is None else {name: name not in owner.killed for name in owner.members},
             may_control=owner is not None and Right.CONTROL in rights,

@@ -238,7 +238,7 @@ def check_engines_build(settings: ReplicaSettings, config: EpochConfig, engines:
     with 4 members and 0.2 ms with 100. Importing an engine takes longer, but happens only once.
 
     Raises:
-        ValueError: If an engine cannot run with this configuration.
+        ValueError: An engine cannot run with this configuration.
     """
     for candidate in (config,) if config.fallback is None else (config, fallback_config(config)):
         genesis = Genesis(candidate, settings.genesis.start, settings.genesis.digest())
