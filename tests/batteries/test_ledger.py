@@ -72,7 +72,11 @@ def test_a_transfer_to_the_same_account_changes_no_balance(ledger):
         ({}, sign(order(), [OWNERS[0], OTHER_BANK]), "signatures: expected 2, got 1"),
         ({}, sign(order(amount=3)), "signatures: expected 2, got 0"),
         ({}, sign(order(issuer=OTHER_BANK.public_key)), "signatures: expected 2, got 0"),
-        ({}, {PUBLIC[0]: OWNERS[0].sign(order().statement()), PUBLIC[1]: OWNERS[0].sign(order().statement())}, "not 1"),
+        (
+            {},
+            {PUBLIC[0]: OWNERS[0].sign(order().statement()), PUBLIC[1]: OWNERS[0].sign(order().statement())},
+            "expected 2, got 1",
+        ),
     ],
 )
 def test_wrong_orders_are_refused_and_change_nothing(ledger, changes, signatures, reason):

@@ -29,7 +29,7 @@ def test_calls_name_the_module_that_is_missing(tmp_path, capsys):
     write_testnet(tmp_path / "net", NewCluster(base_port=0, application="no_such_module:Thing"))
     for verb in ("call", "submit", "query"):
         assert run([verb, "--cluster", str(tmp_path / "net"), "show"]) == USAGE
-        assert f"no module no_such_module in the directory {Path.cwd()}" in capsys.readouterr().err
+        assert f"no module named no_such_module in the directory {Path.cwd()}" in capsys.readouterr().err
 
 
 def test_every_verb_can_be_loaded_and_explains_itself():

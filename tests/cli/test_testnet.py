@@ -93,5 +93,5 @@ def test_a_node_with_mistakes_does_not_start(net, capsys):
 def test_no_node_is_started_without_a_client_file(net, capsys):
     (net / "client" / "client.toml").unlink()
     assert run(["up", str(net / "n1"), "--detach"]) == USAGE
-    assert "cannot find client.toml" in capsys.readouterr().err
+    assert "there is no client.toml" in capsys.readouterr().err
     assert not (net / "n1" / "node.pid").exists()

@@ -1,4 +1,4 @@
-"""Integration with systemd: status notifications, watchdog keep-alives and SIGHUP.
+"""Integration with systemd: status notifications, watchdog heartbeats and SIGHUP.
 
 See sd_notify(3).
 """
@@ -44,7 +44,7 @@ def watchdog_s() -> float:
 
 
 async def feed_watchdog(name: str, check: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint) -> None:
-    """Send periodic watchdog keep-alives, awaiting `check` between them.
+    """Send periodic watchdog heartbeats, awaiting `check` between them.
 
     This function returns immediately if the watchdog is disabled.
     """

@@ -57,7 +57,7 @@ def test_which_directory_and_address_count(arguments, environment, clients, foun
     ("arguments", "reason"),
     [
         (["--cluster", "127.0.0.1:1"], "specify the client directory with --client"),
-        (["--cluster", "127.0.0.1:1", "--client", "typo"], "no client.toml in typo"),
+        (["--cluster", "127.0.0.1:1", "--client", "typo"], "cannot find client.toml in typo"),
         (["--cluster", "::1:7001"], "IPv6 hosts in brackets"),
         (["--cluster", "tcp://127.0.0.1:1"], '"host:port"'),
         (["--cluster", "127.0.0.1:70000"], "a port from 1 to 65535"),

@@ -95,7 +95,7 @@ def test_the_engine_is_excused_only_from_what_it_declares(spec):
     ],
 )
 def test_an_engine_that_signs_cannot_keep_the_defaults(spec, changes, missing):
-    with pytest.raises(ValueError, match=f"lead needs `{missing}`"):
+    with pytest.raises(ValueError, match=f"lead must define `{missing}`"):
         type(spec)(**msgspec.structs.asdict(spec) | changes)
 
 

@@ -193,7 +193,11 @@ def test_a_reading_needs_the_signature_of_its_sender_and_a_date():
     with pytest.raises(MalformedMessage, match="signature"):
         validate_message(settings, verify, 2, message)
     forged = replace(reading(settings, 2), time_ms=1)
-    for others, words in (((forged,), "signature"), ((reading(settings, 4),), "not a member"), ((forged,) * 4, "many")):
+    for others, words in (
+        ((forged,), "signature"),
+        ((reading(settings, 4),), "signer index must be"),
+        ((forged,) * 4, "many"),
+    ):
         with pytest.raises(MalformedMessage, match=words):
             validate_message(settings, verify, 1, replace(message, others=others))
     for time_ms in (0, MAX_TIME_MS + 1):
