@@ -20,6 +20,7 @@ from bftkit.app.typed.samples import key_from_words
 from bftkit.client.client import Client
 from bftkit.client.internals import ClientInternals
 from bftkit.client.replies import value_of
+from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import ClientError, Rejected
 from bftkit.host.clock import SystemClock
 from bftkit.web.clients import TokenClients
@@ -144,8 +145,8 @@ class CallRoutes:
         """Return the block at the height given in the request path."""
         require(request, Right.BLOCKS)
         text, timeout = request.path_params["height"], self._settings.timeout_s
-        if not re.fullmatch("[1-9][0-9]{0,18}", text):
-            raise HttpProblem(ProblemCode.MALFORMED, f"the height must be a positive integer, not {text!r}")
+        if not re.fullmatch("[1-9][0-9]{0,18}", text) or int(text) >= LARGEST_NUMBER:
+            raise HttpProblem(ProblemCode.MALFORMED, f"the height must be from 1 to 2**53 - 1, not {text!r}")
         group = group_for(self._client, request)
         height = int(text)
         ClientInternals(group).feed().refuse_later_generation(height - 1)
