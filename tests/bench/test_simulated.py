@@ -156,7 +156,7 @@ def test_a_result_holds_the_command_that_repeats_it_exactly(capsys, command):
         ("--cpu-costs sign=1", USAGE, "set all five"),
         ("--cpu-costs sign=1,verify=1,operation=nan,command=1,kib=1", USAGE, "each value"),
         ("--engine raft --fault byzantine:n0:silent@0", USAGE, "does not tolerate Byzantine"),
-        ("--fault byzantine:n0+n1:silent@0", USAGE, "tolerates 1"),
+        ("--fault byzantine:n0+n1:silent@0", USAGE, "tolerates at most 1"),
         ("--engine raft --replicas 3 --sync-ms 200000", UNREACHABLE, "timeouts"),
     ],
 )

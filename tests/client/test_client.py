@@ -228,7 +228,7 @@ async def test_resubmit_returns_the_result_of_a_command_that_timed_out():
         with pytest.raises(OutcomeUnknown) as again:
             await client.resubmit(receipt.command_id)
         assert again.value.is_final
-        assert again.value.reason == "this client has no record of the command"
+        assert again.value.reason == "unknown command id: this client has no record of the command"
     assert world.diaries[0].entries == [b"x"]
 
 

@@ -148,7 +148,7 @@ async def test_a_trimmed_height_cannot_be_proved():
         for number in range(24):
             receipt = await node.submit(put(b"k", b"%d" % number))
         answer = await admin_answer(node, AdminRequest(1, ProveBatch(1)))
-        assert answer.refusal == Reason.invalid("height 1 has been trimmed from the log")
+        assert answer.refusal == Reason.invalid("cannot prove the batch: height 1 has been trimmed from the log")
         answer = await admin_answer(node, AdminRequest(1, ProveBatch(receipt.height + 1)))
         assert answer.refusal.code is RefusalCode.UNAVAILABLE
 

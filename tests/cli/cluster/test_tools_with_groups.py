@@ -81,7 +81,7 @@ def test_status_shows_groups_and_machines_also_through_a_machine_that_lacks_a_gr
             assert status["machines"] == [{"id": f"n{n}", "groups": [n], "answers": [n], "leads": [n]} for n in (0, 1)]
         assert "healthy  raft" in text("cluster status")
         assert [each["id"] for each in document("cluster status --group 1")["replicas"]] == ["n1"]
-    assert "no group 2" in refusal("cluster status --group 2")
+    assert "unknown group 2" in refusal("cluster status --group 2")
     assert "needs --group" in refusal("cluster status --stages")
 
 

@@ -77,7 +77,7 @@ async def test_a_newer_key_is_shown_only_after_a_refusal(tmp_path, secure, name,
                 while member.transport.statistics()[name].connects < connects:
                     await anyio.sleep(0.005)
             member.transport._links[name].connection.close("a test")
-        assert sum(each.count for each in member.transport.refusals.latest() if "registered" in each.reason) == known
+        assert sum(each.count for each in member.transport.refusals.latest() if "key mismatch" in each.reason) == known
 
 
 def test_founders_compare_the_schemas_that_they_began_with():

@@ -147,7 +147,8 @@ async def test_the_page_has_every_documented_metric(tmp_path) -> None:
     on_disk = sum(file.stat().st_size for file in (tmp_path / "net/n0/data/log").glob("*.log"))
     assert 0 < values["bftkit_log_bytes"] <= on_disk < values["bftkit_disk_free_bytes"]
     work = dict(re.findall(r'^bftkit_stage_worked_seconds_total\{.*stage="(\w+)"\} (.+)$', page, re.MULTILINE))
-    assert set(work) == {"member", "storage", "application", "workers"}
+    del work["workers"]  # one command gives a worker nothing to do
+    assert set(work) == {"member", "storage", "application"}
     assert all(0 < float(seconds) < 300 for seconds in work.values())
 
 

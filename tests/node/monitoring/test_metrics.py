@@ -164,7 +164,7 @@ async def test_series_that_would_collide_are_refused():
     async with one, other:
         one.nodes[0].export_metrics(registry)
         for wrong, words in (
-            (registry, "another n0 of cluster in-memory"),
+            (registry, "duplicate metrics for node n0 of cluster in-memory"),
             (taken, "bftkit_height"),
             (80, "not 80"),
         ):

@@ -103,7 +103,7 @@ def test_twins_are_played_on_a_cluster(scheduler, capsys):
 
 def test_groups_are_measured_on_a_cluster_as_they_are_here(scheduler, capsys):
     command = ["bench", "simulate", "--engine", "raft,pbft", "--replicas", "4", "--json"]
-    command += ["--rate", "1000", "--seconds", "1", "--prices", "sign=20,verify=50,operation=60,command=1,kib=3"]
+    command += ["--rate", "1000", "--seconds", "1", "--cpu-costs", "sign=20,verify=50,operation=60,command=1,kib=3"]
     found = []
     for where in ([], ["--dask", scheduler]):
         assert run([*command, *where]) == 0

@@ -180,10 +180,10 @@ def test_replies_to_one_request_are_equal():
     checkers.answered(0, Reply(SESSION, 1, 1, 5, (b"x",)))
     checkers.answered(1, Reply(SESSION, 1, 1, 5, (b"x",)))
     checkers.answered(1, Refusal(SESSION, 1, 1, Reason.invalid("no")))
-    with pytest.raises(Violation, match="answers"):
+    with pytest.raises(Violation, match="reply mismatch"):
         checkers.answered(2, Reply(SESSION, 1, 1, 5, (b"y",)))
     checkers.answered(0, SessionOpened(b"n", SESSION))
-    with pytest.raises(Violation, match="answers"):
+    with pytest.raises(Violation, match="reply mismatch"):
         checkers.answered(1, SessionOpened(b"n", (2, 0)))
     with pytest.raises(Violation, match="no client has requested"):
         checkers.answered(0, SessionOpened(b"another", SESSION))
@@ -213,7 +213,7 @@ def test_replies_to_a_read_at_one_height_are_equal():
     checkers.answered(1, ReadReply(b"n", 5, b"x"))
     checkers.answered(1, ReadReply(b"n", 6, b"y"))
     checkers.answered(1, ReadReply(b"m", 5, b"y"))
-    with pytest.raises(Violation, match="answers"):
+    with pytest.raises(Violation, match="reply mismatch"):
         checkers.answered(2, ReadReply(b"n", 6, b"x"))
 
 

@@ -143,10 +143,7 @@ class Executor:
         `genesis`.
         """
         self.application = application
-        """The user's state machine.
-
-        No other part of the node calls it during `execute`.
-        """
+        """The user's state machine, which no other part of the node calls during `execute`."""
         # Sort the members: requested reconfigurations derive from this value, and genesis files may use any order.
         self._first_config = (first or genesis).config.in_order()
         self._first_limits = (first or genesis).config.limits
@@ -178,10 +175,7 @@ class Executor:
         self.last_block: LastBlock = LastBlock(hash=(first or genesis).digest())
         """Header and hash of the last executed block."""
         self.applied: int = 0
-        """Number of commands executed since startup.
-
-        Commands that were ordered but not executed are excluded.
-        """
+        """Number of commands executed since startup, excluding those that were ordered but skipped."""
         self.is_unverified = False
         """True while a peer's snapshot is being verified.
 
