@@ -104,7 +104,7 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
     try:
         for node in nodes:
             node.start()
-        all_joined = _report_start(directory, nodes, as_json=as_json)
+        all_joined = _report_start(directory, nodes, genesis_file.initial, as_json=as_json)
         ended = [node for node in nodes if not node.is_running]
         for node in ended:
             print_progress(node.exit_summary())
@@ -187,16 +187,18 @@ async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> 
             print_progress(f"{where}the engine was not swapped: {error}")
 
 
-def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool) -> bool:
+def _report_start(
+    directory: Path, nodes: "list[NodeProcess]", requested: "EngineProposal | None", *, as_json: bool
+) -> bool:
     """Wait for the nodes to join, print the outcome, and return whether all nodes joined.
 
-    Nodes that are no longer members are stopped and removed from `nodes`.
+    Nodes that are no longer members are stopped and removed from `nodes`. If the cluster does not run the engine
+    that the genesis file `requested` at startup, this prints a warning.
     """
     from bftkit.admin.processes.cluster import stop_nodes
     from bftkit.admin.processes.joining import wait_until_joined
     from bftkit.admin.retirement import retired_dirs
     from bftkit.host.config.chain_file import GENESIS_FILE
-    from bftkit.node.reconfig.config_watch import read_requested
 
     outcome = anyio.run(wait_until_joined, _cluster_around(directory), nodes)
     stop_nodes([node for node in nodes if node.name in outcome.removed])
@@ -220,7 +222,6 @@ def _report_start(directory: Path, nodes: "list[NodeProcess]", *, as_json: bool)
     sys.stdout.flush()
     for problem in outcome.problems:
         print_progress(problem)
-    requested = read_requested(_cluster_around(directory) / GENESIS_FILE)
     if requested is not None and (others := ", ".join(sorted(outcome.engines - {requested.engine}))):
         print_progress(f"the cluster runs {others}, not the engine in {GENESIS_FILE}; to swap, run `{requested}`")
     return all_joined

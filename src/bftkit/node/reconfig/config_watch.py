@@ -54,7 +54,9 @@ class RequestedEngines:
         self._path = path
         self._warn = warn
         self._invalid_reads = 0
-        self._seen = read_requested(path)
+        self.initial: EngineProposal | None = read_requested(path)
+        """The engine settings that the file had when watching began."""
+        self._seen = self.initial
 
     def newest(self) -> EngineProposal | None:
         """Return the engine settings if they have been edited since the last call, and None otherwise."""
