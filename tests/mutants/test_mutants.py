@@ -24,6 +24,7 @@ from tests.mutants.runner import (
     ArrangedSchedules,
     ConformanceHunt,
     DirectCheck,
+    GroupTest,
     Mutant,
     ScenarioHunt,
     Scenarios,
@@ -274,7 +275,7 @@ def test_the_unbroken_code_is_not_taken_for_a_mutant(each):
     match each:
         case DirectCheck():
             assert each.look() is None
-        case ScenarioHunt() | UnderLoad() | InGroup():
+        case ScenarioHunt() | UnderLoad() | InGroup() | GroupTest():
             assert each.run(float("inf")) is None
         case Schedules() | ArrangedSchedules() | BatterySchedules():
             assert msgspec.structs.replace(each, first=UNHARMED, count=2).run(float("inf")) is None

@@ -144,7 +144,7 @@ def _look_at_a_state_of_its_own() -> str | None:
     node = world.nodes[0]
     world.members.distrust(0, "a state of its own")
     world.start()
-    node.executor.roots = lambda: (bytes(32), bytes(32))  # type: ignore[method-assign]
+    node.executor.roots_with_snapshot = lambda _: (bytes(32), bytes(32), b"")  # type: ignore[method-assign]
     world.events.run(world.context.drawn.duration_ms * 1_000, lambda: False, 1_000)
     epochs = [each.replica.settings.epoch for each in world.nodes]
     if max(epochs) == 0:
