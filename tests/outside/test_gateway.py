@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.network]
 SCHEMATHESIS = """
 [checks.positive_data_acceptance]
 # It repeats its values of Idempotency-Key with other bodies, which no schema can rule out.
-expected-statuses = ["2xx", "404", "409", "422"]
+# A height of another generation gets 410.
+expected-statuses = ["2xx", "404", "409", "410", "422"]
 
 [[operations]]
 include-path-regex = "/proofs/"
