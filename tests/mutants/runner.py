@@ -394,15 +394,17 @@ def answering(value: Any) -> Callable[[Any], Any]:
     return lambda original: lambda *arguments, **options: value
 
 
-def rewriting(old: str, new: str) -> Callable[[Any], Any]:
-    """Make a function or method whose source has `new` in place of `old`; EngineError unless that occurs once."""
+def rewriting(*edits: str) -> Callable[[Any], Any]:
+    """Make a function or method with its source edited (old, new, ...); EngineError unless each old occurs once."""
 
     def make(original: Any) -> Any:
         source = getsource(original)
-        if source.count(old) != 1:
-            raise EngineError(f"{original.__qualname__} has {old!r} {source.count(old)} times")
+        for old, new in zip(edits[::2], edits[1::2], strict=True):
+            if source.count(old) != 1:
+                raise EngineError(f"{original.__qualname__} has {old!r} {source.count(old)} times")
+            source = source.replace(old, new)
         made: dict[str, Any] = {}
-        exec(f"from __future__ import annotations\n{dedent(source.replace(old, new))}", original.__globals__, made)
+        exec(f"from __future__ import annotations\n{dedent(source)}", original.__globals__, made)
         return made[original.__name__]
 
     return make

@@ -1,0 +1,681 @@
+"""The safety rules of each engine's paper, and the changes that remove them.
+
+The list is independent of what the conformance kit detects: do not drop a rule because its mutant survives. A mutant
+also loses the engine's own checks that repeat the rule. The host's checks remain, such as its refusal to sign two
+statements for one slot. A threshold is removed by lowering it by one vote.
+
+Sources: Raft (ATC 2014, extended version) and Ongaro's thesis; PBFT (OSDI 1999); Jolteon (FC 2022). The last two assume
+that a correct replica never loses its state, so their durability rules cite the section that defines the state.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from bftkit.core.engine import EngineSpec, SigningRule
+from bftkit_hotstuff.messages import TIMEOUT_KIND, Timeout, first_certificate
+from bftkit_pbft.messages import VIEW_CHANGE_KIND, CommitVote, Prepare
+from tests.mutants.runner import Mutant, rewriting
+
+
+class Rule(msgspec.Struct, frozen=True):
+    """A safety rule, and how to remove it from an engine."""
+
+    engine: str
+    name: str
+    source: str
+    execution: str
+    """An execution that violates safety without the rule."""
+    changes: tuple[str | Mutant, ...] = ()
+    """Mutants to apply together. A string names a mutant of the catalogue."""
+    signing: dict[str, SigningRule] = {}
+    """Replacements for the signing rules that would enforce the rule."""
+    forges: bool = False
+    """Whether the execution needs a message that correct code, and therefore a twin, never builds."""
+    spec: Callable[[], EngineSpec] | None = None
+    """Builds the mutated engine if `engine` is not an installed plugin."""
+
+    def __str__(self) -> str:
+        return f"{self.engine}: {self.name}"
+
+
+def _wrap(target: str, make: Callable[[Any], Any]) -> Mutant:
+    return Mutant(target, "", f"bftkit_{target}", make, ())
+
+
+def _edit(target: str, *edits: str) -> Mutant:
+    return _wrap(target, rewriting(*edits))
+
+
+def _one_vote_less(target: str) -> Mutant:
+    return _edit(target, ".quorum.quorum", ".quorum.quorum - 1")
+
+
+def _voting_in_the_abandoned_view(original: Any) -> Any:
+    def on_received(state: Any, event: Any) -> Any:
+        entered = 0 if state.new_view is None else state.new_view.view
+        if state.active or not isinstance(event.message, Prepare | CommitVote) or event.message.view != entered:
+            return original(state, event)
+        awaited, state.view, state.active = state.view, entered, True
+        out = original(state, event)
+        state.view, state.active, state.committed_in_view = awaited, False, False
+        return out
+
+    return on_received
+
+
+def _timing_out_with_the_first_qc(original: Any) -> Any:
+    def settle(state: Any, out: list[Any]) -> None:
+        original(state, out)
+        for place, output in enumerate(out):
+            if isinstance(getattr(output, "message", None), Timeout):
+                bare = msgspec.structs.replace(output.message, high_qc=first_certificate(state.context.start.position))
+                out[place] = msgspec.structs.replace(output, message=bare)
+
+    return settle
+
+
+_FOLLOW_ANY_LEADER = (
+    " or (state.leader is not None and state.leader != sender)",
+    "",
+    'out.append(Reject(sender, f"a second leader in term {term}"))',
+    "pass",
+    "state.leader is None",
+    "state.leader != sender",
+)
+_ANY_LEADER = _edit("raft.follower:accept_leader", *_FOLLOW_ANY_LEADER)
+"""Removes a follower's assertion that each term has one leader."""
+_UP_TO_DATE = "(message.last_term, message.last_position) >= (log.last_term, log.last)"
+_VIEW_STAYS_OPEN = {VIEW_CHANGE_KIND: SigningRule(guarded=False)}
+_ROUND_STAYS_OPEN = {TIMEOUT_KIND: SigningRule(raises_floor=0)}
+
+RAFT = (
+    Rule(
+        "raft",
+        "one vote per term",
+        "§5.2",
+        "A member votes for two candidates, which both lead the term and commit different entries.",
+        ("raft: two votes in one term", _ANY_LEADER),
+    ),
+    Rule(
+        "raft",
+        "election quorum",
+        "§5.2",
+        "Disjoint sets of voters elect two leaders, and one overwrites what the other committed.",
+        (_one_vote_less("raft.election:on_vote"), _ANY_LEADER),
+    ),
+    Rule(
+        "raft",
+        "votes are from the current term",
+        "§5.1",
+        "A delayed vote elects a candidate although the voter has since helped a rival to commit.",
+        ("raft: late votes count", _ANY_LEADER),
+    ),
+    Rule(
+        "raft",
+        "election restriction",
+        "§5.4.1",
+        "A member that lacks a committed entry is elected and overwrites the entry.",
+        ("raft: any log will do",),
+    ),
+    Rule(
+        "raft",
+        "voters compare last terms",
+        "§5.4.1",
+        "A long log from an old term beats a shorter log that holds a committed entry.",
+        (_edit("raft.election:may_vote", _UP_TO_DATE, "message.last_position >= log.last"),),
+    ),
+    Rule(
+        "raft",
+        "voters compare log lengths",
+        "§5.4.1",
+        "A candidate that holds only the first of a term's committed entries is elected.",
+        (_edit("raft.election:may_vote", _UP_TO_DATE, "message.last_term >= log.last_term"),),
+    ),
+    Rule(
+        "raft",
+        "stale leaders are rejected",
+        "Fig. 2, AppendEntries 1",
+        "A deposed leader overwrites an acknowledged entry at a follower, which then elects a log without it.",
+        (_edit("raft.follower:accept_leader", "term < state.term", "False", *_FOLLOW_ANY_LEADER),),
+    ),
+    Rule(
+        "raft",
+        "a later term deposes the leader",
+        "Fig. 2, All Servers",
+        "An old leader adopts its successor's term and replicates its own log in that term.",
+        (
+            _edit("raft.election:adopt_term", "become_follower(", "state.leads or become_follower("),
+            _edit("raft.election:on_request_vote", "become_follower(", "state.leads or become_follower("),
+            _ANY_LEADER,
+        ),
+    ),
+    Rule(
+        "raft",
+        "log consistency check",
+        "Fig. 2, AppendEntries 2",
+        "A follower appends after a deposed leader's entry, and commits that entry too.",
+        ("raft: terms are not compared",),
+    ),
+    Rule(
+        "raft",
+        "conflicting entries are deleted",
+        "Fig. 2, AppendEntries 3",
+        "A follower keeps and commits a deposed leader's entry in place of the entry that it was sent.",
+        (
+            _edit("raft.follower:append_from_leader", "log.term_at(position) != entries[known].term", "False"),
+            "raft: a stale tail counts as the leader's",
+        ),
+    ),
+    Rule(
+        "raft",
+        "matching entries are kept",
+        "Fig. 2, AppendEntries 3-4",
+        "A delayed message truncates acknowledged entries, and the follower then elects a log without them.",
+        ("raft: a late message truncates",),
+    ),
+    Rule(
+        "raft",
+        "followers commit only matched entries",
+        "Fig. 2, AppendEntries 5",
+        "A heartbeat's commit index covers a deposed leader's entry in the follower's log.",
+        (_edit("raft.commit:learn_commit", "state.matched", "state.log.last"),),
+    ),
+    Rule(
+        "raft",
+        "commit quorum",
+        "§5.3",
+        "A leader commits without a majority, and the other members elect a leader that lacks the entry.",
+        (_edit("raft.commit:commit_by_counting", "state.quorum.quorum - 1", "max(0, state.quorum.quorum - 2)"),),
+    ),
+    Rule(
+        "raft",
+        "only current-term entries commit by counting",
+        "§5.4.2",
+        "A majority stores an old entry but not the no-op after it, and a rival overwrites the entry (Fig. 8).",
+        ("raft: an old entry is committed by counting",),
+    ),
+    Rule(
+        "raft",
+        "acknowledgements are from the current term",
+        "§5.1",
+        "A re-elected leader counts a delayed acknowledgement for a position that now holds another entry.",
+        (
+            "raft: old acknowledgements count",
+            _edit("raft.replication:on_append_accepted", "out.append(Reject(", "(Reject("),
+        ),
+    ),
+    Rule(
+        "raft",
+        "durable vote",
+        "Fig. 2, State",
+        "A member votes, restarts, and elects a second leader in the same term.",
+        (_edit("raft.recovery:restore", "return state", "state.vote = None; return state"), _ANY_LEADER),
+    ),
+    Rule(
+        "raft",
+        "durable term",
+        "Fig. 2, State",
+        "A follower restarts in an earlier term and lets that term's leader overwrite an acknowledged entry.",
+        ("raft: a later term is not recorded",),
+    ),
+    Rule(
+        "raft",
+        "entries are durable before the reply",
+        "Fig. 2, State",
+        "A follower acknowledges an entry, crashes before the write, and elects a log without the entry.",
+        (_edit("raft.follower:acknowledge", "out.append(Send(", "out.insert(0, Send("),),
+    ),
+    Rule(
+        "raft",
+        "reads confirm leadership",
+        "thesis §6.4",
+        "A deposed leader serves a read after its successor has committed.",
+        ("raft: a read without confirmation",),
+    ),
+    Rule(
+        "raft",
+        "reads need a new heartbeat round",
+        "thesis §6.4",
+        "A delayed reply from before the election of a successor confirms a stale read.",
+        ("raft: any answer confirms a read",),
+    ),
+    Rule(
+        "raft",
+        "reads wait for the term's first commit",
+        "thesis §6.4",
+        "A new leader serves a read below its predecessor's commit index.",
+        ("raft: a read before the term's first commit",),
+    ),
+)
+
+PBFT = (
+    Rule(
+        "pbft",
+        "one proposal per view and position",
+        "§4.2",
+        "A backup votes for both proposals of an equivocating primary, and both gain a quorum.",
+        ("pbft: a second proposal replaces the first",),
+    ),
+    Rule(
+        "pbft",
+        "messages are from the current view",
+        "§4.2",
+        "Delayed votes prepare an old view's proposal while the new view decides another one.",
+        (
+            "pbft: old votes count",
+            _edit("pbft.normal_case:report_double_vote", "if not", "if evidence.proves_equivocation and not"),
+        ),
+    ),
+    Rule(
+        "pbft",
+        "prepare quorum",
+        "§4.2",
+        "Two proposals prepare in one view, one commits, and the next view chooses the other.",
+        (_one_vote_less("pbft.normal_case:vote"), _one_vote_less("pbft.validation:_prepared_problem")),
+    ),
+    Rule(
+        "pbft",
+        "commit phase",
+        "§4.2",
+        "The only prepared replica decides, and a view change without that replica reassigns the position.",
+        ("pbft: prepared is committed", _edit("pbft.validation:commit_problem", "COMMIT_KIND", "PREPARE_KIND")),
+    ),
+    Rule(
+        "pbft",
+        "COMMIT only when prepared",
+        "§4.2",
+        "A replica decides while no other is prepared, and the next view reassigns the position.",
+        (
+            _edit(
+                "pbft.normal_case:vote",
+                "out.append(Broadcast(own_prepare(state, slot)))",
+                "out += map(Broadcast, (own_prepare(state, slot), CommitVote(state.view, slot.position, slot.digest)))",
+            ),
+        ),
+    ),
+    Rule(
+        "pbft",
+        "commit quorum",
+        "§4.2",
+        "One replica decides with a faulty member, which then omits its certificate from the view change.",
+        (_one_vote_less("pbft.normal_case:decide"), _one_vote_less("pbft.validation:commit_problem")),
+    ),
+    Rule(
+        "pbft",
+        "COMMITs match the proposal",
+        "§4.2",
+        "A replica decides the proposal that it accepted with the COMMITs for the primary's other proposal.",
+        (
+            _edit(
+                "pbft.normal_case:decide",
+                "slot.digest",
+                "max([slot.digest, *slot.commits._masks], key=slot.commits.count)",
+            ),
+            _edit("pbft.validation:commit_problem", "statement.content != proposal_digest(entry.refs)", "False"),
+        ),
+    ),
+    Rule(
+        "pbft",
+        "execution in order",
+        "§4.2",
+        "A replica executes a position before an earlier one whose COMMITs are delayed.",
+        ("pbft: decisions are handed out as they come",),
+    ),
+    Rule(
+        "pbft",
+        "signatures are verified",
+        "§4.2, §4.4",
+        "A VIEW-CHANGE displaces a committed proposal with a certificate of invented signatures.",
+        ("pbft: signatures are not looked at",),
+        forges=True,
+    ),
+    Rule(
+        "pbft",
+        "no vote after VIEW-CHANGE",
+        "§4.4",
+        "Replicas commit in the old view after reporting nothing, and the new view reassigns the position.",
+        (_wrap("pbft.engine:on_received", _voting_in_the_abandoned_view),),
+        signing=_VIEW_STAYS_OPEN,
+    ),
+    Rule(
+        "pbft",
+        "VIEW-CHANGE reports prepared proposals",
+        "§4.4",
+        "The new primary does not learn of a proposal that one replica committed, and reassigns its position.",
+        (_edit("pbft.view_change:leave_view", "if proof is not None", "if False"),),
+    ),
+    Rule(
+        "pbft",
+        "prepared certificates outlive their view",
+        "§4.4",
+        "A committed proposal does not prepare again in the next view, and the view after that drops it.",
+        (
+            _edit(
+                "pbft.new_view:begin_view",
+                "state.active = True",
+                "state.active = True\n    for slot in state.slots.values(): slot.prepared = None",
+            ),
+        ),
+    ),
+    Rule(
+        "pbft",
+        "view change quorum",
+        "§4.4",
+        "A view starts from the VIEW-CHANGEs of a twin and of the replica that missed a commit.",
+        (
+            _edit("pbft.new_view:make_new_view", "quorum - 1]", "quorum - 2]", "quorum.quorum:", "quorum.quorum - 1:"),
+            _one_vote_less("pbft.validation:_check_new_view"),
+        ),
+    ),
+    Rule(
+        "pbft",
+        "NEW-VIEW repeats prepared proposals",
+        "§4.4",
+        "The new primary assigns other batches to a position that one replica has committed.",
+        ("pbft: a new view begins with nothing",),
+    ),
+    Rule(
+        "pbft",
+        "the highest prepared view wins",
+        "§4.4",
+        "One proposal prepares, another commits in the next view, and a third view restores the first.",
+        ("pbft: the oldest proof is chosen",),
+    ),
+    Rule(
+        "pbft",
+        "NEW-VIEW starts at the latest checkpoint",
+        "§4.4",
+        "One replica has discarded certificates at a checkpoint, and the others refill those positions.",
+        ("pbft: min-s of the laggard",),
+    ),
+    Rule(
+        "pbft",
+        "gaps get null proposals",
+        "§4.4",
+        "A proposal that one replica decided after a gap moves into the gap, and its position is reassigned.",
+        ("pbft: gaps are closed",),
+    ),
+    Rule(
+        "pbft",
+        "backups recompute the NEW-VIEW",
+        "§4.4",
+        "A faulty primary replaces a committed proposal in its NEW-VIEW.",
+        ("pbft: O is trusted",),
+        forges=True,
+    ),
+    Rule(
+        "pbft",
+        "backups count the VIEW-CHANGEs",
+        "§4.4",
+        "A faulty primary derives a NEW-VIEW from only its own empty VIEW-CHANGE.",
+        (_edit("pbft.validation:_check_new_view", "context.membership.quorum.quorum", "1"),),
+        forges=True,
+    ),
+    Rule(
+        "pbft",
+        "prepared certificates hold a quorum",
+        "§4.4",
+        "A faulty member displaces a committed proposal with a certificate that only it has signed.",
+        ("pbft: any proof is good",),
+        forges=True,
+    ),
+    Rule(
+        "pbft",
+        "prepared certificates match their proposal",
+        "§4.4",
+        "A faulty member attaches other batches to a committed proposal's certificate.",
+        (_edit("pbft.validation:_prepared_problem", "statement.content != proposal_digest(proof.refs)", "False"),),
+        forges=True,
+    ),
+    Rule(
+        "pbft",
+        "checkpoints in VIEW-CHANGEs are proved",
+        "§4.3, §4.4",
+        "An invented checkpoint makes replicas discard prepared certificates and fetch an invented state.",
+        (_edit("pbft.validation:_checkpoint_problem", "context.membership.quorum.quorum", "1"),),
+        forges=True,
+    ),
+    Rule(
+        "pbft",
+        "durable accepted proposal",
+        "§4.2",
+        "A replica restarts and votes for a second proposal in the same view and position.",
+        ("pbft: an accepted proposal is forgotten",),
+    ),
+    Rule(
+        "pbft",
+        "durable prepared certificate",
+        "§4.2",
+        "Replicas send COMMIT, restart, and omit the committed proposal from their VIEW-CHANGEs.",
+        ("pbft: a prepared certificate is forgotten",),
+    ),
+    Rule(
+        "pbft",
+        "durable VIEW-CHANGE",
+        "§4.4",
+        "A replica restarts in the view that it left, and commits a proposal that its VIEW-CHANGE omits.",
+        ("pbft: the view is forgotten",),
+        signing=_VIEW_STAYS_OPEN,
+    ),
+)
+
+HOTSTUFF = (
+    Rule(
+        "hotstuff",
+        "one vote per round",
+        "Jolteon Fig. 2, Vote",
+        "Replicas vote for both blocks of equivocating leaders in two rounds, and both branches commit.",
+        (
+            _edit(
+                "hotstuff.proposing:on_proposal",
+                "state.proposal is None",
+                "state.proposal is None or state.proposal.id != message.block.header().id",
+            ),
+            _edit(
+                "hotstuff.voting:try_vote",
+                "state.voted_round >= node.round",
+                "state.has_timed_out or state.voted_block == node.id",
+            ),
+        ),
+    ),
+    Rule(
+        "hotstuff",
+        "a skipped round needs a TC",
+        "Jolteon Fig. 2, Vote",
+        "A faulty leader extends an old QC without a TC, bypassing a block that one replica committed.",
+        (
+            _edit("hotstuff.voting:jolteon_allows", "tc is not None and", "tc is None or"),
+            _edit("hotstuff.validation:_entry_problem", "if tc is None or", "if tc is None: return None\n    if"),
+        ),
+        forges=True,
+    ),
+    Rule(
+        "hotstuff",
+        "the TC is from the previous round",
+        "Jolteon Fig. 2, Vote",
+        "A faulty leader justifies an old QC with a TC from before the last commit.",
+        (
+            _edit("hotstuff.voting:jolteon_allows", " and block.round == tc.round + 1", ""),
+            _edit("hotstuff.validation:_entry_problem", " or round_number != tc.round + 1", ""),
+        ),
+        forges=True,
+    ),
+    Rule(
+        "hotstuff",
+        "a block extends the TC's highest QC",
+        "Jolteon Fig. 2, Vote",
+        "After a timeout, a faulty leader extends the parent of a block that one replica committed.",
+        ("hotstuff: rounds of the newest certificates are not compared",),
+        forges=True,
+    ),
+    Rule(
+        "hotstuff",
+        "no vote after a timeout",
+        "Jolteon Fig. 2, Timeout",
+        "Replicas time out with an old QC and then vote, so a block commits that the round's TC does not report.",
+        (
+            "hotstuff: a vote after a timeout",
+            _edit("hotstuff.recovery:_replay_gave_up", "max(state.voted_round, record.round)", "state.voted_round"),
+        ),
+        signing=_ROUND_STAYS_OPEN,
+    ),
+    Rule(
+        "hotstuff",
+        "timeouts report the highest QC",
+        "Jolteon Fig. 2, Lock and Timeout",
+        "A leader that missed the QC of a committed block forms a TC and extends the block's parent.",
+        (
+            _wrap("hotstuff.engine:settle", _timing_out_with_the_first_qc),
+            _edit("hotstuff.validation:_check_timeout", "or _entry_problem(", "or message.tc and _entry_problem("),
+        ),
+    ),
+    Rule(
+        "hotstuff",
+        "two-chain commit",
+        "Jolteon Fig. 2, Commit",
+        "The only holder of a QC commits its block, and the others time out and extend the parent.",
+        (_wrap("hotstuff.config:HotStuffOptions.chain_length", lambda original: property(lambda options: 1)),),
+    ),
+    Rule(
+        "hotstuff",
+        "consecutive rounds commit",
+        "Jolteon Fig. 2, Commit",
+        "A chain with a gap commits, and a later leader extends a rival that was certified within the gap.",
+        ("hotstuff: rounds of a chain may have gaps",),
+    ),
+    Rule(
+        "hotstuff",
+        "ancestors commit first",
+        "Jolteon Fig. 2, Commit",
+        "A replica commits a block after a failed round and skips the block's uncommitted parent.",
+        ("hotstuff: ancestors are left out",),
+    ),
+    Rule(
+        "hotstuff",
+        "QC quorum",
+        "Jolteon §2",
+        "Twins certify and commit a different branch on each side of a partition.",
+        (
+            _one_vote_less("hotstuff.voting:on_vote"),
+            _one_vote_less("hotstuff.certificates:Ed25519Certificates.problem"),
+        ),
+    ),
+    Rule(
+        "hotstuff",
+        "votes match the block",
+        "Jolteon §2",
+        "Votes for both blocks of an equivocating leader add up to a QC for a block without a quorum.",
+        ("hotstuff: votes for all blocks are one",),
+    ),
+    Rule(
+        "hotstuff",
+        "TC quorum",
+        "Jolteon Fig. 2, Timeout",
+        "A twin and a lagging replica form a TC that omits the QC of a committed block.",
+        (
+            _edit("hotstuff.pacemaker:count_timeouts", "quorum.quorum:", "quorum.quorum - 1:"),
+            _one_vote_less("hotstuff.validation:timeout_certificate_problem"),
+        ),
+    ),
+    Rule(
+        "hotstuff",
+        "received QCs hold a quorum",
+        "Jolteon §2",
+        "A faulty member alone certifies a block that the other replicas abandon.",
+        (_edit("hotstuff.certificates:Ed25519Certificates.problem", "context.membership.quorum.quorum", "1"),),
+        forges=True,
+    ),
+    Rule(
+        "hotstuff",
+        "received TCs hold a quorum",
+        "Jolteon Fig. 2, Timeout",
+        "A faulty leader justifies an old QC with a TC that holds only its own timeout.",
+        (_edit("hotstuff.validation:timeout_certificate_problem", "context.membership.quorum.quorum", "1"),),
+        forges=True,
+    ),
+    Rule(
+        "hotstuff",
+        "QC signatures are verified",
+        "Jolteon §2",
+        "A faulty member invents the votes that make one replica commit an abandoned block.",
+        (_edit("hotstuff.certificates:Ed25519Certificates.claims", "certificate.claims()", "()"),),
+        forges=True,
+    ),
+    Rule(
+        "hotstuff",
+        "TC signatures are verified",
+        "Jolteon Fig. 2, Timeout",
+        "A faulty leader lowers the QC rounds in a TC and bypasses a committed block.",
+        ("hotstuff: signatures of timeout certificates are not looked at",),
+        forges=True,
+    ),
+    Rule(
+        "hotstuff",
+        "durable vote",
+        "Jolteon Fig. 2, Vote",
+        "A replica restarts and votes for a second block in the same round.",
+        (
+            _edit(
+                "hotstuff.recovery:restore",
+                "_propose_again(state)",
+                "state.voted_round, state.voted_block = state.timed_out.round if state.timed_out else 0, b''",
+            ),
+        ),
+    ),
+    Rule(
+        "hotstuff",
+        "durable timeout",
+        "Jolteon Fig. 2, Timeout",
+        "A replica times out with an old QC, restarts, and casts the vote that commits a newer block.",
+        (
+            _edit(
+                "hotstuff.recovery:_replay_gave_up",
+                "max(state.voted_round, record.round)",
+                "state.voted_round",
+                "state.timed_out = record",
+                "pass",
+            ),
+        ),
+        signing=_ROUND_STAYS_OPEN,
+    ),
+    Rule(
+        "hotstuff",
+        "durable highest QC",
+        "Jolteon Fig. 2, Lock",
+        "A replica casts a committing vote, restarts, re-enters the round by a TC, and reports an older QC.",
+        (
+            _edit(
+                "hotstuff.recovery:_learn",
+                "state.high_qc = qc",
+                "pass",
+                "_learn(state, tc.high_qc, None)",
+                "state.high_qc = max(state.high_qc, tc.high_qc, key=round_of)",
+            ),
+            _edit(
+                "hotstuff.pacemaker:time_out",
+                "if state.has_timed_out",
+                "if state.voted_round > state.round or state.has_timed_out",
+            ),
+        ),
+    ),
+)
+
+RULES = (*RAFT, *PBFT, *HOTSTUFF)
+
+IMPLIED = {
+    "raft: leaders only append": "No check enforces it: a leader has no code that deletes entries.",
+    "raft: a term starts with a no-op": "Commits and reads wait for an entry of the term anyway.",
+    "raft: pre-vote, stickiness and check-quorum": "Without leases they affect only progress.",
+    "pbft: only the primary proposes": "Quorums intersect whichever member proposes, and NEW-VIEWs are recomputed.",
+    "pbft: a replica decides only when prepared": "A quorum of COMMITs implies enough prepared replicas.",
+    "pbft: water marks": "They bound memory and the size of a VIEW-CHANGE; an oversized VIEW-CHANGE is rejected.",
+    "hotstuff: only the leader proposes": "One vote per round allows one QC per round, whichever member proposes.",
+    "hotstuff: votes are for the current round": "The last voted round already excludes the rounds that matter.",
+    "hotstuff: rounds advance by certificates": "Voters check each block's QC and TC, however they entered the round.",
+    "hotstuff: leaders extend their highest QC": "Voters refuse a block whose QC is too old.",
+    "hotstuff: a TC includes its highest QC": "Voters compare the signed rounds, not the included QC.",
+    "hotstuff: the three-chain lock": "The default rules do not use it.",
+}
+"""Rules whose removal alone does not make the engine unsafe, with the reason."""
