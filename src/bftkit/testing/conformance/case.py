@@ -50,6 +50,8 @@ class Property(msgspec.Struct, frozen=True):
 
     Shrinking may remove any line except the first.
     """
+    search: Callable[[Trial], Iterator[list[str]]] | None = None
+    """Generates many scenarios for one case, in place of `plan`."""
     models: tuple[FaultModel, ...] = BOTH
     """The fault models to which this property applies."""
     needs_faults: bool = False
@@ -122,7 +124,7 @@ class Trial:
         trial.lines, trial.traced = tuple(lines), traced
         return trial
 
-    def play(self, on_step: OnStep | None = None, *, begin_ms: int = 0) -> EngineGroup:
+    def play(self, on_step: OnStep | None = None, *, begin_ms: int = 0, thorough: bool = True) -> EngineGroup:
         """Run the scenario with safety and progress checks, and return the engine group.
 
         `on_step` is called after each engine step, and may use `self.group`.
@@ -131,7 +133,7 @@ class Trial:
         def prepare(group: EngineGroup) -> None:
             self.group, group.on_step = group, on_step
 
-        settings = GroupSettings(thorough=True, invariants=True, traced=self.traced, begin_ms=begin_ms)
+        settings = GroupSettings(thorough=thorough, invariants=True, traced=self.traced, begin_ms=begin_ms)
         scenario = Scenario(self.spec, LIES, settings=settings, prepare=prepare)
         for line in self.lines:
             scenario.execute(line)
@@ -213,8 +215,11 @@ class Case(msgspec.Struct, frozen=True):
     def failure(self) -> Failure | None:
         """Run the test and return the failure, or None if the property holds."""
         trial = Trial(self.property, self.spec, self.members, self.seed, self.settings)
-        problem = trial.problem()
-        return None if problem is None else self._explain(trial, problem)
+        search = self.property.search
+        for each in [trial] if search is None else map(trial.again, search(trial)):
+            if (problem := each.problem()) is not None:
+                return self._explain(each, problem)
+        return None
 
     def _explain(self, trial: Trial, problem: str) -> Failure:
         smallest = _Shrinking(trial, problem, self.property.max_runs).smallest()

@@ -11,6 +11,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 from bftkit.testing.conformance import (
+    adversary,
     agreement,
     bounded_state,
     declarations,
@@ -39,6 +40,7 @@ PROPERTIES: tuple[Property, ...] = (
     *recovery.PROPERTIES,
     *inputs.PROPERTIES,
     *fault_tolerance.PROPERTIES,
+    *adversary.PROPERTIES,
 )
 """All properties, in the order in which they are tested."""
 

@@ -501,13 +501,10 @@ class EngineGroup:
         # A self-addressed message stays in this instance: a twin does not receive it.
         if to == sender.identity:
             receivers = [sender]
-        plain = self.deliverable is None and sender.rewrite is None and not self.loss and not self.repeat
         for receiver in receivers:
             self.sent += 1
             if receiver is sender:
                 self._after(self._delay(), self._receive, receiver, (sender, message))
-            elif plain:
-                self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
             else:
                 self._transmit(sender, receiver, message)
 
@@ -522,9 +519,12 @@ class EngineGroup:
                 return
         if not self._passes(sender, receiver, message) or self._is_lost():
             return
-        self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
+        self._post(sender, receiver, message)
         if self.repeat and self.random.random() < self.repeat:
-            self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
+            self._post(sender, receiver, message)
+
+    def _post(self, sender: Instance, receiver: Instance, message: Any) -> None:
+        self.after_any_life(self._delay(), self._receive, receiver, (sender, message))
 
     def _receive(self, instance: Instance, sent: tuple[Instance, Any]) -> None:
         if not instance.alive:

@@ -5,17 +5,20 @@ replayed, it must give the same trace, so a change of the protocol shows as a ch
 
 ::
 
-    cluster MEMBERS [twins=T] [interval=K] [seed=S] [OPTION=VALUE ...]    begin; options are the engine's own
+    cluster MEMBERS [twins=T] [interval=K] [seed=S] [first_leaders=A,B,...] [ENGINE_OPTION=VALUE ...]
     submit BATCH of ORIGIN [to MEMBER ...]        make a batch durable at some members, or at all
     read MEMBER | transfer MEMBER to MEMBER | seal MEMBER at POSITION
     cut MEMBER ...                                partition these members from the others
-    lose KIND of MEMBER to MEMBER ...             messages of a type do not reach these members
+    lose KIND [of MEMBER to MEMBER ...]           drop the messages of a type on these links, or on all
     loss PERCENT | repeat PERCENT | delay SHORTEST LONGEST
     heal                                          clear all network faults
     lie NAME MEMBER                               give a member the named Byzantine behaviour
-    crash MEMBER [after OUTPUTS | permanently]       now, after OUTPUTS more outputs, or permanently
+    echo MEMBER                                   make a member sign a copy of every honest vote
+    view VIEW on KIND [after N] ACTION MEMBER ... [for MILLISECONDS]      add a rule to the adversarial scheduler
+    crash MEMBER [after OUTPUTS | permanently]    now, after OUTPUTS more outputs, or permanently
     restart MEMBER | restart all
     run MILLISECONDS
+    reach VIEW within MILLISECONDS                run until a member enters the view, or one view lasts that long
     await MILLISECONDS                            wait until all live members have decided everything
     settle MILLISECONDS                           heal, restart all, and wait likewise
     status
@@ -29,19 +32,25 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from itertools import product
 from typing import Any, get_args
 
 import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
-from bftkit.core.inputs import EpochEnded, ReadIndexRequest, TransferLeadership
+from bftkit.core.inputs import EpochEnded, TransferLeadership
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import FetchBatches, ForwardBatches
+from bftkit.testing.engines.adversarial_group import AdversarialGroup
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Rewrite
 from bftkit.testing.engines.instance import NEVER, Instance
+from bftkit.testing.faults.adversary import Action, Rule
 
 BEGIN_OF_TRACE = "----"
+
+_POLL_MS = 50
+"""Interval at which `reach` checks the members' views."""
 
 _HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
 """Payloads that replicas exchange for their engines.
@@ -51,6 +60,16 @@ The `lose` command accepts these as well as engine messages.
 
 Lie = Callable[[int, EngineGroup], Rewrite]
 """A function that creates a Byzantine behaviour, given the member's index and the group."""
+
+
+class _FirstLeaders(msgspec.Struct, frozen=True):
+    """A leader schedule that lists the leaders of the first views, and is round robin afterwards."""
+
+    first: tuple[int, ...]
+    members: int
+
+    def leader(self, view: int) -> int:
+        return self.first[view] if view < len(self.first) else view % self.members
 
 
 class ScenarioError(ValueError):
@@ -73,14 +92,13 @@ class Scenario:
         self._settings = settings or GroupSettings(traced=True)
         self._prepare = prepare
         """Called with each new group before it starts."""
-        self._group: EngineGroup | None = None
+        self._group: AdversarialGroup | None = None
         self._away: list[int] = []
-        self._losses: list[tuple[str, int, list[int]]] = []
+        self._losses: set[tuple[str, int, int]] = set()
         self._gone: list[int] = []
-        self._tokens = 0
 
     @property
-    def group(self) -> EngineGroup:
+    def group(self) -> AdversarialGroup:
         """Return the group created by the most recent `cluster` command."""
         if self._group is None:
             raise ScenarioError("a scenario must begin with the command `cluster`")
@@ -133,15 +151,17 @@ class Scenario:
     def _cluster(self, members: str, settings: str) -> None:
         values = dict(setting.split("=", 1) for setting in settings.split())
         seed, interval, twins = (int(values.pop(key, default)) for key, default in _OWN_SETTINGS.items())
+        first = tuple(_below(int(members), word) for word in re.findall(r"\d+", values.pop("first_leaders", "")))
+        leaders = _FirstLeaders(first, int(members)) if first else self._settings.leaders
         try:
             options = msgspec.convert(values, self._spec.options_type, strict=False)
         except msgspec.ValidationError as error:
             raise ScenarioError(str(error)) from error
-        made = msgspec.structs.replace(self._settings, options=options, interval=interval)
+        made = msgspec.structs.replace(self._settings, options=options, interval=interval, leaders=leaders)
         self._heal()
         self._gone = []
         identity = (*range(int(members)), *range(twins))
-        group = self._group = EngineGroup(self._spec, int(members), seed, identity=identity, settings=made)
+        group = self._group = AdversarialGroup(self._spec, int(members), seed, identity=identity, settings=made)
         group.deliverable = self._passes
         self._prepare(group)
         group.start()
@@ -149,17 +169,15 @@ class Scenario:
     def _passes(self, sender: int, receiver: int, what: Any) -> bool:
         if (sender in self._away) != (receiver in self._away):
             return False
-        kind = type(what).__name__
-        return not any(kind == lost and sender == member and receiver in deaf for lost, member, deaf in self._losses)
+        return (type(what).__name__, sender, receiver) not in self._losses
 
     def _submit(self, batch: str, origin: str, to: str | None) -> None:
         receivers = self._instances(to) if to is not None else None
         self.group.submit(batch, _below(self.group.members, origin), receivers)
 
     def _read(self, member: str) -> None:
-        self._tokens += 1
         (reader,) = self._instances(member)
-        self.group.step(self.group.instances[reader], ReadIndexRequest(self.group.now, self._tokens))
+        self.group.read(self.group.instances[reader])
 
     def _transfer(self, member: str, target: str) -> None:
         giver, taker = self._instances(f"{member} {target}")
@@ -174,15 +192,30 @@ class Scenario:
     def _cut(self, members: str) -> None:
         self._away = self._instances(members)
 
-    def _lose(self, kind: str, member: str, deaf: str) -> None:
+    def _lose(self, kind: str, sender: str | None, receivers: str | None) -> None:
         messages = get_args(self._spec.messages) or (self._spec.messages,)
         kinds = [one.__name__ for one in (*messages, *_HOSTED)]
         if kind not in kinds:
             raise ScenarioError(
                 f"unknown message type for {self._spec.name}: {kind!r}; expected one of {', '.join(kinds)}"
             )
-        (loser,) = self._instances(member)
-        self._losses.append((kind, loser, self._instances(deaf)))
+        every = range(len(self.group.instances))
+        self._losses.update(product([kind], self._instances(sender) or every, self._instances(receivers) or every))
+
+    def _rule(self, view: str, kind: str, after: str | None, action: str, members: str, duration: str | None) -> None:
+        numbers = tuple(self._instances(members))
+        self.group.add_rule(Rule(int(view), kind, Action(action), numbers, int(duration or 0), int(after or 0)))
+
+    def _echo(self, member: str) -> None:
+        self.group.echo(*self._instances(member))
+
+    def _reach(self, view: str, milliseconds: str) -> None:
+        group, highest, deadline = self.group, -1, self.group.now
+        while highest < int(view) and group.now <= deadline:
+            group.run(_POLL_MS)
+            current = max(instance.engine.view for instance in group.instances)
+            if current > highest:
+                highest, deadline = current, group.now + int(milliseconds)
 
     def _loss(self, percent: str) -> None:
         self.group.loss = int(percent) / 100
@@ -194,8 +227,9 @@ class Scenario:
         self.group.delay_ms = (int(shortest), max(int(shortest), int(longest)))
 
     def _heal(self) -> None:
-        self._away, self._losses = [], []
+        self._away, self._losses = [], set()
         if self._group is not None:
+            self._group.end_attack()
             self._group.loss, self._group.repeat, self._group.delay_ms = 0.0, 0.0, (1, 1)
 
     def _lie(self, name: str, member: str) -> None:
@@ -204,9 +238,9 @@ class Scenario:
         (byzantine,) = self._instances(member)
         self.group.corrupt(byzantine, self._lies[name](byzantine, self.group))
 
-    def _crash(self, member: str, outputs: str | None, for_good: str | None) -> None:
+    def _crash(self, member: str, outputs: str | None, permanently: str | None) -> None:
         (victim,) = self._instances(member)
-        if for_good is not None:
+        if permanently is not None:
             self._gone.append(victim)
         if outputs is None:
             self.group.crash(victim)
@@ -278,7 +312,14 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "transfer": ("transfer MEMBER to MEMBER", f"{_MEMBER} to {_MEMBER}", Scenario._transfer),
     "seal": ("seal MEMBER at POSITION", f"{_MEMBER} at {_NUMBER}", Scenario._seal),
     "cut": ("cut MEMBER ...", _MEMBERS, Scenario._cut),
-    "lose": ("lose KIND of MEMBER to MEMBER ...", rf"(\w+) of {_MEMBER} to {_MEMBERS}", Scenario._lose),
+    "lose": ("lose KIND [of MEMBER to MEMBER ...]", rf"(\w+)(?: of {_MEMBER} to {_MEMBERS})?", Scenario._lose),
+    "view": (
+        f"view VIEW on KIND [after N] {'|'.join(Action)} MEMBER ... [for MILLISECONDS]",
+        rf"{_NUMBER} on (.+?)(?: after {_NUMBER})? ({'|'.join(Action)}) {_MEMBERS}(?: for {_NUMBER})?",
+        Scenario._rule,
+    ),
+    "echo": ("echo MEMBER", _MEMBER, Scenario._echo),
+    "reach": ("reach VIEW within MILLISECONDS", f"{_NUMBER} within {_NUMBER}", Scenario._reach),
     "loss": ("loss PERCENT", _NUMBER, Scenario._loss),
     "repeat": ("repeat PERCENT", _NUMBER, Scenario._repeat),
     "delay": ("delay SHORTEST LONGEST", f"{_NUMBER} {_NUMBER}", Scenario._delay),
