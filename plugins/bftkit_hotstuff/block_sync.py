@@ -9,11 +9,12 @@ TC, which can be verified regardless of who delivered them.
 
 from collections.abc import Iterable
 
+from bftkit.core.block import Block, block_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import EngineOutput, Send, StartCatchUp
-from bftkit_hotstuff.messages import MAX_BLOCKS, Block, Blocks, Certificates, FetchBlocks, RelayedProposal, block_of
+from bftkit_hotstuff.messages import MAX_BLOCKS, Blocks, Certificates, FetchBlocks, RelayedProposal
 from bftkit_hotstuff.state import State, Wanted
 from bftkit_hotstuff.validation import window_length
 

@@ -7,7 +7,8 @@ bytes. The scheme defines what those bytes mean. To add a scheme, see `bftkit_ho
 from collections.abc import Iterable
 from typing import Protocol
 
-from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.block import quorum_problem
+from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import MemberSignature, Statement
@@ -82,7 +83,7 @@ class Ed25519Certificates:
 
     def problem(self, context: EngineContext, certificate: QuorumCertificate) -> str | None:
         """Return why a certificate is malformed, or None."""
-        return certificate_problem(certificate, context.membership, context.membership.quorum.quorum)
+        return quorum_problem(context, certificate)
 
     def claims(self, certificate: QuorumCertificate) -> Iterable[MemberSignature]:
         """Return every signature in the certificate."""

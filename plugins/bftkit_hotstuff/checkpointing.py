@@ -3,11 +3,12 @@
 Checkpoints are created by the host replica, not by the engine.
 """
 
+from bftkit.core.block import Header, headers_of
 from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
 from bftkit.core.log import CommitProof
 from bftkit.core.outputs import EngineOutput, Persist
-from bftkit_hotstuff.commit import headers_of, rebuild_history
-from bftkit_hotstuff.messages import CompactedState, Header
+from bftkit_hotstuff.commit import rebuild_history
+from bftkit_hotstuff.messages import CompactedState
 from bftkit_hotstuff.pacemaker import count_timeouts, take_qc
 from bftkit_hotstuff.request_timers import note_ordered
 from bftkit_hotstuff.state import State

@@ -5,26 +5,18 @@
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Annotated
 
-import msgspec
-from msgspec import Meta
-
+from bftkit.core.block import Header, block_of, chain_problem, follows, links_of
+from bftkit.core.block_tree import BlockNode
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.outputs import Commit, EngineOutput
 from bftkit_hotstuff.block_sync import report_behind, want_block
-from bftkit_hotstuff.block_tree import BlockNode
-from bftkit_hotstuff.messages import Header, LeaderRecord, block_of, refs_digest
+from bftkit_hotstuff.messages import LeaderRecord
 from bftkit_hotstuff.request_timers import note_ordered
-from bftkit_hotstuff.state import MAX_LINKS, State
+from bftkit_hotstuff.state import State
 from bftkit_hotstuff.validation import block_refs_problem, certificate_problem, window_length
-
-_Chain = Annotated[tuple[Header, ...], Meta(max_length=MAX_LINKS)]
-_links: msgspec.msgpack.Decoder[_Chain] = msgspec.msgpack.Decoder(_Chain)
-
 
 # --- The commit rule --------------------------------------------------------------------------------------------------
 
@@ -39,11 +31,6 @@ def commits_last(chain: Sequence[Header], length: int) -> bool:
     return len(chain) == length and all(
         child.round == parent.round + 1 and follows(child, parent) for child, parent in pairwise(chain)
     )
-
-
-def follows(child: Header, parent: Header) -> bool:
-    """Return whether `child` extends `parent` directly."""
-    return child.parent == parent.id and child.parent_round == parent.round and child.height == parent.height + 1
 
 
 def decided_branch(state: State, node: BlockNode) -> list[BlockNode]:
@@ -147,43 +134,19 @@ def _proofs(state: State, branch: list[BlockNode]) -> list[CommitProof | None]:
     return proofs
 
 
-def links_of(chain: Sequence[Header]) -> bytes:
-    """Encode the headers from the certified block down to the committed one, as `CommitProof.links`."""
-    return canonical(tuple(chain))
-
-
-def headers_of(links: bytes) -> tuple[Header, ...] | None:
-    """Decode `CommitProof.links`, or return None if the encoding is invalid or not canonical."""
-    try:
-        chain = _links.decode(links)
-    except DECODE_ERRORS:
-        return None
-    return chain if canonical(chain) == links else None
-
-
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:
     """Return why an entry's commit proof is invalid, or None if the proof is well-formed.
 
     The caller must still verify the signatures.
     """
-    certificate = entry.proof.certificate
-    if certificate is None:
-        return "the commit proof has no votes"
-    chain = headers_of(entry.proof.links)
-    if not chain:
-        return "the links in the commit proof cannot be read as block headers"
     length = context.options.chain_length
-    if certificate.statement.view != chain[0].round or certificate.statement.content != chain[0].id:
-        return "the commit proof's certificate is for another block"
-    if not commits_last(chain[:length], length):
-        return "the certified chain does not satisfy the commit rule"
-    if not all(follows(child, parent) for child, parent in pairwise(chain)):
-        return "the blocks in the commit proof do not follow each other"
-    if chain[-1].height != entry.position:
-        return "the commit proof is for another position"
-    if chain[-1].content != refs_digest(entry.refs):
-        return "the commit proof is for other batches"
-    return block_refs_problem(context, entry.refs) or certificate_problem(context, certificate)
+
+    def rule(certificate: QuorumCertificate, chain: Sequence[Header]) -> str | None:
+        if not commits_last(chain[:length], length):
+            return "the certified chain does not satisfy the commit rule"
+        return certificate_problem(context, certificate)
+
+    return chain_problem(entry, rule) or block_refs_problem(context, entry.refs)
 
 
 # --- History of committed blocks, from which `leader_reputation.py` elects leaders ------------------------------------

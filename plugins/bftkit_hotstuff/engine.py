@@ -5,6 +5,8 @@ from functools import partial
 
 import msgspec
 
+from bftkit.core.block import VOTE_KIND, block_of, round_of
+from bftkit.core.block_tree import BlockNode
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec, EngineStatus, SigningRule
 from bftkit.core.epoch import Genesis
@@ -28,7 +30,6 @@ from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import MemberSignature
 from bftkit.core.timers import Handler, dispatch_timer
 from bftkit_hotstuff.block_sync import on_blocks, on_fetch_blocks
-from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.checkpointing import on_sealed, on_stable, on_synced
 from bftkit_hotstuff.commit import commit_problem, decide, voted_position
 from bftkit_hotstuff.config import HotStuffOptions
@@ -36,7 +37,6 @@ from bftkit_hotstuff.leader_reputation import leader, next_leader
 from bftkit_hotstuff.messages import (
     PROPOSAL_KIND,
     TIMEOUT_KIND,
-    VOTE_KIND,
     Blocks,
     Certificates,
     FetchBlocks,
@@ -46,8 +46,6 @@ from bftkit_hotstuff.messages import (
     RelayedProposal,
     Timeout,
     Vote,
-    block_of,
-    round_of,
 )
 from bftkit_hotstuff.pacemaker import (
     on_certificates,

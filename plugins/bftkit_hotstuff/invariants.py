@@ -7,14 +7,14 @@ from collections.abc import Container
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from bftkit.core.block import VOTE_KIND, block_of, headers_of, round_of
+from bftkit.core.block_tree import MAX_SIDE_BLOCKS
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.log import CommitEntry
 from bftkit.core.statement import Statement
 from bftkit_hotstuff.block_sync import MAX_WANTED
-from bftkit_hotstuff.block_tree import MAX_SIDE_BLOCKS
-from bftkit_hotstuff.commit import headers_of
-from bftkit_hotstuff.messages import MAX_BLOCKS, PROPOSAL_KIND, TIMEOUT_KIND, VOTE_KIND, block_of, round_of
+from bftkit_hotstuff.messages import MAX_BLOCKS, PROPOSAL_KIND, TIMEOUT_KIND
 from bftkit_hotstuff.request_timers import RELAY, RETRANSMIT, ROUND
 from bftkit_hotstuff.state import State
 

@@ -8,10 +8,11 @@ After a TC, or while nothing is being committed, election falls back to round-ro
 QCs, and a replica that has just caught up may lack the history. Safety never depends on the choice of leader.
 """
 
+from bftkit.core.block import Block, block_of, round_of
+from bftkit.core.block_tree import BlockNode
 from bftkit.core.ids import ReplicaIndex
-from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.commit import decided_branch, history_length, leader_record, voters_in
-from bftkit_hotstuff.messages import Block, LeaderRecord, block_of, round_of
+from bftkit_hotstuff.messages import LeaderRecord
 from bftkit_hotstuff.state import State
 
 

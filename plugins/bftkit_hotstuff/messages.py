@@ -6,21 +6,17 @@ certificate* (QC) is a quorum of votes for one block id. A *timeout certificate*
 round, each with the round of the newest QC that its signer knew (Jolteon, FC'22, §3).
 """
 
-from collections.abc import Sequence
-from functools import lru_cache
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
-from bftkit.core.batch import BatchRef, Refs
-from bftkit.core.bounds import Bitmap, Digest, Number, Positive, Signature
+from bftkit.core.block import VOTE_KIND, Block, Header, first_block, first_certificate, round_of
+from bftkit.core.bounds import Digest, Number, Positive, Signature, WireStruct
 from bftkit.core.certificate import QuorumCertificate, SchemeSignature
-from bftkit.core.ids import MAX_MEMBERS, ZERO_DIGEST, ReplicaIndex, digest_of
+from bftkit.core.ids import MAX_MEMBERS, ReplicaIndex, digest_of
 from bftkit.core.statement import SignedMessage, Statement
 
 PROPOSAL_KIND = "proposal"
-VOTE_KIND = "vote"
 TIMEOUT_KIND = "timeout"
 
 MAX_BLOCKS = 16
@@ -29,88 +25,8 @@ MAX_BLOCKS = 16
 Longer branches take several requests.
 """
 
-IDS_KEPT = 4_096
-"""Size of the block id cache, which avoids hashing the newest headers several times per step."""
-
-
-class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class for unsigned structures, which are encoded as arrays and reject unknown fields."""
-
-
-def refs_digest(refs: Sequence[BatchRef]) -> bytes:
-    """Return the digest of a block's batches."""
-    return digest_of("hotstuff batches", refs)
-
 
 # --- Blocks, HotStuff §4.1 and Jolteon §3 -----------------------------------------------------------------------------
-
-
-class Header(WireStruct, frozen=True):
-    """The fields that a block's id covers.
-
-    Headers are small enough to include in commit proofs.
-    """
-
-    round: Number
-    height: Number
-    """The block's position in the log: its parent's height plus one."""
-    parent: Digest
-    """Id of the parent block."""
-    parent_round: Number
-    voters: Bitmap
-    """Bitmap of the parent's voters, so that all replicas with this block elect leaders from the same history."""
-    author: ReplicaIndex
-    content: Digest
-    """Digest of the block's batches, as computed by `refs_digest`."""
-
-    @property
-    def id(self) -> bytes:
-        """Return the block's id, which is the digest of this header."""
-        return _id_of(self)
-
-
-@lru_cache(maxsize=IDS_KEPT)
-def _id_of(header: Header) -> bytes:
-    return digest_of("hotstuff block", header)
-
-
-class Block(WireStruct, frozen=True):
-    """A list of batches that extends a certified parent block."""
-
-    round: Positive
-    height: Number
-    author: ReplicaIndex
-    refs: Refs
-    justify: QuorumCertificate
-    """The QC for the parent block."""
-
-    def header(self) -> Header:
-        """Return the header that the block's id is computed from."""
-        parent = self.justify.statement
-        return Header(
-            self.round,
-            self.height,
-            parent.content,
-            parent.view,
-            self.justify.bitmap,
-            self.author,
-            refs_digest(self.refs),
-        )
-
-
-@lru_cache
-def first_block(height: int) -> Header:
-    """Return the header of the implicit round 0 block from which an epoch starts."""
-    return Header(0, height, ZERO_DIGEST, 0, b"", 0, refs_digest(()))
-
-
-@lru_cache
-def first_certificate(height: int) -> QuorumCertificate:
-    """Return the QC for an epoch's first block.
-
-    This QC needs no signatures, because the members have already agreed on the start of the epoch.
-    """
-    return QuorumCertificate(Statement(VOTE_KIND, 0, 0, first_block(height).id), b"", ())
 
 
 GENESIS = first_block(0)
@@ -118,16 +34,6 @@ GENESIS = first_block(0)
 
 GENESIS_QC = first_certificate(0)
 """The QC of the genesis block."""
-
-
-def round_of(certificate: QuorumCertificate) -> int:
-    """Return the round of the block that a QC certifies."""
-    return certificate.statement.view
-
-
-def block_of(certificate: QuorumCertificate) -> bytes:
-    """Return the id of the block that a QC certifies."""
-    return certificate.statement.content
 
 
 def timeout_statement(round_number: int, high_qc_round: int) -> Statement:

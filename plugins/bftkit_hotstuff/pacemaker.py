@@ -4,6 +4,7 @@ A round begins only with a QC or a TC of the previous round. A replica whose tim
 newest QC. f + 1 TIMEOUTs make the other replicas time out too, and a quorum of them makes a TC.
 """
 
+from bftkit.core.block import round_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import Received, TimerFired
@@ -18,7 +19,6 @@ from bftkit_hotstuff.messages import (
     Timeout,
     TimeoutCertificate,
     TimeoutVote,
-    round_of,
 )
 from bftkit_hotstuff.request_timers import (
     RETRANSMIT,

@@ -1,13 +1,14 @@
 """Creating and receiving proposals (Jolteon Fig. 2, Propose; HotStuff Algorithm 5)."""
 
+from bftkit.core.block import Block, block_of
+from bftkit.core.block_tree import BlockNode
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import BatchesAvailable, Received
 from bftkit.core.outputs import Broadcast, EngineOutput, FetchBatches, Reject
 from bftkit.core.votes import Evidence
 from bftkit_hotstuff.block_sync import add_if_wanted, is_in_reach, relay, want_block
-from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.leader_reputation import leader, may_lead
-from bftkit_hotstuff.messages import Block, Certificates, Proposal, RelayedProposal, block_of
+from bftkit_hotstuff.messages import Certificates, Proposal, RelayedProposal
 from bftkit_hotstuff.pacemaker import may_resend, take_qc, take_tc
 from bftkit_hotstuff.request_timers import is_unfinished, next_height, note_ordered, track_request
 from bftkit_hotstuff.state import State

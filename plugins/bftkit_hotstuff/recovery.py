@@ -7,19 +7,11 @@ members' votes, batch bodies and timers are not restored.
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from bftkit.core.block import Block, round_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
-from bftkit_hotstuff.messages import (
-    Block,
-    CompactedState,
-    HotStuffRecord,
-    Proposal,
-    TimedOutRound,
-    TimeoutCertificate,
-    Voted,
-    round_of,
-)
+from bftkit_hotstuff.messages import CompactedState, HotStuffRecord, Proposal, TimedOutRound, TimeoutCertificate, Voted
 from bftkit_hotstuff.state import State, initial_state
 
 

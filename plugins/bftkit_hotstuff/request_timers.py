@@ -8,11 +8,11 @@ leader ignores is proposed by the next. No timer runs while the group is idle.
 from itertools import islice
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.block import block_of, round_of
+from bftkit.core.block_tree import BlockNode
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import EngineOutput, ForwardBatches
 from bftkit.core.timers import cancel_timer, set_timer
-from bftkit_hotstuff.block_tree import BlockNode
-from bftkit_hotstuff.messages import block_of, round_of
 from bftkit_hotstuff.state import State, TrackedBatch
 
 ROUND = "round"

@@ -16,6 +16,8 @@ import msgspec
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.batch_queue import PendingBatches
+from bftkit.core.block import MAX_LINKS, block_of, first_certificate, round_of
+from bftkit.core.block_tree import BlockNode, BlockTree
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineContext
@@ -24,7 +26,6 @@ from bftkit.core.outputs import EngineOutput, ReportEquivocation
 from bftkit.core.quorum import Quorum
 from bftkit.core.timers import TimerState
 from bftkit.core.votes import Evidence
-from bftkit_hotstuff.block_tree import BlockNode, BlockTree
 from bftkit_hotstuff.certificates import Votes
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import (
@@ -35,9 +36,6 @@ from bftkit_hotstuff.messages import (
     Timeout,
     TimeoutCertificate,
     Vote,
-    block_of,
-    first_certificate,
-    round_of,
 )
 from bftkit_hotstuff.slow_leaders import SlowLeaderTracker
 from bftkit_hotstuff.validation import window_length
@@ -243,8 +241,7 @@ class State(TimerState):
     @property
     def others(self) -> tuple[ReplicaIndex, ...]:
         """Return the other members in circular order, starting after this replica."""
-        members = self.quorum.members
-        return tuple((self.own + step) % members for step in range(1, members))
+        return self.context.others
 
     @property
     def timeout_ms(self) -> int:
@@ -278,10 +275,3 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
         resent_at=[-LONG_AGO_MS] * members,
         slow_leaders=SlowLeaderTracker(context.own, context.membership.quorum, options.view_timeout_ms),
     )
-
-
-MAX_LINKS = 1_024
-"""Maximum number of headers in a commit proof.
-
-It also limits the length of an uncommitted branch.
-"""

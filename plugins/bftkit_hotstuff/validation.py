@@ -7,14 +7,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from bftkit.core.batch import BatchRef, refs_problem
+from bftkit.core.block import VOTE_KIND, Block, block_problem, qc_problem, round_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import MemberSignature
 from bftkit_hotstuff.certificates import ED25519, CertificateScheme
 from bftkit_hotstuff.messages import (
-    VOTE_KIND,
-    Block,
     Blocks,
     Certificates,
     FetchBlocks,
@@ -24,8 +23,6 @@ from bftkit_hotstuff.messages import (
     Timeout,
     TimeoutCertificate,
     Vote,
-    first_certificate,
-    round_of,
     timeout_statement,
 )
 
@@ -61,14 +58,7 @@ def certificate_problem(context: EngineContext, certificate: QuorumCertificate) 
 
     The only valid QC for round 0 is that of the epoch's first block.
     """
-    statement = certificate.statement
-    if statement.view == 0:
-        is_first = certificate == first_certificate(context.start.position)
-        return None if is_first else "a certificate for round 0 must certify the epoch's first block"
-    if statement.kind != VOTE_KIND or statement.position:
-        return "a certificate contains something other than votes for a block"
-    scheme: CertificateScheme = context.options.scheme
-    return scheme.problem(context, certificate)
+    return qc_problem(context, certificate, (VOTE_KIND,), context.options.scheme.problem)
 
 
 def timeout_certificate_problem(context: EngineContext, tc: TimeoutCertificate) -> str | None:
@@ -100,16 +90,11 @@ def _entry_problem(context: EngineContext, round_number: int, qc: QuorumCertific
 
 
 def _block_problem(context: EngineContext, block: Block) -> str | None:
-    if round_of(block.justify) >= block.round:
-        return "a block is not from a later round than its parent"
-    first = context.start.position + 1
-    if block.height < first or (round_of(block.justify) == 0 and block.height != first):
-        return "a block has an impossible height"
-    if block.author >= len(context.membership):
-        return "the author of a block is not a member"
+    if problem := block_problem(context, block, context.options.batches_per_block):
+        return problem
     if context.options.leaders == "round_robin" and block.author != context.leaders.leader(block.round):
         return "the author of a block does not lead its round"
-    return certificate_problem(context, block.justify) or block_refs_problem(context, block.refs)
+    return certificate_problem(context, block.justify)
 
 
 def _check_proposal(context: EngineContext, sender: ReplicaIndex, message: Proposal) -> str | None:

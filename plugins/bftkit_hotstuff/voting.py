@@ -3,13 +3,14 @@
 Jolteon Fig. 2, Vote; HotStuff Algorithm 4 and 5 for `three_chain`.
 """
 
+from bftkit.core.block import Block, round_of
+from bftkit.core.block_tree import BlockNode
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
 from bftkit_hotstuff.block_sync import request_block
-from bftkit_hotstuff.block_tree import BlockNode
 from bftkit_hotstuff.leader_reputation import next_leader
-from bftkit_hotstuff.messages import Block, TimeoutCertificate, Vote, Voted, round_of
+from bftkit_hotstuff.messages import TimeoutCertificate, Vote, Voted
 from bftkit_hotstuff.pacemaker import take_qc
 from bftkit_hotstuff.request_timers import is_certified
 from bftkit_hotstuff.state import State

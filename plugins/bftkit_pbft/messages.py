@@ -7,11 +7,10 @@ in a later view (PBFT §4.4). The null proposal has no batches.
 from collections.abc import Sequence
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
 from bftkit.core.batch import BatchRef, Refs
-from bftkit.core.bounds import Digest, Number, Positive, Signature
+from bftkit.core.bounds import Digest, Number, Positive, Signature, WireStruct
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import MAX_MEMBERS, ReplicaIndex, digest_of
@@ -29,10 +28,6 @@ MAX_WINDOW = 8_192
 def proposal_digest(refs: Sequence[BatchRef]) -> bytes:
     """Return the view-independent digest that identifies a proposal in PREPARE and COMMIT messages."""
     return digest_of("pbft proposal", refs)
-
-
-class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class for unsigned structures, which are encoded as arrays and reject unknown fields."""
 
 
 # --- Normal case, PBFT §4.2 -------------------------------------------------------------------------------------------

@@ -7,19 +7,14 @@ An entry's index in the log is called its *position*. Every message carries its 
 
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 
 from bftkit.core.batch import Refs
-from bftkit.core.bounds import Number, Positive
+from bftkit.core.bounds import Number, Positive, WireStruct
 from bftkit.core.ids import ReplicaIndex
 
 MAX_ENTRIES = 64
 """Maximum number of entries in one AppendEntries message."""
-
-
-class WireStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """Base class for messages and records, which are encoded as arrays and reject unknown fields."""
 
 
 class LogEntry(WireStruct, frozen=True):

@@ -13,8 +13,9 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.block import first_certificate
 from bftkit.core.engine import EngineSpec, SigningRule
-from bftkit_hotstuff.messages import TIMEOUT_KIND, Timeout, first_certificate
+from bftkit_hotstuff.messages import TIMEOUT_KIND, Timeout
 from bftkit_pbft.messages import VIEW_CHANGE_KIND, CommitVote, Prepare
 from tests.mutants.runner import Mutant, rewriting
 

@@ -6,7 +6,9 @@ together. Everything in this package is pure: no I/O, no clock, no randomness, n
 
 from bftkit.core.batch import BatchRef, CommittedBatch, Refs
 from bftkit.core.batch_queue import PendingBatches
-from bftkit.core.bounds import Digest, Number, Signature
+from bftkit.core.block import Block
+from bftkit.core.block_tree import BlockTree
+from bftkit.core.bounds import Digest, Number, Signature, WireStruct
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.channel import PriorityChannel
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
@@ -22,6 +24,8 @@ from bftkit.core.votes import Evidence, VoteTally
 
 __all__ = [
     "BatchRef",
+    "Block",
+    "BlockTree",
     "Checkpoint",
     "CheckpointCertificate",
     "CommittedBatch",
@@ -52,6 +56,7 @@ __all__ = [
     "Statement",
     "Ticket",
     "VoteTally",
+    "WireStruct",
     "WorkerPipeline",
     "certificate_problem",
     "statement_bytes",

@@ -83,6 +83,10 @@ _Finite = inspect.NoneType | inspect.BoolType | inspect.EnumType | inspect.Liter
 _type_info = cache(inspect.type_info)
 
 
+class WireStruct(Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """Base class for unsigned messages and records, which are encoded as arrays and reject unknown fields."""
+
+
 def clipped(text: str, length: int = MAX_TEXT) -> str:
     """Truncate a string and replace lone surrogates, which UTF-8 cannot encode.
 

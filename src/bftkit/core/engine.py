@@ -153,6 +153,12 @@ class EngineContext(msgspec.Struct, frozen=True):
     """Domain separator for all signatures in this epoch (see `statement_bytes`)."""
 
     @property
+    def others(self) -> tuple[ReplicaIndex, ...]:
+        """The other members in circular order, starting after this replica."""
+        members = len(self.membership)
+        return tuple((self.own + step) % members for step in range(1, members))
+
+    @property
     def follows(self) -> bool:
         """Whether this epoch continues an existing log, in which case the members are usually connected already."""
         return self.start.position > 0

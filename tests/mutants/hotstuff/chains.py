@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.block import VOTE_KIND, Block, Header, follows
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
@@ -15,18 +16,9 @@ from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import block_sync as fetching, proposing, voting
-from bftkit_hotstuff.commit import commits_last, follows
+from bftkit_hotstuff.commit import commits_last
 from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import (
-    GENESIS,
-    VOTE_KIND,
-    Block,
-    FetchBlocks,
-    Header,
-    Proposal,
-    TimeoutCertificate,
-    TimeoutVote,
-)
+from bftkit_hotstuff.messages import GENESIS, FetchBlocks, Proposal, TimeoutCertificate, TimeoutVote
 from bftkit_hotstuff.request_timers import next_height
 from bftkit_hotstuff.state import State, initial_state
 from bftkit_hotstuff.voting import cast_vote
@@ -237,14 +229,14 @@ MUTANTS = (
     Mutant(
         "hotstuff: blocks are kept for ever",
         "A stable checkpoint lets no block go.",
-        "bftkit_hotstuff.block_tree:BlockTree.forget_through",
+        "bftkit.core.block_tree:BlockTree.forget_through",
         _nothing_forgotten,
         (calm(),),
     ),
     Mutant(
         "hotstuff: orphans are kept",
         "Blocks on other branches than the committed one are kept.",
-        "bftkit_hotstuff.block_tree:BlockTree.prune",
+        "bftkit.core.block_tree:BlockTree.prune",
         doing_nothing,
         (rough(),),
     ),
@@ -258,7 +250,7 @@ MUTANTS = (
     Mutant(
         "hotstuff: every epoch begins with one block",
         "The first block of an epoch is not bound to the height that the epoch starts from.",
-        "bftkit_hotstuff.messages:first_certificate",
+        "bftkit.core.block:first_certificate",
         lambda original: lambda height: original(0),
         (changing(),),
     ),

@@ -65,7 +65,7 @@ MUTANTS = (
     Mutant(
         "hotstuff: blocks pile up beside a state transfer",
         "A replica that waits for a state keeps all new blocks, also those that catch-up will bring.",
-        "bftkit_hotstuff.block_tree:BlockTree.discard_through",
+        "bftkit.core.block_tree:BlockTree.discard_through",
         doing_nothing,
         (UnderLoad(with_a_member_that_waits_for_a_state),),
     ),

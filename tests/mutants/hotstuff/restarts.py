@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.block import VOTE_KIND, Block
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
@@ -16,16 +17,7 @@ from bftkit.core.statement import Statement
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import checkpointing, pacemaker as synchronizer, recovery as restart
 from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import (
-    GENESIS_QC,
-    VOTE_KIND,
-    Block,
-    TimedOutRound,
-    Timeout,
-    TimeoutCertificate,
-    TimeoutVote,
-    Voted,
-)
+from bftkit_hotstuff.messages import GENESIS_QC, TimedOutRound, Timeout, TimeoutCertificate, TimeoutVote, Voted
 from tests.mutants.hotstuff.schedules import THREE_CHAIN, UnderLoad, rough
 from tests.mutants.library.schedules import CRASHES
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing

@@ -3,6 +3,7 @@
 from typing import Any
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.block import VOTE_KIND
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
@@ -15,7 +16,7 @@ from bftkit.core.statement import Statement
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import pacemaker as synchronizer, request_timers as watching
 from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Proposal, Timeout
+from bftkit_hotstuff.messages import GENESIS_QC, Proposal, Timeout
 from bftkit_hotstuff.state import initial_state
 from tests.mutants.hotstuff.schedules import UnderLoad, aimed, calm, committed_under_load, rough
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, doing_nothing, fails

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from bftkit.core.block import MAX_LINKS, VOTE_KIND, Block
+from bftkit.core.block_tree import MAX_SIDE_BLOCKS, BlockTree
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
@@ -11,10 +13,9 @@ from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
 from bftkit.testing.engines.group import EngineGroup
 from bftkit_hotstuff import block_sync as fetching
-from bftkit_hotstuff.block_tree import MAX_SIDE_BLOCKS, BlockTree
 from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Block, Proposal
-from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING, MAX_LINKS, State, initial_state
+from bftkit_hotstuff.messages import GENESIS_QC, Proposal
+from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING, State, initial_state
 from bftkit_hotstuff.voting import may_vote
 from tests.mutants.hotstuff.schedules import UnderLoad
 from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
@@ -121,7 +122,7 @@ MUTANTS = (
     Mutant(
         "hotstuff: the newest branch is cut",
         "Where too many blocks are not decided, the oldest go, also those that everything new stands on.",
-        "bftkit_hotstuff.block_tree:BlockTree.shrink",
+        "bftkit.core.block_tree:BlockTree.shrink",
         _the_oldest_first,
         (DirectCheck(_the_newest_branch_is_not_cut),),
     ),
@@ -135,7 +136,7 @@ MUTANTS = (
     Mutant(
         "hotstuff: patience does not grow with what is undecided",
         "Undecided blocks pile up as fast after a year as after a minute.",
-        "bftkit_hotstuff.block_tree:BlockTree.undecided",
+        "bftkit.core.block_tree:BlockTree.undecided",
         _evenly,
         (UnderLoad(without_successive_rounds, count=1), DirectCheck(_patience_grows_with_the_branch)),
     ),

@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.block import VOTE_KIND, Block
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.engine import EngineContext
@@ -17,7 +18,7 @@ from bftkit.core.statement import Statement
 from bftkit_hotstuff import proposing, voting
 from bftkit_hotstuff.certificates import Votes
 from bftkit_hotstuff.config import HotStuffOptions
-from bftkit_hotstuff.messages import GENESIS_QC, VOTE_KIND, Block, Proposal, TimeoutCertificate, TimeoutVote, Vote
+from bftkit_hotstuff.messages import GENESIS_QC, Proposal, TimeoutCertificate, TimeoutVote, Vote
 from bftkit_hotstuff.state import initial_state
 from tests.mutants.hotstuff.schedules import aimed, calm, rough
 from tests.mutants.runner import ConformanceHunt, DirectCheck, Mutant, doing_nothing

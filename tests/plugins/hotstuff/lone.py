@@ -6,12 +6,13 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.block import Block
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.inputs import BatchesAvailable, Received, TimerFired
 from bftkit.core.outputs import Broadcast, Commit, Persist, Send
 from bftkit.core.statement import SignedMessage
 from bftkit_hotstuff.engine import SPEC, build
-from bftkit_hotstuff.messages import Block, Certificates, TimeoutCertificate, Vote
+from bftkit_hotstuff.messages import Certificates, TimeoutCertificate, Vote
 from tests.plugins.hotstuff.parts import START, context_of, genesis_of, proposal, qc_for, signature_of, signed
 
 

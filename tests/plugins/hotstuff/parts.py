@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from bftkit.core.batch import BatchRef
+from bftkit.core.block import VOTE_KIND, Block, round_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext
@@ -20,16 +21,7 @@ from bftkit.testing.engines import instance as group_instance
 from bftkit.testing.engines.group import START, EngineGroup, GroupSettings
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.engine import SPEC
-from bftkit_hotstuff.messages import (
-    GENESIS_QC,
-    VOTE_KIND,
-    Block,
-    Proposal,
-    TimeoutCertificate,
-    TimeoutVote,
-    round_of,
-    timeout_statement,
-)
+from bftkit_hotstuff.messages import GENESIS_QC, Proposal, TimeoutCertificate, TimeoutVote, timeout_statement
 
 
 def signature_of(signer: int, statement: Statement) -> bytes:

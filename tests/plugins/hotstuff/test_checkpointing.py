@@ -1,10 +1,10 @@
 """Forgetting what is stable, and catching up."""
 
+from bftkit.core.block import links_of, round_of
 from bftkit.core.inputs import CaughtUp, CheckpointStable, EpochEnded
 from bftkit.core.log import CommitProof
 from bftkit.core.outputs import Commit, Persist
-from bftkit_hotstuff.commit import links_of
-from bftkit_hotstuff.messages import CompactedState, Timeout, Vote, round_of
+from bftkit_hotstuff.messages import CompactedState, Timeout, Vote
 from tests.plugins.hotstuff.lone import Lone, sent
 from tests.plugins.hotstuff.parts import GENESIS_QC, batch, block_on, chain_of, checkpoint_at, qc_for
 

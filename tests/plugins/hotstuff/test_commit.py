@@ -2,10 +2,11 @@
 
 import pytest
 
+from bftkit.core.block import headers_of
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Commit, StartCatchUp
-from bftkit_hotstuff.commit import commit_problem, headers_of
+from bftkit_hotstuff.commit import commit_problem
 from bftkit_hotstuff.messages import Blocks, FetchBlocks
 from tests.plugins.hotstuff.lone import Lone, commits, sent
 from tests.plugins.hotstuff.parts import batch, block_on, chain_of, checkpoint_at, tc_for

@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
+from bftkit.core.block import links_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
 from bftkit.testing.checks.engine_invariants import load_invariants
-from bftkit_hotstuff.commit import links_of
 from bftkit_hotstuff.invariants import HotStuffInvariants, _branch_problem
 from bftkit_hotstuff.messages import TimedOutRound
 from bftkit_hotstuff.state import TrackedBatch, Wanted

@@ -5,6 +5,7 @@ from functools import partial
 import msgspec
 import pytest
 
+from bftkit.core.block import Block
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.leader_schedule import schedule_of
 from bftkit.core.membership import Membership
@@ -14,7 +15,7 @@ from bftkit.testing.engines.scenario import all_decided
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.engine import SPEC, build
 from bftkit_hotstuff.leader_reputation import leader, may_lead, next_leader
-from bftkit_hotstuff.messages import GENESIS_QC, Block, Blocks, Certificates, LeaderRecord, Proposal, Timeout, Vote
+from bftkit_hotstuff.messages import GENESIS_QC, Blocks, Certificates, LeaderRecord, Proposal, Timeout, Vote
 from tests.plugins.hotstuff.lone import Lone, sent
 from tests.plugins.hotstuff.parts import START, batch, block_on, checkpoint_at, context_of, genesis_of, qc_for
 

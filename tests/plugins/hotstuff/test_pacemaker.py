@@ -2,9 +2,10 @@
 
 import itertools
 
+from bftkit.core.block import round_of
 from bftkit.core.inputs import CheckpointStable
 from bftkit.core.outputs import Broadcast, ForwardBatches, Persist, ReportEquivocation
-from bftkit_hotstuff.messages import GENESIS_QC, Certificates, TimedOutRound, Timeout, Vote, round_of
+from bftkit_hotstuff.messages import GENESIS_QC, Certificates, TimedOutRound, Timeout, Vote
 from bftkit_hotstuff.pacemaker import make_tc
 from tests.plugins.hotstuff.lone import Lone, index_of, receivers, sent
 from tests.plugins.hotstuff.parts import batch, block_on, chain_of, checkpoint_at, qc_for, signed, tc_for

@@ -1,7 +1,8 @@
 """The leader's part (Jolteon Fig. 2, Propose)."""
 
+from bftkit.core.block import round_of
 from bftkit.core.outputs import Broadcast, Persist
-from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, Timeout, Vote, Voted, round_of
+from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, Timeout, Vote, Voted
 from tests.plugins.hotstuff.lone import Lone, index_of, receivers, sent
 from tests.plugins.hotstuff.parts import batch, block_on, chain_of, qc_for
 

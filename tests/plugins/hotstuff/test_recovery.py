@@ -1,11 +1,11 @@
 """What a replica knows after a crash."""
 
+from bftkit.core.block import links_of, round_of
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.log import CommitProof
 from bftkit.core.outputs import Persist
-from bftkit_hotstuff.commit import links_of
 from bftkit_hotstuff.engine import SPEC
-from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, TimedOutRound, Timeout, Vote, round_of
+from bftkit_hotstuff.messages import GENESIS_QC, Certificates, Proposal, TimedOutRound, Timeout, Vote
 from tests.plugins.hotstuff.lone import Lone, commits, sent
 from tests.plugins.hotstuff.parts import START, batch, block_on, chain_of, checkpoint_at, qc_for, tc_for
 

@@ -4,8 +4,9 @@ from itertools import pairwise, product
 
 import pytest
 
-from bftkit_hotstuff.commit import commits_last, follows
-from bftkit_hotstuff.messages import GENESIS, GENESIS_QC, Block, Header
+from bftkit.core.block import Block, Header, follows
+from bftkit_hotstuff.commit import commits_last
+from bftkit_hotstuff.messages import GENESIS, GENESIS_QC
 from bftkit_hotstuff.voting import jolteon_allows, lock_of, three_chain_allows
 from tests.plugins.hotstuff.lone import Lone
 from tests.plugins.hotstuff.parts import block_on, qc_for, tc_for

@@ -2,10 +2,11 @@
 
 import pytest
 
+from bftkit.core import block_tree
 from bftkit.core.outputs import Reject, StartCatchUp
 from bftkit.testing.engines.group import EngineGroup
 from bftkit.testing.engines.scenario import all_decided
-from bftkit_hotstuff import block_tree, commit, state
+from bftkit_hotstuff import state
 from bftkit_hotstuff.messages import Proposal, Vote
 from bftkit_hotstuff.state import BLOCKS_PER_DOUBLING
 from tests.plugins.hotstuff.lone import Lone, commits, sent
@@ -85,8 +86,7 @@ def test_a_block_on_one_that_is_here_is_voted_for_high_above_the_window():
 
 
 def test_nothing_rises_higher_than_a_proof_reaches(monkeypatch):
-    for module in (commit, state):
-        monkeypatch.setattr(module, "MAX_LINKS", 20)
+    monkeypatch.setattr(state, "MAX_LINKS", 20)
     replica, blocks = grown(range(1, 42, 2), interval=1)
     assert blocks[-2].height == 20
     assert not sent(replica.see(block_on(blocks[-1], 42)), Vote)

@@ -3,26 +3,24 @@
 import msgspec
 import pytest
 
+from bftkit.core.block import MAX_LINKS, Block, Header, headers_of, links_of
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
-from bftkit_hotstuff.commit import commit_problem, headers_of, links_of
+from bftkit_hotstuff.commit import commit_problem
 from bftkit_hotstuff.engine import SPEC
 from bftkit_hotstuff.messages import (
     GENESIS,
     GENESIS_QC,
     MAX_BLOCKS,
-    Block,
     Blocks,
     Certificates,
     FetchBlocks,
-    Header,
     Proposal,
     Timeout,
     TimeoutCertificate,
     Vote,
 )
-from bftkit_hotstuff.state import MAX_LINKS
 from bftkit_hotstuff.validation import check, claims, references, routing_key
 from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.hotstuff.parts import (

@@ -4,11 +4,12 @@ import itertools
 
 import msgspec
 
+from bftkit.core.block import round_of
 from bftkit.core.inputs import BatchesAvailable
 from bftkit.core.outputs import Broadcast, FetchBatches, Persist, Reject, ReportEquivocation, Send, SetTimer
 from bftkit.core.statement import MemberSignature
 from bftkit_hotstuff.engine import SPEC
-from bftkit_hotstuff.messages import GENESIS_QC, FetchBlocks, Proposal, RelayedProposal, Timeout, Vote, Voted, round_of
+from bftkit_hotstuff.messages import GENESIS_QC, FetchBlocks, Proposal, RelayedProposal, Timeout, Vote, Voted
 from bftkit_hotstuff.validation import check, claims
 from tests.plugins.hotstuff.lone import Lone, index_of, receivers, sent
 from tests.plugins.hotstuff.parts import batch, block_on, chain_of, proposal, qc_for, signed, tc_for

@@ -4,8 +4,9 @@ import random
 
 import pytest
 
-from bftkit_hotstuff.block_tree import MAX_SIDE_BLOCKS, BlockTree
-from bftkit_hotstuff.messages import GENESIS, Block
+from bftkit.core.block import Block
+from bftkit.core.block_tree import MAX_SIDE_BLOCKS, BlockTree
+from bftkit_hotstuff.messages import GENESIS
 from tests.plugins.hotstuff.parts import block_on, chain_of
 
 

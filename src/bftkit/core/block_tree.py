@@ -1,16 +1,17 @@
 """The tree of blocks above the stable checkpoint, and its committed branch.
 
 * All blocks are above `low`. `decided` contains committed blocks only, but may lack some.
-* No block above `committed` is known to be on another branch than `tip`.
-* At most `MAX_SIDE_BLOCKS` uncommitted blocks are off the branch of the newest QC. That branch is never cut: its blocks
-  may exist nowhere else, and nothing on it can be committed without them. `State.branch_limit` bounds its length.
+* After `prune`, no block above `committed` is known to be on another branch than `tip`.
+* `shrink` leaves `MAX_SIDE_BLOCKS` blocks at most off the branch of the newest QC. That branch is never cut: its blocks
+  may exist nowhere else, and nothing on it can be committed without them. The engine must bound its length.
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
 from bftkit.core.batch import BatchRef
-from bftkit_hotstuff.messages import Block, Header, Proposal, first_block
+from bftkit.core.block import Block, Header, first_block
 
 MAX_SIDE_BLOCKS = 1_000
 """Maximum number of uncommitted blocks on side branches.
@@ -26,7 +27,7 @@ class BlockNode:
     id: bytes
     header: Header
     block: Block
-    proposal: Proposal | None = None
+    proposal: Any = None
     """The message that proposed the block.
 
     This replica's own proposal is unsigned until it is delivered locally.
@@ -49,12 +50,16 @@ class BlockNode:
 
 
 class BlockTree:
-    """The blocks above the stable checkpoint, indexed by id."""
+    """The blocks above the stable checkpoint, indexed by id.
+
+    Args:
+        low: Height of the stable checkpoint.
+        start: The last position of the previous epoch.
+    """
 
     __slots__ = ("_open", "anchor", "committed", "decided", "low", "nodes", "tip")
 
     def __init__(self, low: int, start: int = 0) -> None:
-        """Create an empty tree above the stable checkpoint at `low`, for an epoch that starts at height `start`."""
         self.low: int = low
         """Height of the stable checkpoint, up to which all blocks have been discarded."""
         self.anchor: Header | None = first_block(start) if low == start else None
@@ -70,13 +75,26 @@ class BlockTree:
         """Ids of the known committed blocks, by height."""
 
     def get(self, block: bytes) -> BlockNode | None:
-        """Return the tree node for a block id, or None if the block is not in the tree."""
+        """Look up a block.
+
+        Args:
+            block: The block's id.
+
+        Returns:
+            The block's node, or None if the block is not in the tree.
+        """
         return self.nodes.get(block)
 
     def header(self, block: bytes) -> Header | None:
-        """Return a block's header, or None if the block is unknown.
+        """Look up a block's header.
 
         The `tip` and `anchor` headers remain available after their blocks are discarded.
+
+        Args:
+            block: The block's id.
+
+        Returns:
+            The header, or None if the block is unknown.
         """
         node = self.nodes.get(block)
         if node is not None:
@@ -84,7 +102,14 @@ class BlockTree:
         return next((one for one in (self.tip, self.anchor) if one is not None and one.id == block), None)
 
     def add(self, block: Block) -> BlockNode:
-        """Add a block if it is new, and return its node."""
+        """Add a block if it is new.
+
+        Args:
+            block: The block, whose parent may be missing.
+
+        Returns:
+            The block's node.
+        """
         header = block.header()
         name = header.id
         node = self.nodes.get(name)
@@ -93,32 +118,63 @@ class BlockTree:
         return node
 
     def parent(self, node: BlockNode) -> BlockNode | None:
-        """Return the tree node for a block's parent, or None if the parent is not in the tree."""
+        """Look up a block's parent.
+
+        Args:
+            node: A node of this tree.
+
+        Returns:
+            The parent's node, or None if the parent is not in the tree.
+        """
         return self.nodes.get(node.header.parent)
 
     def branch(self, block: bytes) -> Iterator[BlockNode]:
-        """Yield a block and its ancestors, newest first, stopping at the first missing or committed block."""
+        """Walk from a block towards the committed branch.
+
+        Args:
+            block: The block's id.
+
+        Yields:
+            The block and its ancestors, newest first, stopping at the first missing or committed block.
+        """
         nodes, node = self.nodes, self.nodes.get(block)
         while node is not None and node.header.height > self.committed:
             yield node
             node = nodes.get(node.header.parent)
 
     def batches_in_branch(self, block: bytes) -> set[bytes]:
-        """Return the digests of the batches in a block and its uncommitted ancestors."""
+        """Collect the batches that a child of this block must not repeat.
+
+        Args:
+            block: The block's id.
+
+        Returns:
+            The digests of the batches in the block and its uncommitted ancestors.
+        """
         return {ref.digest for node in self.branch(block) for ref in node.block.refs}
 
     def is_joined(self, node: BlockNode) -> bool:
-        """Return whether a block extends the committed branch directly.
+        """Check whether a block is the next to commit.
 
         If the committed tip is unknown, any block at the next height qualifies, because the block's commit proof later
         confirms its parent.
+
+        Args:
+            node: A node of this tree.
+
+        Returns:
+            Whether the block extends the committed branch directly.
         """
         if node.height != self.committed + 1:
             return False
         return self.tip is None or node.header.parent == self.tip.id
 
     def commit(self, node: BlockNode) -> None:
-        """Commit the next block of the committed branch."""
+        """Commit the next block of the committed branch.
+
+        Args:
+            node: A node for which `is_joined` is true.
+        """
         self.committed, self.tip = node.height, node.header
         self.decided[node.height] = node.id
 
@@ -139,7 +195,11 @@ class BlockTree:
             node = self.nodes.get(node.header.parent)
 
     def learn_tip(self, tip: Header) -> None:
-        """Record the previously unknown header at the committed height."""
+        """Record the previously unknown header at the committed height.
+
+        Args:
+            tip: The header, taken from a commit proof.
+        """
         self.tip = tip
         if self.committed == self.low:
             self.anchor = tip
@@ -148,7 +208,14 @@ class BlockTree:
         self.prune()
 
     def is_orphan(self, header: Header) -> bool:
-        """Return whether a block is known to conflict with the committed branch."""
+        """Check whether a block can be discarded.
+
+        Args:
+            header: The block's header.
+
+        Returns:
+            Whether the block is known to conflict with the committed branch.
+        """
         if header.height <= self.committed:
             return header.height <= self.low or self.decided.get(header.height, b"") not in (b"", header.id)
         return header.height == self.committed + 1 and self.tip is not None and header.parent != self.tip.id
@@ -168,6 +235,10 @@ class BlockTree:
 
         The `proposed` block and the entire branch of the `certified` block are kept. If the certified block has not
         arrived, the branch of the newest block that has a child is kept instead.
+
+        Args:
+            certified: Id of the newest certified block.
+            proposed: Id of the current proposal.
         """
         if len(self._open) <= MAX_SIDE_BLOCKS:
             return
@@ -182,7 +253,11 @@ class BlockTree:
             del self._open[node.id]
 
     def discard_through(self, height: int) -> None:
-        """Discard the uncommitted blocks up to `height`, because catch-up will deliver those positions."""
+        """Discard the uncommitted blocks up to `height`, because catch-up will deliver those positions.
+
+        Args:
+            height: The last height to discard.
+        """
         for node in [node for node in self._open.values() if node.height <= height]:
             del self.nodes[node.id]
             del self._open[node.id]
@@ -191,12 +266,22 @@ class BlockTree:
         """Count the uncommitted blocks on the branch that ends at `block`.
 
         The result is 0 if any block on that branch is missing.
+
+        Args:
+            block: The block's id.
+
+        Returns:
+            The number of blocks.
         """
         branch = list(self.branch(block))
         return len(branch) if branch and self.is_joined(branch[-1]) else 0
 
     def forget_through(self, height: int) -> None:
-        """Discard all blocks up to a stable checkpoint, keeping only the header at the checkpoint."""
+        """Discard all blocks up to a stable checkpoint, keeping only the header at the checkpoint.
+
+        Args:
+            height: The last height to discard.
+        """
         if height <= self.low:
             return
         known = self.nodes.get(self.decided.get(height, b""))

@@ -1,0 +1,290 @@
+"""Blocks and commit proofs for engines that certify a chain, such as HotStuff and Simplex.
+
+A *block* is an ordered list of batches on top of a parent, and carries the parent's quorum certificate (QC). A commit
+proof is a QC for one block, with the headers from that block down to the committed ancestor.
+"""
+
+from collections.abc import Callable, Container, Sequence
+from functools import lru_cache
+from itertools import pairwise
+from typing import Annotated
+
+import msgspec
+
+from bftkit.core.batch import BatchRef, Refs, refs_problem
+from bftkit.core.bounds import Bitmap, Digest, Number, Positive, WireStruct
+from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.engine import EngineContext
+from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST, ReplicaIndex, canonical, digest_of
+from bftkit.core.log import CommitEntry
+from bftkit.core.statement import Statement
+
+VOTE_KIND = "vote"
+"""The kind of statement that votes for a block."""
+
+MAX_LINKS = 1_024
+"""Maximum number of headers in a commit proof.
+
+An engine must not let an uncommitted branch grow longer, or it could not prove the commit of the oldest block.
+"""
+
+# The cache avoids hashing the newest headers several times per step.
+_IDS_KEPT = 4_096
+
+
+class Header(WireStruct, frozen=True):
+    """The fields that a block's id covers.
+
+    Headers are small enough to include in commit proofs.
+    """
+
+    round: Number
+    height: Number
+    """The block's position in the log: its parent's height plus one."""
+    parent: Digest
+    """Id of the parent block."""
+    parent_round: Number
+    voters: Bitmap
+    """Bitmap of the parent's voters, so that all replicas with this block elect leaders from the same history."""
+    author: ReplicaIndex
+    content: Digest
+    """Digest of the block's batches, as computed by `refs_digest`."""
+
+    @property
+    def id(self) -> bytes:
+        """Return the block's id, which is the digest of this header."""
+        return _id_of(self)
+
+
+@lru_cache(maxsize=_IDS_KEPT)
+def _id_of(header: Header) -> bytes:
+    return digest_of("block", header)
+
+
+class Block(WireStruct, frozen=True):
+    """A list of batches that extends a certified parent block."""
+
+    round: Positive
+    height: Number
+    author: ReplicaIndex
+    refs: Refs
+    justify: QuorumCertificate
+    """The QC for the parent block."""
+
+    def header(self) -> Header:
+        """Build the block's header.
+
+        Returns:
+            The header that the block's id is computed from.
+        """
+        parent = self.justify.statement
+        return Header(
+            self.round,
+            self.height,
+            parent.content,
+            parent.view,
+            self.justify.bitmap,
+            self.author,
+            refs_digest(self.refs),
+        )
+
+
+_Chain = Annotated[tuple[Header, ...], msgspec.Meta(max_length=MAX_LINKS)]
+_links: msgspec.msgpack.Decoder[_Chain] = msgspec.msgpack.Decoder(_Chain)
+
+
+def refs_digest(refs: Sequence[BatchRef]) -> bytes:
+    """Hash a block's batches.
+
+    Args:
+        refs: The batches, in order.
+
+    Returns:
+        The value of `Header.content`.
+    """
+    return digest_of("block batches", refs)
+
+
+@lru_cache
+def first_block(height: int) -> Header:
+    """Describe the implicit round 0 block from which an epoch starts.
+
+    Args:
+        height: The last position of the previous epoch.
+
+    Returns:
+        The block's header.
+    """
+    return Header(0, height, ZERO_DIGEST, 0, b"", 0, refs_digest(()))
+
+
+@lru_cache
+def first_certificate(height: int) -> QuorumCertificate:
+    """Build the QC for an epoch's first block.
+
+    Args:
+        height: The last position of the previous epoch.
+
+    Returns:
+        A QC without signatures, because the members have already agreed on the start of the epoch.
+    """
+    return QuorumCertificate(Statement(VOTE_KIND, 0, 0, first_block(height).id), b"", ())
+
+
+def round_of(certificate: QuorumCertificate) -> int:
+    """Read the round from a QC.
+
+    Args:
+        certificate: A QC for a block.
+
+    Returns:
+        The round of the certified block.
+    """
+    return certificate.statement.view
+
+
+def block_of(certificate: QuorumCertificate) -> bytes:
+    """Read the block id from a QC.
+
+    Args:
+        certificate: A QC for a block.
+
+    Returns:
+        The id of the certified block.
+    """
+    return certificate.statement.content
+
+
+def follows(child: Header, parent: Header) -> bool:
+    """Check one link of a chain.
+
+    Args:
+        child: The newer header.
+        parent: The older header.
+
+    Returns:
+        Whether `child` extends `parent` directly.
+    """
+    return child.parent == parent.id and child.parent_round == parent.round and child.height == parent.height + 1
+
+
+def links_of(chain: Sequence[Header]) -> bytes:
+    """Encode a chain for a commit proof.
+
+    Args:
+        chain: The headers from the certified block down to the committed block.
+
+    Returns:
+        The value of `CommitProof.links`.
+    """
+    return canonical(tuple(chain))
+
+
+def headers_of(links: bytes) -> tuple[Header, ...] | None:
+    """Decode the chain of a commit proof.
+
+    Args:
+        links: The value of `CommitProof.links`.
+
+    Returns:
+        The headers, newest first, or None if the encoding is invalid or not canonical.
+    """
+    try:
+        chain = _links.decode(links)
+    except DECODE_ERRORS:
+        return None
+    return chain if canonical(chain) == links else None
+
+
+def block_problem(context: EngineContext, block: Block, max_batches: int) -> str | None:
+    """Validate a block's own fields.
+
+    The caller must still check the parent's QC with `qc_problem`, and that the author leads the round.
+
+    Args:
+        context: The engine's configuration.
+        block: A block received from a peer.
+        max_batches: Maximum number of batches in a block.
+
+    Returns:
+        An error message, or None if the block is well-formed.
+    """
+    if round_of(block.justify) >= block.round:
+        return "a block is not from a later round than its parent"
+    first = context.start.position + 1
+    if block.height < first or (round_of(block.justify) == 0 and block.height != first):
+        return "a block has an impossible height"
+    if block.author >= len(context.membership):
+        return "the author of a block is not a member"
+    return refs_problem("a block", block.refs, max_batches, len(context.membership), context.limits.max_batch_bytes)
+
+
+def quorum_problem(context: EngineContext, certificate: QuorumCertificate) -> str | None:
+    """Check that a certificate has one Ed25519 signature from each member of a quorum.
+
+    Args:
+        context: The engine's configuration.
+        certificate: A certificate received from a peer.
+
+    Returns:
+        An error message, or None. The caller must still verify the signatures.
+    """
+    return certificate_problem(certificate, context.membership, context.membership.quorum.quorum)
+
+
+def qc_problem(
+    context: EngineContext,
+    certificate: QuorumCertificate,
+    kinds: Container[str],
+    check_signers: Callable[[EngineContext, QuorumCertificate], str | None] = quorum_problem,
+) -> str | None:
+    """Validate a QC.
+
+    The only valid QC for round 0 is `first_certificate`.
+
+    Args:
+        context: The engine's configuration.
+        certificate: A certificate received from a peer.
+        kinds: The acceptable kinds of statement.
+        check_signers: The check for a quorum, which an engine with another signature scheme replaces.
+
+    Returns:
+        An error message, or None if the QC is well-formed. The caller must still verify the signatures.
+    """
+    statement = certificate.statement
+    if statement.kind not in kinds or statement.position:
+        return "a certificate contains something other than votes of the expected kind"
+    if statement.view == 0:
+        is_first = certificate == first_certificate(context.start.position)
+        return None if is_first else "a certificate for round 0 must certify the epoch's first block"
+    return check_signers(context, certificate)
+
+
+def chain_problem(entry: CommitEntry, rule: Callable[[QuorumCertificate, Sequence[Header]], str | None]) -> str | None:
+    """Check that a commit proof links its certificate to the entry's position and batches.
+
+    Args:
+        entry: A decided position received from a peer.
+        rule: The engine's commit rule. It receives the certificate and the headers, newest first, and returns why they
+            commit nothing, or None. It must check the certificate's kind and signers.
+
+    Returns:
+        An error message, or None if the proof is well-formed. The caller must still verify the signatures.
+    """
+    certificate = entry.proof.certificate
+    if certificate is None:
+        return "the commit proof has no votes"
+    chain = headers_of(entry.proof.links)
+    if not chain:
+        return "the links in the commit proof cannot be read as block headers"
+    if round_of(certificate) != chain[0].round or block_of(certificate) != chain[0].id:
+        return "the commit proof's certificate is for another block"
+    if problem := rule(certificate, chain):
+        return problem
+    if not all(follows(child, parent) for child, parent in pairwise(chain)):
+        return "the blocks in the commit proof do not follow each other"
+    if chain[-1].height != entry.position:
+        return "the commit proof is for another position"
+    if chain[-1].content != refs_digest(entry.refs):
+        return "the commit proof is for other batches"
+    return None
