@@ -9,14 +9,16 @@ from bftkit.cli.options import emit, json_option
 
 @click.command("new")
 @click.argument("name")
+@click.option("--byzantine", is_flag=True, help="Write a Byzantine fault-tolerant engine: Simplex.")
 @json_option
-def new_engine(name: str, as_json: bool) -> None:
+def new_engine(name: str, byzantine: bool, as_json: bool) -> None:
     """Write a package with a working engine and its tests into the new directory NAME.
 
-    In this engine, member 0 decides the order and the others agree. Use it as a starting point for your own protocol.
+    By default, member 0 decides the order and the others agree. Use the engine as a starting point for your own
+    protocol.
     """
     from bftkit.testing.template import write_engine_package
 
-    files = [str(file) for file in write_engine_package(name, Path(name))]
+    files = [str(file) for file in write_engine_package(name, Path(name), byzantine=byzantine)]
     text = "\n".join([*files, f"next: pip install -e ./{name} && bftkit engine test {name}"])
     emit({"engine": name, "directory": name, "files": files}, text, as_json=as_json)

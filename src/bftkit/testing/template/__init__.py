@@ -1,6 +1,6 @@
 """Generate a new engine package from the templates in this directory.
 
-Start with `engine.py.in`.
+`crash` holds an engine with a fixed leader, and `byzantine` holds Simplex. Both use the files beside them.
 """
 
 import re
@@ -20,10 +20,10 @@ LONGEST_NAME = 32
 _NAME = re.compile(r"[a-z][a-z0-9]*(?:[_-][a-z0-9]+)*")
 
 
-def write_engine_package(name: str, directory: Path) -> list[Path]:
+def write_engine_package(name: str, directory: Path, *, byzantine: bool = False) -> list[Path]:
     """Write an engine package into a new directory, and return the paths of the files.
 
-    A failed call leaves nothing behind.
+    The engine is Simplex if `byzantine` is true, and has a fixed leader otherwise. A failed call leaves nothing behind.
 
     Raises:
         ConfigurationError: The name is invalid or taken, or the directory already exists.
@@ -44,11 +44,15 @@ def write_engine_package(name: str, directory: Path) -> list[Path]:
         directory.mkdir()
     except FileExistsError:
         raise ConfigurationError(f"{directory} already exists: choose another name or location") from None
-    places = ("pyproject.toml", "README.md", f"src/{package}/__init__.py", f"src/{package}/engine.py")
+    shared = files(__name__)
+    specific = shared / ("byzantine" if byzantine else "crash")
+    templates = {template.name: template for template in (*shared.iterdir(), *specific.iterdir())}
+    modules = ("__init__", "messages", "state", "protocol", "engine") if byzantine else ("__init__", "engine")
+    places = ("pyproject.toml", "README.md", *(f"src/{package}/{module}.py" for module in modules))
     written = [directory / place for place in (*places, "tests/test_engine.py")]
     try:
         for file in written:
-            template = files(__name__).joinpath(f"{file.name}.in").read_text(encoding="utf-8")
+            template = templates[f"{file.name}.in"].read_text(encoding="utf-8")
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(Template(template).substitute(name=name, package=package), encoding="utf-8")
     except OSError:

@@ -1,0 +1,43 @@
+"""The engine that `bftkit engine new --byzantine` writes, optionally with changed rules."""
+
+import atexit
+import sys
+from functools import cache
+from hashlib import sha256
+from importlib import import_module
+from importlib.resources import files
+from pathlib import Path
+from string import Template
+from tempfile import TemporaryDirectory
+
+from bftkit.core.engine import EngineSpec
+
+MODULES = ("messages", "state", "protocol", "engine")
+
+
+def simplex_sources(*edits: tuple[str, str]) -> dict[str, str]:
+    """Render the modules. Each edit replaces a string that occurs exactly once in all of them."""
+    directory = files("bftkit.testing.template") / "byzantine"
+    templates = {name: (directory / f"{name}.py.in").read_text(encoding="utf-8") for name in MODULES}
+    sources = {name: Template(text).substitute(name="simplex") for name, text in templates.items()}
+    for old, new in edits:
+        count = sum(text.count(old) for text in sources.values())
+        assert count == 1, f"{old!r} occurs {count} times in the template"
+        sources = {name: text.replace(old, new) for name, text in sources.items()}
+    return sources
+
+
+@cache
+def simplex_spec(*edits: tuple[str, str]) -> EngineSpec:
+    """Import the edited template as a package of its own, and return its engine.
+
+    The package is on disk and on `sys.path`, so that the kit's second interpreter can import it too.
+    """
+    directory = TemporaryDirectory()
+    atexit.register(directory.cleanup)
+    package = Path(directory.name, f"bftkit_simplex_{sha256(repr(edits).encode()).hexdigest()[:8]}")
+    package.mkdir()
+    for name, text in {"__init__": "", **simplex_sources(*edits)}.items():
+        (package / f"{name}.py").write_text(text, encoding="utf-8")
+    sys.path.append(directory.name)
+    return import_module(f"{package.name}.engine").bftkit_engine()
