@@ -45,6 +45,12 @@ def test_the_tutorial_with_nodes_that_run_before_the_engine_exists(page: Page):
     page.run()
 
 
+@pytest.mark.page("docs/start/byzantine-engine.md")
+@pytest.mark.slow
+def test_the_byzantine_tutorial(page: Page):
+    page.run()
+
+
 def test_the_contract_has_every_input_and_output_with_its_fields():
     text = text_of("docs/engines/contract.md")
     shown = {name: fields.split(", ") for name, fields in re.findall(r"`([A-Z]\w+)\((.*?)\)`", text)}

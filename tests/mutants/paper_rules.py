@@ -9,6 +9,7 @@ that a correct replica never loses its state, so their durability rules cite the
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,6 +19,7 @@ from bftkit.core.engine import EngineSpec, SigningRule
 from bftkit_hotstuff.messages import TIMEOUT_KIND, Timeout
 from bftkit_pbft.messages import VIEW_CHANGE_KIND, CommitVote, Prepare
 from tests.mutants.runner import Mutant, rewriting
+from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_spec
 
 
 class Rule(msgspec.Struct, frozen=True):
@@ -663,7 +665,117 @@ HOTSTUFF = (
     ),
 )
 
-RULES = (*RAFT, *PBFT, *HOTSTUFF)
+
+def _simplex(name: str, source: str, execution: str, *edits: tuple[str, str], forges: bool = False) -> Rule:
+    return Rule("simplex", name, source, execution, forges=forges, spec=partial(simplex_spec, *edits))
+
+
+_LOST_VOTE = "A member votes to skip a view, restarts without that vote, and finalizes the view."
+_PUBLISH = "outputs.Persist((*basis, message)), outputs.Broadcast(message)"
+
+# Chan and Pass (TCC 2023), as written by `bftkit engine new --byzantine`. This paper also assumes durable state.
+SIMPLEX = (
+    _simplex(
+        "no finalize vote after a timeout",
+        "§2.1, step 4",
+        "A view is both finalized and nullified, and the next block skips it.",
+        FINALIZE_AFTER_NULLIFY,
+    ),
+    _simplex(
+        "no timeout after a finalize vote",
+        "§2.1, step 4",
+        "The timer of a finished view still fires, so the view is both finalized and nullified.",
+        (
+            'if ("nullify", self.view) not in self.votes:',
+            'if ("finalize", self.view - 1) in self.votes:\n'
+            '            self.publish(Vote("nullify", self.view - 1, bytes(32)))\n'
+            '        if ("nullify", self.view) not in self.votes:',
+        ),
+    ),
+    _simplex(
+        "one vote per view",
+        "§2.1, step 3",
+        "A leader gets two blocks of one view notarized and finalized.",
+        ("self.proposals.setdefault(block.round, block)", "self.proposals[block.round] = block"),
+        ('("vote", self.view) in self.votes', 'Vote("vote", self.view, block.header().id) in self.votes.values()'),
+    ),
+    _simplex(
+        "a block skips only nullified views",
+        "§2.1, step 3",
+        "A leader that missed a finalized block proposes its sibling, and gets votes.",
+        ('("nullify", view) in self.certificates', "True"),
+    ),
+    _simplex(
+        "the parent is notarized",
+        "§2.1, step 3",
+        "A leader extends the losing block of a finalized view.",
+        (" or qc_problem(context, block.justify, PARENT)", ""),
+        forges=True,
+    ),
+    _simplex(
+        "a block follows its parent's height",
+        "§2.1, step 3",
+        "A block claims a decided position, and its finalization proves other batches there.",
+        (" and block.height == parent.height + 1", ""),
+        forges=True,
+    ),
+    *(
+        _simplex(
+            f"{name} quorum",
+            "§2.1",
+            execution,
+            ("membership.quorum.quorum", f"membership.quorum.quorum - (vote.kind == {kind!r})"),
+            (
+                "def check(",
+                "def qc_problem(context, qc, kinds, original=qc_problem):\n"
+                f"    needed = context.membership.quorum.quorum - (qc.statement.kind == {kind!r})\n"
+                "    signers = lambda context, qc: core.certificate_problem(qc, context.membership, needed)\n"
+                "    return original(context, qc, kinds, signers)\n"
+                "def check(",
+            ),
+        )
+        for name, kind, execution in (
+            ("notarization", "vote", "Two blocks of a view are notarized; one is finalized and the other extended."),
+            ("nullification", "nullify", "A Byzantine member helps to nullify a finalized view."),
+            ("finalization", "finalize", "A Byzantine member helps to finalize a nullified view."),
+        )
+    ),
+    _simplex(
+        "only finalized blocks are committed",
+        "§2.1, step 5",
+        "A member commits a notarized block whose view is also nullified and skipped.",
+        ("self.commit(self.finalized)", "self.commit(self.notarized)"),
+        ('["finalize"]', "PARENT"),
+    ),
+    _simplex(
+        "signatures are verified",
+        "§2.1",
+        "A Byzantine member forges a finalization.",
+        ("return certificate.claims()", "return ()"),
+        forges=True,
+    ),
+    _simplex(
+        "votes are durable before they are sent",
+        "§2.1",
+        _LOST_VOTE,
+        (_PUBLISH, "outputs.Broadcast(message), outputs.Persist((*basis, message))"),
+    ),
+    _simplex(
+        "votes are restored after a restart",
+        "§2.1",
+        _LOST_VOTE,
+        ("for message in record)", "for message in record if not isinstance(message, Vote))"),
+    ),
+    _simplex("votes survive log compaction", "§2.1", _LOST_VOTE, (", *self.votes.values())", ")")),
+    _simplex(
+        "the view is restored after a restart",
+        "§2.1",
+        "A member finalizes a view, restarts in that view, and votes to skip it.",
+        ("for message in record)", "for message in record if not isinstance(message, Certified))"),
+    ),
+)
+
+RULES = (*RAFT, *PBFT, *HOTSTUFF, *SIMPLEX)
 
 IMPLIED = {
     "raft: leaders only append": "No check enforces it: a leader has no code that deletes entries.",
@@ -678,5 +790,6 @@ IMPLIED = {
     "hotstuff: leaders extend their highest QC": "Voters refuse a block whose QC is too old.",
     "hotstuff: a TC includes its highest QC": "Voters compare the signed rounds, not the included QC.",
     "hotstuff: the three-chain lock": "The default rules do not use it.",
+    "simplex: only the leader proposes": "One vote per view allows one notarized block, whichever member proposes.",
 }
 """Rules whose removal alone does not make the engine unsafe, with the reason."""

@@ -120,3 +120,17 @@ def test_the_installed_package_passes_its_own_checks(tmp_path):
         assert "1 failed" in reader.shell("pytest -q -k across_a_restart  # exits with 1")
     finally:
         reader.close()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_byzantine_package_is_tidy_and_typed(tmp_path):
+    reader = Page("docs/start/byzantine-engine.md", tmp_path)
+    name = "x-" + "y" * (LONGEST_NAME - 2)
+    try:
+        reader.shell(f"bftkit engine new {name} --byzantine && cd {name} && pip install -e '.[test]'")
+        assert "1 passed" in reader.shell("pytest -q -k failed_leader")
+        reader.shell(f"{sys.executable} -m ruff check && {sys.executable} -m ruff format --check")
+        reader.shell(f"MYPYPATH={ROOT / 'src'} mypy --python-executable {sys.executable}")
+    finally:
+        reader.close()

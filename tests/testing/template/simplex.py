@@ -14,6 +14,9 @@ from bftkit.core.engine import EngineSpec
 
 MODULES = ("messages", "state", "protocol", "engine")
 
+FINALIZE_AFTER_NULLIFY = ('finalize &= ("nullify", view) not in self.votes', "")
+"""The edit that removes the central safety rule."""
+
 
 def simplex_sources(*edits: tuple[str, str]) -> dict[str, str]:
     """Render the modules. Each edit replaces a string that occurs exactly once in all of them."""

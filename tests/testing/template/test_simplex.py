@@ -1,0 +1,115 @@
+"""The Simplex template: its size, its bounds, and that the kit tells it from a version that forks."""
+
+import heapq
+import itertools
+import random
+from pathlib import Path
+
+import pytest
+
+from bftkit.core import Block, CheckpointCertificate, QuorumCertificate, Statement, inputs, outputs
+from bftkit.testing import EngineGroup, run_schedule
+from bftkit.testing.conformance import examine_engine
+from bftkit.testing.conformance.bounded_state import state_size
+from tests.house.sources import Source
+from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_sources, simplex_spec
+
+
+def test_the_template_stays_small_and_its_rules_fit_on_a_page():
+    sources = simplex_sources()
+    assert sum(Source(Path(name), text).code_lines for name, text in sources.items()) <= 271
+    assert len(sources["protocol"].splitlines()) <= 70
+
+
+def forks(spec, seed):
+    """Delay messages by receiver, kind and view, without the kit's scheduler and without a faulty member."""
+    group, draw, order = EngineGroup(spec, 4), random.Random(seed), itertools.count()
+    contexts = [instance.context for instance in group.instances]
+    engines = [spec.build(each, group.genesis, CheckpointCertificate(each.start, None), ()) for each in contexts]
+    events, log, delays, timers = [], {}, {}, {}
+
+    def schedule(time, member, event):
+        heapq.heappush(events, (time, next(order), member, event))
+
+    for member in range(4):
+        schedule(draw.random(), member, inputs.BatchesAvailable(0, (group.batch(f"b{member}", member),)))
+    while events and events[0][0] < 150:
+        now, _, member, event = heapq.heappop(events)
+        if isinstance(event, inputs.TimerFired) and event is not timers[member]:
+            continue
+        for output in engines[member].step(event):
+            match output:
+                case outputs.Commit(position, refs) if log.setdefault(position, refs) != refs:
+                    return True
+                case outputs.Broadcast(message):
+                    about = message.certificate.statement if hasattr(message, "certificate") else message
+                    key = (getattr(about, "kind", ""), about.view if hasattr(about, "view") else about.block.round)
+                    for to in range(4):
+                        delay = delays.setdefault((to, key), draw.choice([1, 1, 40]))
+                        schedule(now + delay, to, inputs.Received(0, member, message))
+                case outputs.FetchBatches(refs):
+                    schedule(now, member, inputs.BatchesAvailable(0, refs))
+                case outputs.SetTimer(timer):
+                    timers[member] = inputs.TimerFired(0, timer)
+                    schedule(now + 1, member, timers[member])
+    return False
+
+
+@pytest.mark.slow
+def test_delays_alone_fork_it_only_without_its_central_rule():
+    assert any(forks(simplex_spec(FINALIZE_AFTER_NULLIFY), seed) for seed in range(100))
+    assert not any(forks(simplex_spec(), seed) for seed in range(100))
+
+
+@pytest.mark.slow
+def test_the_kit_fails_the_version_that_forks():
+    assert examine_engine(simplex_spec(FINALIZE_AFTER_NULLIFY), properties=["adversary"], members=[4]).failures
+
+
+@pytest.mark.slow
+def test_the_kit_passes_the_template():
+    assert not examine_engine(simplex_spec(), members=[4]).failures
+
+
+@pytest.mark.slow
+def test_it_survives_simulated_faults():
+    for seed in range(216, 224):
+        outcome = run_schedule(seed, engine=simplex_spec())
+        assert outcome.ok, (seed, outcome.violations)
+
+
+def test_views_without_a_block_slow_down_and_the_group_recovers():
+    group = EngineGroup(simplex_spec(), 4).start()
+    group.deliverable = lambda sender, receiver, what: not isinstance(getattr(what, "block", None), Block)
+    group.submit("a")
+    group.run(60_000)
+    assert all(16 < each.engine.view < 40 and not each.log for each in group.instances)
+    group.deliverable = lambda sender, receiver, what: True
+    group.run(10_000)
+    assert all(each.log and len(each.engine.certificates) <= 2 for each in group.instances)
+
+
+def test_a_member_that_sees_only_nullifications_stays_bounded_and_follows_a_finalization():
+    engine = EngineGroup(simplex_spec(), 4).start().instances[0].engine
+
+    def learn(kind, views):
+        for view in views:
+            engine.learn(QuorumCertificate(Statement(kind, view, 0, bytes(32)), b"", ()))
+        engine.step(inputs.BatchesAvailable(0, ()))
+        return state_size(engine, engine.context)
+
+    size = learn("nullify", range(1, 1_000))
+    assert learn("nullify", range(1_000, 2_000)) == size
+    assert learn("finalize", [2_000]) < size / 10
+    assert engine.view == 2_001
+
+
+def test_the_signing_guard_forgets_old_views():
+    group = EngineGroup(simplex_spec(), 4).start()
+    for number in range(20):
+        group.submit(f"b{number}")
+        group.run(100)
+    member = group.instances[0]
+    member.guard.stable(member.position)
+    assert member.position == 20
+    assert len(member.guard) <= 4
