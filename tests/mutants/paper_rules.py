@@ -562,7 +562,7 @@ HOTSTUFF = (
         "Twins certify and commit a different branch on each side of a partition.",
         (
             _one_vote_less("hotstuff.voting:on_vote"),
-            _one_vote_less("hotstuff.certificates:Ed25519Certificates.problem"),
+            _one_vote_less("hotstuff.certificates:quorum_problem"),
         ),
     ),
     Rule(
@@ -587,7 +587,7 @@ HOTSTUFF = (
         "received QCs hold a quorum",
         "Jolteon §2",
         "A faulty member alone certifies a block that the other replicas abandon.",
-        (_edit("hotstuff.certificates:Ed25519Certificates.problem", "context.membership.quorum.quorum", "1"),),
+        (_edit("hotstuff.certificates:quorum_problem", "context.membership.quorum.quorum", "1"),),
         forges=True,
     ),
     Rule(
