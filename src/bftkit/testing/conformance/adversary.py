@@ -28,19 +28,20 @@ def _attack(trial: Trial, traits: EngineTraits, actions: tuple[Action, ...], ran
     behaviour = random.choice(("none", "twins", "echo", "echo")) if faults else "none"
     twins = faults if behaviour == "twins" else 0
     byzantine = {"none": [], "twins": list(range(faults)), "echo": random.sample(range(members), faults)}[behaviour]
-    views = range(traits.first_view + random.randint(3, 7))
+    views = range(traits.first_view + random.randint(3, 8))
     # Byzantine members lead more than their share of the views, as they can in a larger group.
     leaders = ",".join(str(random.choice([*range(members), *byzantine, *byzantine])) for _ in views)
     cluster = f"cluster {members} interval={random.choice((2, 4, 16))} seed={random.randrange(1_000)}"
     lines = [cluster + (f" twins={twins}" if twins else "") + (f" first_leaders={leaders}" if faults else "")]
     lines += [f"echo {member}" for member in byzantine if behaviour == "echo"]
     # The replicas' own repairs would hide most bugs: a member that copies a decision cannot contradict it.
-    noise = {"lose CommitEntry": 0.8, "lose ForwardBatches": 0.7, "delay 1 5": 0.5, "repeat 30": 0.1, "loss 20": 0.1}
+    noise = {"lose CommitEntry": 0.9, "lose ForwardBatches": 0.7, "delay 1 5": 0.5, "repeat 30": 0.1, "loss 20": 0.1}
+    noise[f"timers at least {traits.timeout_ms}"] = 0.7
     lines += [line for line, rate in noise.items() if random.random() < rate]
     strategy = Strategy(random, traits, members + twins, (*actions, Action.FORGE) if byzantine else actions)
     lines += [str(rule) for view in views for rule in strategy.rules(view)]
     lines += [f"submit b{number} of {number % members} to {number}" for number in range(members + twins)]
-    return [*lines, f"reach {len(views) + 1} within {5 * traits.timeout_ms}", f"settle {trial.bound_ms}"]
+    return [*lines, f"attack {len(views)} views of {12 * traits.timeout_ms}", "heal", f"run {traits.timeout_ms // 10}"]
 
 
 @promise("adversary", "order", search=attacks, seeds=2)

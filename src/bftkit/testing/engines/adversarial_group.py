@@ -8,15 +8,27 @@ from typing import Any
 
 import msgspec
 
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import EngineInput, ReadIndexRequest
-from bftkit.core.outputs import Commit, EngineOutput, SetTimer
+from bftkit.core.log import CommitEntry
+from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, ForwardBatches, SetTimer
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.byzantine.message_kinds import describe_message
 from bftkit.testing.engines.forger import Forger
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
-from bftkit.testing.faults.adversary import DECISION, Action, Adversary, Label, Rule, label_of
+from bftkit.testing.faults.adversary import BODIES, DECISION, Action, Adversary, Label, Rule, label_of
+
+HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
+"""Payloads that replicas exchange for their engines."""
+
+_POLL_MS = 50
+"""Interval at which `attack` checks whether it is finished."""
+_STEPS_PER_LINK = 30
+"""Number of steps that one view may take, per pair of instances."""
+_REPLAYED = 24
+"""Maximum number of old messages that one `REPLAY` rule delivers to a member."""
 
 
 class AdversarialGroup(EngineGroup):
@@ -37,6 +49,11 @@ class AdversarialGroup(EngineGroup):
         """How far each instance's clock has jumped since the instance last started."""
         self._deadlines: dict[tuple[int, str], int] = {}
         self._read_token = 0
+        self._batches = 0
+        self._inboxes: list[dict[tuple[Instance, Any, Label], None]] = [{} for _ in self.instances]
+        """The distinct messages that were addressed to each instance, whether or not they arrived."""
+        self.shortest_timer_ms = 0
+        """Timers with a shorter delay fire late, after this delay."""
 
     def add_rule(self, rule: Rule) -> None:
         """Add a rule to the adversary's schedule."""
@@ -49,9 +66,25 @@ class AdversarialGroup(EngineGroup):
         self.instances[number].honest = False
         self._echoes.append(self.instances[number])
 
+    def attack(self, views: int, stall_ms: int) -> None:
+        """Run until a member has left the first `views` views and two members have the longest log.
+
+        Stop earlier if one view takes more than `stall_ms`, or so many steps that the group must be idle or blocked.
+        """
+        highest, deadline, last_step = -1, self.now, self.steps
+        while self.now <= deadline and self.steps <= last_step and highest < 2 * views + self.members:
+            self.run(_POLL_MS)
+            view = max(instance.engine.view for instance in self.instances)
+            if view > highest:
+                highest, deadline = view, self.now + stall_ms
+                last_step = self.steps + _STEPS_PER_LINK * len(self.instances) ** 2
+            if highest >= views and sum(one.position == len(self.decided) for one in self.instances) > 1:
+                return
+
     def end_attack(self) -> None:
         """Discard all rules. Messages that are held back still arrive."""
         self.adversary.stop()
+        self.shortest_timer_ms = 0
 
     def read(self, instance: Instance, _: Any = None) -> None:
         """Start a linearizable read at an instance."""
@@ -72,10 +105,22 @@ class AdversarialGroup(EngineGroup):
 
     def _perform(self, instance: Instance, outputs: list[EngineOutput]) -> None:
         decides = any(type(output) is Commit and output.position not in self.decided for output in outputs)
-        if decides and instance.honest:
+        if decides:
             view = instance.engine.view if self._receiving is None else self._receiving.view
             self._observe(instance, Label(view, DECISION), self._receiving)
         super()._perform(instance, outputs)
+
+    def _check_commit(self, instance: Instance, output: Commit) -> CommitEntry | None:
+        entry = super()._check_commit(instance, output)
+        # A valid proof would convince any correct member, so the decision of a Byzantine member counts too.
+        if entry is not None and self._attacking and not instance.honest:
+            self._compare(instance, entry)
+        return entry
+
+    def _append(self, instance: Instance, entry: CommitEntry) -> None:
+        if entry.position == len(self.decided) and any(one.position == entry.position for one in self.instances):
+            self.adversary.confirm(instance.number)
+        super()._append(instance, entry)
 
     def _observe(self, instance: Instance, label: Label, cause: Label | None = None) -> None:
         handlers = {Action.CRASH: self._reboot, Action.SUBMIT: self._submit_own, Action.READ: self.read}
@@ -87,7 +132,8 @@ class AdversarialGroup(EngineGroup):
                     self._after(0, handlers[rule.action], self.instances[number], rule)
 
     def _submit_own(self, instance: Instance, rule: Rule) -> None:
-        self.submit(f"v{rule.view}{instance.name}", instance.identity, [instance.number])
+        self._batches += 1
+        self.submit(f"x{self._batches}", instance.identity, [instance.number])
 
     def _reboot(self, instance: Instance, rule: Rule) -> None:
         self.crash(instance.number)
@@ -96,8 +142,16 @@ class AdversarialGroup(EngineGroup):
     # --- Messages ---
 
     def _passes(self, sender: Instance, receiver: Instance, what: Any) -> bool:
-        connected = self.adversary.connects(self.now, sender.number, receiver.number)
-        return connected and super()._passes(sender, receiver, what)
+        if not super()._passes(sender, receiver, what):
+            return False
+        if type(what) is FetchBatches and self._attacking:
+            label = Label(receiver.engine.view, BODIES)
+            return self.adversary.delay_ms(self.now, sender.number, receiver.number, label) == 0
+        return type(what) not in HOSTED or self.adversary.connects(self.now, sender.number, receiver.number)
+
+    def _fetch(self, instance: Instance, output: FetchBatches) -> None:
+        self._observe(instance, Label(instance.engine.view, BODIES))
+        super()._fetch(instance, output)
 
     def _send(self, sender: Instance, message: Any, to: ReplicaIndex | None) -> None:
         if not self._attacking:
@@ -106,15 +160,29 @@ class AdversarialGroup(EngineGroup):
         label = self._sending = label_of(self.spec, sender.identity, message, sender.engine.view)
         self._observe(sender, label)
         self._forger.overhear(message)
-        if sender.honest and self._is_vote(message):
+        if self._echoes and sender.honest and self._is_vote(sender, message):
             for byzantine in self._echoes:
                 self._echo_vote(byzantine, sender, message, to)
         super()._send(sender, message, to)
         if rule := self.adversary.take(Action.RESTART, sender.number, label):
             self._reboot(sender, rule)
+        if rule := self.adversary.take(Action.REPLAY, sender.number, label):
+            self.after_any_life(1, self._replay, sender, rule)
 
-    def _is_vote(self, message: Any) -> bool:
-        return isinstance(message, SignedMessage) and type(message) not in self.spec.proposals
+    def _replay(self, receiver: Instance, rule: Rule) -> None:
+        """Deliver recent messages again: all in their original order, or a shuffled sample."""
+        random, old = Random(str(rule)), list(self._inboxes[receiver.number])[-_REPLAYED:]
+        if self.traced:
+            self.add_trace(f"{receiver.name} receives old messages")
+        for sender, message, label in random.choice((old, random.sample(old, len(old) // 2))):
+            self._deliver(receiver, sender, message, label)
+
+    def _is_vote(self, sender: Instance, message: Any) -> bool:
+        """Return whether another member could have signed and sent the same message."""
+        if not isinstance(message, SignedMessage) or type(message) in self.spec.proposals:
+            return False
+        signed = self.sign(sender.identity, message)
+        return self.spec.check(sender.context, (sender.identity + 1) % self.members, signed) is None
 
     def _echo_vote(self, byzantine: Instance, voter: Instance, vote: Any, to: ReplicaIndex | None) -> None:
         copy = self.accepted(voter.context, byzantine.identity, vote) if byzantine.alive else None
@@ -122,22 +190,18 @@ class AdversarialGroup(EngineGroup):
             for receiver in self.instances if to is None else self.of_identity[to]:
                 # A tally counts a member's first vote, so each voter first receives support for its own choice.
                 delay = 1 if receiver is voter else 1 + self._delay()
-                if receiver is not byzantine and self._passes(byzantine, receiver, copy):
+                if receiver is not byzantine and not self._is_lost():
                     self.after_any_life(delay, self._arrive, receiver, (byzantine, copy, self._sending))
 
     def _transmit(self, sender: Instance, receiver: Instance, message: Any) -> None:
         if self._attacking and not sender.honest:
-            if sender in self._echoes and self._is_vote(message) and self._decides(message):
+            if sender in self._echoes and self._is_vote(sender, message):
                 return
             if rule := self.adversary.forges(self.now, receiver.number, self._sending):
-                # The original follows later, to tempt the receiver into a second vote.
-                later = (sender, message, self._sending)
-                self.after_any_life(5 * self._delay(), self._arrive, receiver, later)
+                if Random(f"original/{rule}").random() < 1 / 3:  # tempt the receiver into a second vote
+                    self.after_any_life(5 * self._delay(), self._arrive, receiver, (sender, message, self._sending))
                 message = self._forged(sender, message, rule)
         super()._transmit(sender, receiver, message)
-
-    def _decides(self, vote: SignedMessage) -> bool:
-        return self.spec.signing[vote.statement().kind].decides
 
     def _forged(self, sender: Instance, message: Any, rule: Rule) -> Any:
         """Return the same forgery for all of a rule's receivers, so that the forgery can gather a quorum."""
@@ -157,6 +221,8 @@ class AdversarialGroup(EngineGroup):
     def _arrive(self, receiver: Instance, sent: tuple[Instance, Any, Label]) -> None:
         sender, message, label = sent
         if self._attacking:
+            if not self.adversary.hides(self.now, sender.number, label):
+                self._inboxes[receiver.number][sent] = None
             delay = self.adversary.delay_ms(self.now, sender.number, receiver.number, label)
             if delay:
                 self.after_any_life(delay, self._arrive, receiver, sent)
@@ -164,6 +230,9 @@ class AdversarialGroup(EngineGroup):
                 return
             if rule := self.adversary.take(Action.TIMEOUT, receiver.number, label):
                 self._jump(receiver, rule.duration_ms)
+        self._deliver(receiver, sender, message, label)
+
+    def _deliver(self, receiver: Instance, sender: Instance, message: Any, label: Label) -> None:
         self._receiving = label
         self._receive(receiver, (sender, message))
         self._receiving = None
@@ -171,6 +240,8 @@ class AdversarialGroup(EngineGroup):
     # --- Timers ---
 
     def _on_set_timer(self, instance: Instance, output: SetTimer) -> None:
+        if output.delay_ms < self.shortest_timer_ms:
+            output = SetTimer(output.timer, self.shortest_timer_ms, output.jitter_ms)
         self._deadlines[instance.number, output.timer] = self.now + self._ahead_ms[instance.number] + output.delay_ms
         super()._on_set_timer(instance, output)
 

@@ -9,12 +9,13 @@ import msgspec
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import canonical
-from bftkit.testing.byzantine.mutation import leaves, with_value
+from bftkit.core.statement import SignedMessage
+from bftkit.testing.byzantine.mutation import Path, with_value
 from bftkit.testing.engines.group import EngineGroup, Instance
 
 _ATTEMPTS = 12
 """Maximum number of candidates to try for one forgery."""
-_HISTORY = 8
+_HISTORY = 5
 """Number of recent distinct messages of each type from which forgeries take their parts."""
 
 
@@ -38,30 +39,51 @@ class Forger:
 
     def forge(self, sender: Instance, message: Any, random: Random) -> Any:
         """Return a signed variant of a message, or the message itself if receivers would reject every candidate."""
+        strategy = random.choice((self._make_stale, self._make_stale, self._omit, self._change_one_field, None))
+        forged = message if strategy is None else strategy(sender, message, random)
+        if forged == message or random.random() < 2 / 3:
+            forged = self._accepted(sender, with_other_batch(self._group, sender, forged)) or forged
+        return forged
+
+    def _make_stale(self, sender: Instance, message: Any, random: Random) -> Any:
+        """Take as many fields as possible from an earlier message of the same type."""
+        slot = _slot(message)
+        donors = [other for other in self._history[type(message)] if slot is None or _slot(other) != slot]
+        if not donors:
+            return message
+        old = [(path, value) for path, value in _parts(random.choice(donors)) if int not in map(type, path)]
+        return self._change_all(sender, message, old)
+
+    def _omit(self, sender: Instance, message: Any, random: Random) -> Any:
+        """Remove as many elements as possible from each sequence."""
+        changes: list[tuple[Path, Any]] = []
+        for path, value in _parts(message):
+            if value and isinstance(value, tuple):
+                changes += [(path, value[1:]), (path, (random.choice(value),)), (path, ())]
+        return self._change_all(sender, message, changes)
+
+    def _change_all(self, sender: Instance, message: Any, changes: list[tuple[Path, Any]]) -> Any:
+        """Apply each change that leaves the message acceptable for its original slot."""
+        slot, parts = _slot(message), dict(_parts(message))
+        for path, value in changes:
+            if parts.get(path, value) != value:
+                forged = self._accepted(sender, with_value(message, path, value))
+                if forged is not None and _slot(forged) == slot:
+                    message, parts = forged, dict(_parts(forged))
+        return message
+
+    def _change_one_field(self, sender: Instance, message: Any, random: Random) -> Any:
         for _ in range(_ATTEMPTS):
-            candidate = random.choice((self._crossover, self._mutate))(sender, message, random)
-            if random.random() < 1 / 2:
-                candidate = self.with_other_batches(sender, candidate)
-            forged = self._group.accepted(sender.context, sender.identity, candidate)
+            forged = self._accepted(sender, self._mutate(sender, message, random))
             if forged is not None and forged != message:
                 return forged
         return message
 
-    def with_other_batches(self, sender: Instance, message: Any) -> Any:
-        """Replace the first batch in a message with a new batch, which receivers can fetch from the sender."""
-        for path, value in leaves(message):
-            if isinstance(value, BatchRef):
-                ref = self._group.batch(self._group.names.get(value.digest, "") + "'", sender.identity)
-                sender.bodies[ref.digest] = ref
-                return with_value(message, path, ref)
-        return message
-
-    def _crossover(self, sender: Instance, message: Any, random: Random) -> Any:
-        donors = [other for other in self._history[type(message)] if other != message]
-        return _mix(message, random.choice(donors), random) if donors else message
+    def _accepted(self, sender: Instance, message: Any) -> Any:
+        return self._group.accepted(sender.context, sender.identity, message)
 
     def _mutate(self, sender: Instance, message: Any, random: Random) -> Any:
-        parts = list(_parts(message))
+        parts = _parts(message)
         if not parts:
             return message
         path, value = random.choice(parts)
@@ -91,7 +113,7 @@ _ATOMS = (BatchRef, QuorumCertificate)
 """Types that are useful only as a whole."""
 
 
-def _parts(value: Any, path: tuple[str | int, ...] = ()) -> list[tuple[tuple[str | int, ...], Any]]:
+def _parts(value: Any, path: Path = ()) -> list[tuple[Path, Any]]:
     """List the nested values of a message with their paths, except signatures and the fields of `_ATOMS`."""
     children: list[tuple[str | int, Any]] = []
     if isinstance(value, tuple):
@@ -101,12 +123,15 @@ def _parts(value: Any, path: tuple[str | int, ...] = ()) -> list[tuple[tuple[str
     return [part for step, child in children for part in (((*path, step), child), *_parts(child, (*path, step)))]
 
 
-def _mix(value: Any, donor: Any, random: Random) -> Any:
-    """Take each field of a struct from either value, recursively."""
-    if type(value) is not type(donor) or not isinstance(value, msgspec.Struct) or isinstance(value, _ATOMS):
-        return random.choice((value, donor))
-    for name in value.__struct_fields__:
-        own, other = getattr(value, name), getattr(donor, name)
-        if own != other:
-            value = with_value(value, (name,), _mix(own, other, random))
-    return value
+def _slot(message: Any) -> tuple[str, int, int] | None:
+    return message.statement().slot if isinstance(message, SignedMessage) else None
+
+
+def with_other_batch(group: EngineGroup, sender: Instance, message: Any) -> Any:
+    """Replace the first batch in a message with a new batch, which receivers can fetch from the sender."""
+    for path, value in _parts(message):
+        if isinstance(value, BatchRef):
+            ref = group.batch(group.names.get(value.digest, "") + "'", sender.identity)
+            sender.bodies[ref.digest] = ref
+            return with_value(message, path, ref)
+    return message

@@ -11,14 +11,15 @@ replayed, it must give the same trace, so a change of the protocol shows as a ch
     cut MEMBER ...                                partition these members from the others
     lose KIND [of MEMBER to MEMBER ...]           drop the messages of a type on these links, or on all
     loss PERCENT | repeat PERCENT | delay SHORTEST LONGEST
-    heal                                          clear all network faults
+    timers at least MILLISECONDS                  make shorter timers fire late
+    heal                                          clear all network and timer faults, and all rules
     lie NAME MEMBER                               give a member the named Byzantine behaviour
     echo MEMBER                                   make a member sign a copy of every honest vote
     view VIEW on KIND [after N] ACTION MEMBER ... [for MILLISECONDS]      add a rule to the adversarial scheduler
     crash MEMBER [after OUTPUTS | permanently]    now, after OUTPUTS more outputs, or permanently
     restart MEMBER | restart all
     run MILLISECONDS
-    reach VIEW within MILLISECONDS                run until a member enters the view, or one view lasts that long
+    attack VIEWS views of MILLISECONDS            run through these views, unless one of them takes longer
     await MILLISECONDS                            wait until all live members have decided everything
     settle MILLISECONDS                           heal, restart all, and wait likewise
     status
@@ -37,26 +38,15 @@ from typing import Any, get_args
 
 import msgspec
 
-from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.inputs import EpochEnded, TransferLeadership
-from bftkit.core.log import CommitEntry
-from bftkit.core.outputs import FetchBatches, ForwardBatches
-from bftkit.testing.engines.adversarial_group import AdversarialGroup
+from bftkit.testing.engines.adversarial_group import HOSTED, AdversarialGroup
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Rewrite
 from bftkit.testing.engines.instance import NEVER, Instance
 from bftkit.testing.faults.adversary import Action, Rule
 
 BEGIN_OF_TRACE = "----"
 
-_POLL_MS = 50
-"""Interval at which `reach` checks the members' views."""
-
-_HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
-"""Payloads that replicas exchange for their engines.
-
-The `lose` command accepts these as well as engine messages.
-"""
 
 Lie = Callable[[int, EngineGroup], Rewrite]
 """A function that creates a Byzantine behaviour, given the member's index and the group."""
@@ -194,7 +184,7 @@ class Scenario:
 
     def _lose(self, kind: str, sender: str | None, receivers: str | None) -> None:
         messages = get_args(self._spec.messages) or (self._spec.messages,)
-        kinds = [one.__name__ for one in (*messages, *_HOSTED)]
+        kinds = [one.__name__ for one in (*messages, *HOSTED)]
         if kind not in kinds:
             raise ScenarioError(
                 f"unknown message type for {self._spec.name}: {kind!r}; expected one of {', '.join(kinds)}"
@@ -206,16 +196,14 @@ class Scenario:
         numbers = tuple(self._instances(members))
         self.group.add_rule(Rule(int(view), kind, Action(action), numbers, int(duration or 0), int(after or 0)))
 
+    def _timers(self, milliseconds: str) -> None:
+        self.group.shortest_timer_ms = int(milliseconds)
+
     def _echo(self, member: str) -> None:
         self.group.echo(*self._instances(member))
 
-    def _reach(self, view: str, milliseconds: str) -> None:
-        group, highest, deadline = self.group, -1, self.group.now
-        while highest < int(view) and group.now <= deadline:
-            group.run(_POLL_MS)
-            current = max(instance.engine.view for instance in group.instances)
-            if current > highest:
-                highest, deadline = current, group.now + int(milliseconds)
+    def _attack(self, views: str, milliseconds: str) -> None:
+        self.group.attack(int(views), int(milliseconds))
 
     def _loss(self, percent: str) -> None:
         self.group.loss = int(percent) / 100
@@ -318,8 +306,9 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
         rf"{_NUMBER} on (.+?)(?: after {_NUMBER})? ({'|'.join(Action)}) {_MEMBERS}(?: for {_NUMBER})?",
         Scenario._rule,
     ),
+    "timers": ("timers at least MILLISECONDS", f"at least {_NUMBER}", Scenario._timers),
     "echo": ("echo MEMBER", _MEMBER, Scenario._echo),
-    "reach": ("reach VIEW within MILLISECONDS", f"{_NUMBER} within {_NUMBER}", Scenario._reach),
+    "attack": ("attack VIEWS views of MILLISECONDS", f"{_NUMBER} views of {_NUMBER}", Scenario._attack),
     "loss": ("loss PERCENT", _NUMBER, Scenario._loss),
     "repeat": ("repeat PERCENT", _NUMBER, Scenario._repeat),
     "delay": ("delay SHORTEST LONGEST", f"{_NUMBER} {_NUMBER}", Scenario._delay),

@@ -29,6 +29,10 @@ DECISION = "decision"
 """The kind of event in which a member is the first to decide a position."""
 
 
+BODIES = "bodies"
+"""The kind of message that carries batch bodies."""
+
+
 class Label(NamedTuple):
     """All that the scheduler knows about a message or a decision."""
 
@@ -60,7 +64,13 @@ class Action(StrEnum):
     TIMEOUT = "timeout"
     """Just before each member receives its first matching message, its clock jumps ahead and its timers fire."""
     ISOLATE = "isolate"
-    """The member that causes the event is disconnected. The votes that led to a decision reach no other member."""
+    """The member that causes the event is disconnected, and the member that was isolated before is reconnected.
+
+    After a decision, the votes that led to it reach no other member. The others must then decide the same position
+    again, so only a later decision ends this isolation early.
+    """
+    REPLAY = "replay"
+    """Right after each member sends its first matching message, it receives old messages, including lost ones."""
     RESTART = "restart"
     """Each member crashes right after it sends its first matching message."""
     CRASH = "crash"
@@ -103,7 +113,7 @@ class Adversary:
         self._active: dict[Label, list[tuple[Rule, int]]] = {}
         """The rules that have taken effect, each with its expiry time."""
         self._used: set[tuple[Rule, int]] = set()
-        self._isolated: dict[int, int] = {}
+        self._isolated = self._isolated_until = self._decider_until = 0
         self._hidden: dict[Label, int] = {}
 
     def add(self, rules: Iterable[Rule]) -> None:
@@ -113,8 +123,9 @@ class Adversary:
 
     def stop(self) -> None:
         """End all faults, and discard the remaining rules."""
-        for table in (self._waiting, self._active, self._isolated, self._hidden):
+        for table in (self._waiting, self._active, self._hidden):
             table.clear()
+        self._isolated_until = self._decider_until = 0
 
     def observe(self, now: int, member: int, label: Label, cause: Label | None = None) -> list[Rule]:
         """Count a sent message or a decision, and return the rules that take effect.
@@ -127,23 +138,37 @@ class Adversary:
             if waiting := self._waiting.get(key):
                 count = self._events[key]
                 self._events[key] += 1
-                due = [rule for rule in waiting if rule.after <= count and _applies_to(rule, member)]
+                due = [rule for rule in waiting if rule.after <= count and self._can_start(rule, now, member)]
                 for rule in due:
                     waiting.remove(rule)
                     self._active.setdefault(key, []).append((rule, now + rule.duration_ms))
                 started += due
         for rule in started:
             if rule.action is Action.ISOLATE:
-                self._isolated[member] = now + rule.duration_ms
-                if cause is not None:
-                    self._hidden[cause] = now + rule.duration_ms
+                self._isolated, self._isolated_until = member, now + rule.duration_ms
+                if label.kind == DECISION:
+                    self._decider_until = self._hidden[cause or label] = self._isolated_until
             if rule.action in (Action.ISOLATE, Action.CRASH, Action.SUBMIT, Action.READ):
                 self.hits[rule.action] += 1
         return started
 
+    def _can_start(self, rule: Rule, now: int, member: int) -> bool:
+        if rule.action is not Action.ISOLATE:
+            return True
+        return member in rule.members and (rule.kind == DECISION or self._decider_until <= now)
+
+    def confirm(self, member: int) -> None:
+        """Note that a second member has made the latest decision, so hiding it is no longer useful."""
+        if self._decider_until and member != self._isolated:
+            self._isolated_until = self._decider_until = 0
+
+    def hides(self, now: int, sender: int, label: Label) -> bool:
+        """Return whether a message could reveal a decision that only the isolated member knows."""
+        return (sender == self._isolated and now < self._decider_until) or self._hidden.get(label, now) > now
+
     def connects(self, now: int, sender: int, receiver: int) -> bool:
         """Return whether neither member is isolated."""
-        return self._isolated.get(sender, now) <= now and self._isolated.get(receiver, now) <= now
+        return self._isolated_until <= now or self._isolated not in (sender, receiver)
 
     def delay_ms(self, now: int, sender: int, receiver: int, label: Label) -> int | None:
         """Return how long to hold back a message that is about to arrive, or None to drop it."""
@@ -161,7 +186,7 @@ class Adversary:
         return 0
 
     def take(self, action: Action, member: int, label: Label) -> Rule | None:
-        """Return the `TIMEOUT` or `RESTART` rule for a member and a message. Each applies once per member."""
+        """Return the `TIMEOUT`, `RESTART` or `REPLAY` rule for a member and a message. Each applies once per member."""
         for rule, _ in self._matching(label):
             if rule.action is action and member in rule.members and (rule, member) not in self._used:
                 self._used.add((rule, member))
@@ -178,10 +203,6 @@ class Adversary:
 
     def _matching(self, label: Label) -> list[tuple[Rule, int]]:
         return [*self._active.get(label, ()), *self._active.get(Label(label.view, ANY), ())]
-
-
-def _applies_to(rule: Rule, member: int) -> bool:
-    return rule.action is not Action.ISOLATE or member in rule.members
 
 
 class EngineTraits(msgspec.Struct, frozen=True):
@@ -209,41 +230,49 @@ class Strategy:
         self._traits = traits
         self._all = tuple(range(instances))
         self._rates = {action: random.choice(_RATES[action]) for action in actions}
+        self._drops_bodies = random.random() < 1 / 3
+        self._hiding = random.choice((0.5, 1.0)) if Action.ISOLATE in self._rates else 0.0
 
     def rules(self, view: int) -> Iterator[Rule]:
         """Yield random rules for one view."""
         random, normal, other = self._random, self._traits.normal_kinds, self._traits.other_kinds
+        if random.random() < self._hiding:
+            after = random.choice((0, 0, 0, 1, 2))
+            yield Rule(view, DECISION, Action.ISOLATE, self._all, _LONG * self._traits.timeout_ms, after)
+            if Action.SUBMIT in self._rates:
+                yield Rule(view, DECISION, Action.SUBMIT, self._some(), 0, after)
         for action, rate in self._rates.items():
+            kinds = (*normal, *other)
             match action:
-                case Action.DROP | Action.DELAY:
-                    for kind in (*normal, *other):
-                        if random.random() < (rate if kind in normal else rate / 2):
-                            yield Rule(view, kind, action, self._some(), self._duration(), self._change_point())
-                case Action.FORGE:
-                    for kind in (*normal, *other):
-                        if random.random() < rate:
-                            yield Rule(view, kind, action, random.choice((self._all, self._some())), self._duration())
-                case Action.ISOLATE:
-                    for kind in (DECISION, *random.sample(normal, min(1, len(normal)))):
-                        if random.random() < (rate if kind == DECISION else rate / 3):
-                            yield Rule(view, kind, action, self._all, self._duration(), self._change_point())
-                case _ if random.random() < rate:
-                    yield self._single_rule(view, action)
+                case Action.DROP if self._drops_bodies:
+                    kinds = (*kinds, BODIES)
+                case Action.PARTITION:
+                    kinds = (ANY,)
+                case Action.ISOLATE | Action.SUBMIT:
+                    kinds = normal
+                case Action.CRASH | Action.READ:
+                    kinds = (DECISION, *normal)
+            for kind in kinds:
+                # Blocking a view change mostly postpones it, which explores nothing new.
+                stalls = kind in other and action in (Action.DROP, Action.DELAY)
+                if random.random() < (rate / 3 if stalls else rate):
+                    yield self._rule(view, kind, action)
 
-    def _single_rule(self, view: int, action: Action) -> Rule:
-        random, traits = self._random, self._traits
-        kind = random.choice((*traits.normal_kinds, *traits.other_kinds) or (ANY,))
-        members = random.choice((self._all, self._some()))
+    def _rule(self, view: int, kind: str, action: Action) -> Rule:
+        timeout_ms, after = self._traits.timeout_ms, self._change_point()
+        members = self._random.choice((self._all, self._some()))
         match action:
-            case Action.PARTITION:
-                return Rule(view, ANY, action, self._some(), self._duration(), len(self._all) * self._change_point())
+            case Action.DROP if kind in self._traits.normal_kinds:
+                return Rule(view, kind, action, self._some(), _LONG * timeout_ms, after)
+            case Action.DROP | Action.DELAY | Action.PARTITION:
+                return Rule(view, kind, action, self._some(), self._duration(), after)
+            case Action.ISOLATE:
+                return Rule(view, kind, action, self._all, self._duration(), after)
             case Action.TIMEOUT:
-                return Rule(view, kind, action, members, 2 * traits.timeout_ms, self._change_point())
-            case Action.RESTART:
-                return Rule(view, kind, action, members, 0, self._change_point())
-            case Action.CRASH:
-                return Rule(view, random.choice((DECISION, kind)), action, members, 0, self._change_point())
-        return Rule(view, random.choice((ANY, DECISION, kind)), action, members, 0, self._change_point())
+                return Rule(view, kind, action, members, self._duration(), after)
+            case Action.FORGE:
+                return Rule(view, kind, action, members, self._duration())
+        return Rule(view, kind, action, members, 0, after)
 
     def _some(self) -> tuple[int, ...]:
         """Draw a non-empty set of members, with every size equally likely."""
@@ -258,16 +287,20 @@ class Strategy:
         return self._random.choice((0, 0, 0, 0, 1, 2, self._random.randrange(3 * len(self._all))))
 
 
+_LONG = 30
+"""Duration, in timeouts, of a rule that should outlast its view."""
+
 _RATES = {
-    Action.DROP: (0.1, 0.25, 0.5),
-    Action.DELAY: (0.0, 0.1, 0.3),
-    Action.PARTITION: (0.0, 0.2, 0.7),
-    Action.TIMEOUT: (0.0, 0.2, 0.7),
-    Action.ISOLATE: (0.2, 0.7, 1.0),
-    Action.RESTART: (0.0, 0.0, 0.7),
-    Action.CRASH: (0.0, 0.0, 0.4),
-    Action.FORGE: (0.3, 0.7),
-    Action.SUBMIT: (0.4, 1.0),
-    Action.READ: (1.0,),
+    Action.DROP: (0.0, 0.15, 0.3, 0.6),
+    Action.DELAY: (0.0, 0.0, 0.25),
+    Action.PARTITION: (0.0, 0.0, 0.3, 0.8),
+    Action.TIMEOUT: (0.0, 0.1, 0.3),
+    Action.ISOLATE: (0.0, 0.0, 0.2, 0.6),
+    Action.REPLAY: (0.0, 0.2, 0.6),
+    Action.RESTART: (0.0, 0.0, 0.3),
+    Action.CRASH: (0.0, 0.0, 0.2),
+    Action.FORGE: (0.3, 1.0),
+    Action.SUBMIT: (0.1, 0.4),
+    Action.READ: (0.5, 1.0),
 }
-"""For each action, the probabilities per view from which a run draws one."""
+"""For each action, the probabilities per view and message kind from which a run draws one."""
