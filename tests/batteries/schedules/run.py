@@ -109,7 +109,8 @@ class Schedule:
         self.promises, self.counts = Promises(), Counter[str]()
         # Faults of sessions and of the size of a run are left to the other schedules.
         profile = msgspec.structs.replace(
-            profile_of("clocks", seed), clients=1, envelopes=8, think_ms=200, reads=0, two_faced=0, max_sessions=0,
+            profile_of("clocks", seed, allow_adversary=False),
+            clients=1, envelopes=8, think_ms=200, reads=0, two_faced=0, max_sessions=0,
             session_reply_bytes=0, real_signatures=False,
         )  # fmt: skip
         methods = (each for owner in (Dict, Locks, Queue) for each in vars(owner).values() if callable(each))

@@ -17,7 +17,7 @@ from bftkit.replication.replica.messages import FetchSnapshot, SnapshotAvailable
 from bftkit.replication.replica.outputs import Execute
 from bftkit.replication.replica.recovery import recover
 from bftkit.testing.checks.safety import Violation
-from bftkit.testing.faults.profile import Profile
+from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
@@ -277,7 +277,7 @@ MUTANTS = (
         "bftkit.replication.replica.sync.state_transfer:StateTransfer._is_certified",
         lambda original: lambda self, offer: offer.epoch == self._context.settings.epoch,
         (
-            Schedules("pbft", 4, "all", 808_465, 1),
+            Schedules("pbft", 4, profile_of("all", 808_465, allow_adversary=False), 808_465, 1),
             GroupTest(
                 test_epochs_gone_wrong.test_a_member_whose_snapshot_is_damaged_after_a_change_gets_the_one_from_before_it,
                 (1,),
@@ -320,7 +320,7 @@ MUTANTS = (
                 else msgspec.structs.replace(message, epoch=min(message.epoch, settings.epoch)),
             )
         ),
-        (Schedules("pbft", 4, "all", 902_114, 1),),
+        (Schedules("pbft", 4, profile_of("all", 902_114, allow_adversary=False), 902_114, 1),),
     ),
     Mutant(
         "states: an installation that outlasts its epoch counts in the next",

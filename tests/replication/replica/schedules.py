@@ -20,8 +20,8 @@ def run_range(first: int, count: int, **how) -> list[Outcome]:
 
 
 def unchanged(profile: str, seed: int) -> Profile:
-    """Return what a seed draws for a group without reconfigurations, as the seeds that are kept in tests expect."""
-    return msgspec.structs.replace(profile_of(profile, seed), swaps=0, hand_overs=0)
+    """Return what a seed draws without reconfigurations or the adversary, as the seeds that tests keep expect."""
+    return msgspec.structs.replace(profile_of(profile, seed, allow_adversary=False), swaps=0, hand_overs=0)
 
 
 def total(outcomes: list[Outcome], counter: str) -> int:

@@ -51,7 +51,6 @@ def test_a_fault_counts_from_the_beginning_of_a_change_in_the_log_to_the_next_ep
     hits["crashes"] += 1
     injector.observe_log(0, 5, is_changing=True)
     hits["hand_overs"] += 1
-    hits["adversarial order"] += 1
     injector.observe_log(0, 7, is_changing=False)  # it was taken back
     hits["crashes"] += 1
     injector.observe_log(0, 9, is_changing=True)

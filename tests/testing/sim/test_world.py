@@ -11,7 +11,7 @@ import pytest
 from bftkit.errors import ConfigurationError, EngineError, StorageError
 from bftkit.plugins import load_engine
 from bftkit.testing.faults.damage_map import Spare
-from bftkit.testing.faults.profile import Profile
+from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.sim.workload import Sum
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish, run_schedule, simulate
@@ -102,8 +102,8 @@ def test_a_corrupted_frame_only_ends_its_connection():
         ({"replay": 0.1}, "replay"),
         ({"late_timers": 0.5}, "late_timers"),
         ({"clock_rates": (900, 1_100)}, "clock_rates"),
-        ({"adversarial": True}, "adversarial order"),
-        ({"adversarial": True, "in_order": False}, "adversarial order"),
+        ({"adversarial": True}, "adversary: drop"),
+        ({"adversarial": True, "in_order": False}, "adversary: drop"),
     ],
 )
 def test_continuous_faults_are_counted_and_tolerated(fault, counted):
@@ -329,7 +329,8 @@ def test_a_machine_that_depends_on_more_than_the_log_is_detected(machine):
 
 @pytest.mark.slow
 def test_a_byzantine_member_may_flood_and_then_propose_an_invented_batch():
-    assert not run_schedule(1_606_720, engine="pbft", replicas=4, profile="all").violations
+    profile = profile_of("all", 1_606_720, allow_adversary=False)
+    assert not run_schedule(1_606_720, engine="pbft", replicas=4, profile=profile).violations
 
 
 def test_options_and_settings_are_mutually_exclusive() -> None:

@@ -59,13 +59,14 @@ def replay(
             names=instance_names(world),
         )
     document: dict[str, Any] = msgspec.to_builtins(outcome)
+    document["rules"] = world.adversary.applied
     if as_json:  # the trace is long, and only JSON contains it
         document["trace"] = msgspec.to_builtins(journal.entries)
-    emit(document, _text(outcome, journal.entries[-last:] if last else []), as_json=as_json)
+    emit(document, _text(outcome, world.adversary.applied, journal.entries[-last:] if last else []), as_json=as_json)
     return UNSAFE if outcome.violations else FINE
 
 
-def _text(outcome: "Outcome", entries: "list[JournalEntry]") -> str:
+def _text(outcome: "Outcome", rules: list[str], entries: "list[JournalEntry]") -> str:
     profile = outcome.profile
     lines = [
         f"seed {outcome.seed}: {outcome.engine}, {outcome.replicas} replicas, profile {profile.name}; "
@@ -75,7 +76,7 @@ def _text(outcome: "Outcome", entries: "list[JournalEntry]") -> str:
     if outcome.faults_hit:
         lines.append(f"faults: {counts(outcome.faults_hit)}")
     violations = [f"violation: {violation}" for violation in outcome.violations] or ["no violation"]
-    return "\n".join([*map(line_of, entries), *wrapped(lines), *violations])
+    return "\n".join([*map(line_of, entries), *wrapped(lines), *(f"rule: {rule}" for rule in rules), *violations])
 
 
 def line_of(entry: "JournalEntry") -> str:

@@ -55,8 +55,11 @@ def shrink(
         "file": str(path),
         "replay": command,
     }
-    lines = [
-        f"  {stream} {what} {where} #{count} = {answer}" for (stream, what, where, count), answer in small.decisions
+    lines = [f"  rule: epoch {where} {what}" for (stream, what, where, _), _ in small.decisions if stream == "rules"]
+    lines += [
+        f"  {stream} {what} {where} #{count} = {answer}"
+        for (stream, what, where, count), answer in small.decisions
+        if stream != "rules"
     ]
     if len(lines) > SHOWN_DECISIONS:
         lines = [*lines[:SHOWN_DECISIONS], f"  and {len(small.decisions) - SHOWN_DECISIONS} more"]

@@ -8,7 +8,7 @@ from bftkit.testing.sim.run_context import RunContext
 SOON_US = 20_000
 """Maximum delay between the start of a reconfiguration and the faults aimed at it."""
 
-HARMLESS = ("hand_overs", "adversarial order")
+HARMLESS = ("hand_overs",)
 """Keys of `RunContext.hits` that do not count as faults."""
 
 

@@ -132,8 +132,7 @@ class MemberFaults:
         node.pause(fault.lasts_us)
 
     def _advance_clock(self, node: SimulatedNode, fault: Fault) -> None:
-        # Lease reads are linearizable only if clocks do not jump (Raft dissertation §6.4.1).
-        if node.alive and not getattr(node.member.context.settings.context.options, "lease_reads", False):
+        if node.clock_may_jump:
             self._context.hits["clock_leaps"] += 1
             node.advance_clock(1 + fault.number % LONGEST_LEAP_MS)
 

@@ -31,7 +31,7 @@ class Profile(msgspec.Struct, frozen=True):
     in_order: bool = True
     """Whether each link delivers messages in order, like a TCP connection."""
     adversarial: bool = False
-    """Whether `AdversarialHeap` reorders events instead of running them in time order."""
+    """Whether the adversarial scheduler attacks the group by view, message kind and receiver."""
     loss: float = 0.0
     """Fraction of messages lost between two members, and between clients and members."""
     duplication: float = 0.0
@@ -280,6 +280,12 @@ _ALWAYS = {"byzantine": ("byzantine",)}
 _SHARES = (0.15, 0.3, 0.5)
 """Possible values for the fraction of a profile's fault kinds that a seed enables."""
 
+_FIXED_SHARES = {"adversarial": 0.5}
+"""The fraction of seeds that enable a fault, for faults that do not depend on the seed's share."""
+
+_ATTACK_MS = 2_500
+"""Extra duration of the fault phase under the adversarial scheduler, because each failed view takes a timeout."""
+
 _REAL_SIGNATURES = 100
 """Inverse of the probability that a simulation uses real Ed25519 signatures."""
 
@@ -295,7 +301,7 @@ def draw_profile(name: str, random: Random) -> Profile:
     classes = _CLASSES[name]
     share = random.choice(_SHARES)
     always = _ALWAYS.get(name, ())
-    on = {fault: random.random() < share or fault in always for fault in classes}
+    on = {fault: random.random() < _FIXED_SHARES.get(fault, share) or fault in always for fault in classes}
 
     def rate(fault: str, most: float) -> float:
         return random.random() * most if on.get(fault) else 0.0
@@ -346,8 +352,10 @@ def _draw_bounds(random: Random, rate: float) -> dict[str, Any]:
     return {name: random.choice(values) for name, values in _BOUNDS.items() if small and random.random() < 0.5}
 
 
-def profile_of(profile: str | Profile, seed: int) -> Profile:
+def profile_of(profile: str | Profile, seed: int, *, allow_adversary: bool = True) -> Profile:
     """Return a `Profile` unchanged, or draw a random profile if given a name.
+
+    If `allow_adversary` is false, a drawn profile has the same other faults, but no adversarial scheduler.
 
     Raises:
         ConfigurationError: The profile name is unknown.
@@ -361,7 +369,7 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
     hand_overs = Random(f"{seed}/hand-overs").choice(_HAND_OVERS)
     drawn = draw_profile(profile, Random(f"{seed}/profile"))
     if profile == "changes":
-        # Use few commands and no adversarial order, so that a campaign can complete more runs.
+        # Use few commands and no adversarial scheduler, so that a campaign can complete more runs.
         drawn = msgspec.structs.replace(
             drawn,
             adversarial=False,
@@ -371,6 +379,10 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
             envelopes=2,
             think_ms=30,
         )
+    if not allow_adversary:
+        drawn = msgspec.structs.replace(drawn, adversarial=False)
+    if drawn.adversarial:
+        drawn = _with_adversary(drawn, Random(f"{seed}/attack"))
     if profile == "clocks":
         drawn = _with_time(drawn, Random(f"{seed}/clocks"))
     if profile == "governed":
@@ -380,6 +392,18 @@ def profile_of(profile: str | Profile, seed: int) -> Profile:
     stops = Random(f"{seed}/planned stops").choice(_PLANNED_STOPS) if drawn.crashes else 0
     return msgspec.structs.replace(
         drawn, swaps=swaps, set_backs=set_backs, wipes=wipes, hand_overs=hand_overs, planned_stops=stops
+    )
+
+
+def _with_adversary(drawn: Profile, random: Random) -> Profile:
+    """Return the profile with time for several views and with competing clients, often with twins."""
+    twins = drawn.twins or ("byzantine" in _CLASSES[drawn.name] and not drawn.byzantine and random.random() < 0.25)
+    return msgspec.structs.replace(
+        drawn,
+        duration_ms=drawn.duration_ms + _ATTACK_MS,
+        clients=max(2, drawn.clients),
+        twins=twins,
+        byzantine=max(drawn.byzantine, int(twins)),
     )
 
 

@@ -112,7 +112,7 @@ class Choices:
     Each part of the simulation has its own stream, so that its draws do not affect the other parts.
 
     `links` covers the links between clients and members, `crash` the planned faults, `clock` also the jitter of timers,
-    `order` adversarial event order, `backup` disk rollbacks, and `lead` leadership transfers.
+    `rules` the adversary's rules, `backup` disk rollbacks, and `lead` leadership transfers.
     """
 
     def __init__(self, seed: int, *, record: bool = False, decisions: Mapping[Name, int] | None = None) -> None:
@@ -126,7 +126,7 @@ class Choices:
         self.clock: Stream = self._stream("clock", decisions)
         self.client: Stream = self._stream("client", decisions)
         self.byzantine: Stream = self._stream("byzantine", decisions)
-        self.order: Stream = self._stream("order", decisions)
+        self.rules: Stream = self._stream("rules", decisions)
         self.backup: Stream = self._stream("backup", decisions)
         self.lead: Stream = self._stream("lead", decisions)
         self.signer: Stream = self._stream("signer", decisions)

@@ -91,13 +91,13 @@ class SimulatedSigner:
             self._log.append(canonical(verdict.record))
         if fault in (_BEFORE_SYNC, _AFTER_SYNC):
             self.crash(delay_us)
-            node.later(0, node.turn, SignerConnection("it has crashed"), kind="signer")
-            node.later(delay_us, node.turn, SignerConnection(), kind="signer")
+            node.later(0, node.turn, SignerConnection("it has crashed"))
+            node.later(delay_us, node.turn, SignerConnection())
             return
         answer = verdict.answer(self._signatures.sign)
         if answer.results:
             self._check(request, answer)
-        node.later(delay_us, node.turn, answer, kind="signer")
+        node.later(delay_us, node.turn, answer)
 
     def _check(self, request: SignRequest, answer: SignAnswer) -> None:
         """Raise Violation if the signer contradicts anything that it has ever signed."""

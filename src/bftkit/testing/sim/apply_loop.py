@@ -70,7 +70,7 @@ class SimulatedApplyLoop:
         delay_us = (
             least + spread * member.context.choices.disk.below("apply", member.instance, RESOLUTION) // RESOLUTION
         )
-        member.later(delay_us + member.disk_time_us(), self._worked, taken, kind="application")
+        member.later(delay_us + member.disk_time_us(), self._worked, taken)
 
     def _worked(self, jobs: list[Any]) -> None:
         member = self._member
@@ -93,7 +93,7 @@ class SimulatedApplyLoop:
         member, context = self._member, self._member.context
         owed_us += member.processor.worked_us - worked_us
         if owed_us > TURN_US:
-            member.later(owed_us, self._pay, outcome, 0, member.processor.worked_us, kind="application")
+            member.later(owed_us, self._pay, outcome, 0, member.processor.worked_us)
             return
         member.crash_plan.reached("application.before_reply")
         self._working, self.unreported_snapshot = False, None
@@ -101,7 +101,7 @@ class SimulatedApplyLoop:
         self._jobs.extendleft(reversed(outcome.undone))
         if outcome.is_full:
             self._working = True
-            member.later(int(FULL_DISK_RETRY_S * 1_000_000), self._retry, kind="application")
+            member.later(int(FULL_DISK_RETRY_S * 1_000_000), self._retry)
         for answer in outcome.answers:
             if member.honest and answer.public_key not in context.checkers.hostile_clients:
                 context.checkers.answered(member.index, answer.reply)

@@ -173,6 +173,12 @@ class SimulatedClient:
                 self._post(self._session.close(self._now_ms))
             self._session, self._left = None, 0
 
+    def keep_busy(self) -> None:
+        """Send one more request if the client has none left."""
+        if not self._left and not self._has_left:
+            self._left = 1
+            self._begin_thinking(0)
+
     def start(self) -> None:
         """Start the client by requesting a session."""
         self._context.checkers.asks_for_session(self._nonce)
@@ -223,7 +229,7 @@ class SimulatedClient:
         self._context.hits["client_resets"] += 1
         self.channel(member, False)
         self._broken.add(member)
-        self._context.events.due("client", self._number, lasts_us, self._reconnect, member)
+        self._context.events.after(lasts_us, self._reconnect, member)
 
     @property
     def _has_connection(self) -> bool:
@@ -261,7 +267,7 @@ class SimulatedClient:
     def _tick_later(self) -> None:
         if not self._ticking:
             self._ticking = True
-            self._context.events.due("client", self._number, TICK_US, self._tick)
+            self._context.events.after(TICK_US, self._tick)
 
     def _tick(self) -> None:
         self._ticking = False
@@ -275,7 +281,7 @@ class SimulatedClient:
     def _begin_thinking(self, pause_us: int) -> None:
         if not self._thinking:
             self._thinking = True
-            self._context.events.due("client", self._number, pause_us, self._think)
+            self._context.events.after(pause_us, self._think)
 
     def _think(self) -> None:
         session = self._session
@@ -295,7 +301,7 @@ class SimulatedClient:
                 self.reader.read()
         else:
             pause_us += BUSY_US
-        self._context.events.due("client", self._number, pause_us, self._think)
+        self._context.events.after(pause_us, self._think)
 
     def _send(self, session: ClientSession) -> None:
         commands = self._new_commands(1 + self._below("count", MAX_COMMANDS))

@@ -135,13 +135,13 @@ class ClientLinks:
     def request(self, member: ReplicaIndex, client: int, data: bytes, *, is_copy: bool = False) -> None:
         """Send a client's request to a member over the lossy network."""
         for instance in self._instances[member]:
-            self._carry("requests", member, self._nodes[instance].submit, self.lines[2 * client + is_copy], data)
+            self._carry(member, self._nodes[instance].submit, self.lines[2 * client + is_copy], data)
 
     def answer(self, member: ReplicaIndex, client: LinkedClient, reply: AnyReply) -> None:
         """Send a member's reply to a client over the lossy network."""
         for watcher in self._context.watchers.replies:
             watcher(member, client.public_key, reply)
-        self._carry("answers", member, client.receive, member, reply)
+        self._carry(member, client.receive, member, reply)
 
     def read(self, member: ReplicaIndex, client: int, number: int, query: bytes, epoch: int | None) -> None:
         """Send a client's query to a member over the lossy network.
@@ -152,7 +152,7 @@ class ClientLinks:
         sender = self.clients[client]
         read = Read((sender, number, query), b"" if epoch is None else sender.holder, epoch)
         for instance in self._instances[member]:
-            self._carry("requests", member, self._nodes[instance].read, read)
+            self._carry(member, self._nodes[instance].read, read)
 
     def oldest_state(self) -> Executor:
         """Return the executor with the lowest height among the running members."""
@@ -160,12 +160,12 @@ class ClientLinks:
 
     def answer_read(self, member: ReplicaIndex, client: LinkedClient, answer: AdminResponse) -> None:
         """Send a member's query response to a client over the lossy network."""
-        self._carry("answers", member, client.receive_read, member, answer)
+        self._carry(member, client.receive_read, member, answer)
 
-    def _carry(self, kind: str, member: ReplicaIndex, function: Callable[..., None], *arguments: Any) -> None:
+    def _carry(self, member: ReplicaIndex, function: Callable[..., None], *arguments: Any) -> None:
         stream, profile = self._context.choices.links, self._context.profile
         if stream.chance("loss", member, profile.loss):
             return
         least, spread = profile.link_us
         delay_us = least + spread * stream.below("delay", member, RESOLUTION) // RESOLUTION
-        self._context.events.due(kind, member, delay_us, function, *arguments)
+        self._context.events.after(delay_us, function, *arguments)

@@ -35,17 +35,6 @@ class EventHeap:
         self._order += 1
         heappush(self._heap, (self.now_us + delay_us, self._order, function, arguments))
 
-    def due(self, kind: str, where: int, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
-        """Schedule a call to `function` after `delay_us` virtual microseconds.
-
-        `kind` and `where` identify the source of the event. `AdversarialHeap` assigns a priority to each source.
-        """
-        self._order += 1
-        heappush(self._heap, (self.now_us + delay_us, self._order, function, arguments))
-
-    def stop_reordering(self) -> None:
-        """Do nothing, because only the `AdversarialHeap` subclass reorders events."""
-
     def hasten(self, function: Callable[..., None], most_us: int) -> None:
         """Reschedule all pending calls to `function` to run within `most_us`.
 

@@ -136,12 +136,9 @@ class SimulatedMemberContext(ABC):
         """Suspend event handling for `lasts_us` microseconds."""
         self.paused_until_us = max(self.paused_until_us, self.context.events.now_us + lasts_us)
 
-    def later(self, delay_us: int, function: Callable[..., None], *arguments: Any, kind: str = "member") -> None:
-        """Call a function after a delay, unless this member crashes first.
-
-        `kind` names the source of the event for the adversarial scheduler.
-        """
-        self.context.events.due(kind, self.instance, delay_us, self._enter, self.incarnation, function, arguments)
+    def later(self, delay_us: int, function: Callable[..., None], *arguments: Any) -> None:
+        """Call a function after a delay, unless this member crashes first."""
+        self.context.events.after(delay_us, self._enter, self.incarnation, function, arguments)
 
     def _enter(self, incarnation: int, function: Callable[..., None], arguments: tuple[Any, ...]) -> None:
         if incarnation == self.incarnation:

@@ -43,12 +43,15 @@ class SimulatedMembers(Generic[NodeT]):
         nodes: list[NodeT],
         instances: list[tuple[int, ...]],
         send: Callable[[int, int, Any], None],
+        sending: Callable[[NodeT, Any, Any], None],
     ) -> None:
         self._context = context
         self._network = network
         self._links = links
         self._send = send
         """Sends a message from one instance to another."""
+        self._sending = sending
+        """Observes the sender, a message and its carried form, once for all receivers."""
         self.nodes = nodes
         self.instances = instances
         self.verdicts: SharedVerdicts = SharedVerdicts()
@@ -69,6 +72,7 @@ class SimulatedMembers(Generic[NodeT]):
 
         `carried` is the form that the network transports.
         """
+        self._sending(sender, message, carried)
         for receiver in receivers:
             for watcher in self._context.watchers.messages:
                 watcher(sender.index, receiver, message)

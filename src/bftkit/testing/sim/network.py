@@ -53,7 +53,8 @@ class Network:
     Messages in transit are lost when their session ends.
 
     `deliver(sender, receiver, message)` delivers a message. `changed(receiver, peer, up)` notifies an instance that its
-    session with a peer has opened or ended.
+    session with a peer has opened or ended. `intercept(sender, receiver, message)` returns the microseconds for which
+    to hold back an arriving message, or None to drop it.
     """
 
     def __init__(
@@ -63,12 +64,14 @@ class Network:
         deliver: Callable[[int, int, Any], None],
         changed: Callable[[int, int, bool], None],
         byzantine: Sequence[int] = (),
+        intercept: Callable[[int, int, Any], int | None] = lambda sender, receiver, message: 0,
     ) -> None:
         self._context = context
         self._size = size
         self._stream = stream = context.choices.network
         self._deliver = deliver
         self._changed = changed
+        self._intercept = intercept
         self._byzantine = byzantine
         """Instances that may resend the messages of others as their own."""
         self._alive = [False] * size
@@ -167,7 +170,7 @@ class Network:
             arrival = max(now + delay, self._busy_until[link] + pace)
             self._busy_until[link] = arrival
             delay = arrival - now
-        self._context.events.due("link", link, delay, self._arrive, link, session, sender, receiver, message, now)
+        self._context.events.after(delay, self._arrive, link, session, sender, receiver, message, now)
 
     def _arrive(self, link: int, session: int, sender: int, receiver: int, message: Any, sent_us: int) -> None:
         # Like a real connection, a session loses its messages in transit when it ends.
@@ -177,6 +180,13 @@ class Network:
         if self._clogs[link]:
             self._context.hits["clogs"] += 1
             self._held.setdefault(link, []).append((link, session, sender, receiver, message, sent_us))
+            return
+        held_us = self._intercept(sender, receiver, message)
+        if held_us is None:
+            self._lose(sender, receiver, message)
+            return
+        if held_us:
+            self._context.events.after(held_us, self._arrive, link, session, sender, receiver, message, sent_us)
             return
         if self._context.profile.corruption and type(message) is bytes:
             message = self._corrupted(link, message)

@@ -359,11 +359,30 @@ class SimulatedNode(SimulatedMemberContext):
             delay_ms *= times
         return delay_ms
 
+    @property
+    def clock_may_jump(self) -> bool:
+        """Whether the member is running and its engine tolerates a clock jump.
+
+        Lease reads are linearizable only if clocks do not jump (Raft dissertation §6.4.1).
+        """
+        return self.alive and not getattr(self.member.context.settings.context.options, "lease_reads", False)
+
+    def expire_timers(self, ms: int) -> None:
+        """Advance the clock from one deadline to the next for `ms`, so that a periodic timer fires repeatedly."""
+        end = self.clock.now_ms() + ms
+        while self.clock_may_jump and (deadline := self.member.deadline()) is not None:
+            now = self.clock.now_ms()
+            if max(now, deadline) > end:
+                return
+            self.clock.jump(max(1, deadline - now))
+            self._wakes_at = 0
+            self.turn()
+
     def advance_clock(self, ms: int) -> None:
         """Advance the member's clock instantly, and fire the timers that have expired."""
         self.clock.jump(ms)
         self._wakes_at = 0
-        self.later(0, self.turn, kind="timers")
+        self.later(0, self.turn)
 
     def _wake(self, deadline: int) -> None:
         if deadline == self._wakes_at:
@@ -485,7 +504,7 @@ class SimulatedNode(SimulatedMemberContext):
         deadline = member.deadline()
         if deadline is not None and (deadline < self._wakes_at or not self._wakes_at):
             self._wakes_at = deadline = max(1, deadline)
-            self.later(max(1, self.clock.virtual_us(deadline - now)), self._wake, deadline, kind="timers")
+            self.later(max(1, self.clock.virtual_us(deadline - now)), self._wake, deadline)
         if self.honest and (has_acted or member.counters.steps > steps):
             self.context.checkers.stepped(self)
 
@@ -526,6 +545,11 @@ class SimulatedNode(SimulatedMemberContext):
         self.members.reported(self, report)
 
     # -- peers ------------------------------------------------------------------------------------
+
+    @property
+    def wire_settings(self) -> ReplicaSettings:
+        """The settings of the epoch in which the member sends messages. The replica may already be in the next."""
+        return self._codec.settings
 
     def _transmit(self, effect: effects.TransmitFrame) -> None:
         self.crash_plan.reached("shard.before_send")
@@ -600,7 +624,7 @@ class SimulatedNode(SimulatedMemberContext):
         delay_us = least + spread * stream.below("sync", self.instance, RESOLUTION) // RESOLUTION
         # Half of the syncs write immediately and report later, so that crashes happen before and after the write.
         result = self._sync(job) if stream.chance("early", self.instance, 0.5) else None
-        self.later(delay_us + self.disk_time_us(), self._end_sync, job, result, kind="disk")
+        self.later(delay_us + self.disk_time_us(), self._end_sync, job, result)
 
     def _sync(self, job: effects.Sync) -> effects.Synced:
         index = self._disk.sync(job.trim_below)
@@ -618,7 +642,7 @@ class SimulatedNode(SimulatedMemberContext):
     def _end_sync(self, job: effects.Sync, result: effects.Synced | None) -> None:
         result = result or self._sync(job)
         if wait_us := self.disk_time_us():
-            self.later(wait_us, self._end_sync, job, result, kind="disk")
+            self.later(wait_us, self._end_sync, job, result)
         else:
             self.turn(result)
 

@@ -121,7 +121,7 @@ class SimulatedReader:
         self._send(sends)
         if not self._ticking:
             self._ticking = True
-            self._context.events.due("reader", self._number, TICK_US, self._tick)
+            self._context.events.after(TICK_US, self._tick)
 
     def _send(self, sends: list[Transmit]) -> None:
         for send in sends:
@@ -132,7 +132,7 @@ class SimulatedReader:
         self._send(self._ordered.on_tick(self._now_ms))
         self._ticking = self._ordered.pending
         if self._ticking:
-            self._context.events.due("reader", self._number, TICK_US, self._tick)
+            self._context.events.after(TICK_US, self._tick)
 
     def receive(self, member: ReplicaIndex, reply: AnyReply) -> None:
         """Handle a member's reply or refusal for an ordered read."""
@@ -178,7 +178,7 @@ class SimulatedReader:
         for member in members:
             self._links.read(member, self._number, number, read.request, settings.epoch if is_client else None)
         delay_ms = RETRY_MS + choices.below("reader's retry", self._number, RETRY_MS)
-        context.events.due("reader", self._number, delay_ms * 1_000, self._ask, number, read)
+        context.events.after(delay_ms * 1_000, self._ask, number, read)
 
     def answered(self, member: ReplicaIndex, answer: AdminResponse) -> None:
         """Handle a member's response.
@@ -205,7 +205,7 @@ class SimulatedReader:
             self._accept(number, "quorum", msgspec.structs.replace(accepted, height=height))
         elif read.answers.gives_up_at is not None:
             delay_ms = max(0, read.answers.gives_up_at - self._now_ms)
-            self._context.events.due("reader", self._number, delay_ms * 1_000, self._ask, number, read)
+            self._context.events.after(delay_ms * 1_000, self._ask, number, read)
 
     def _accept(self, number: int, way: str, answer: AdminResponse) -> None:
         problem = answer.refusal

@@ -10,7 +10,6 @@ from bftkit.testing.campaign.journal import Journal
 from bftkit.testing.checks.safety import Checkers
 from bftkit.testing.faults.profile import CALM, Profile
 from bftkit.testing.faults.random_choices import Choices
-from bftkit.testing.faults.scheduler import AdversarialHeap
 from bftkit.testing.sim.clock import EventHeap
 from bftkit.testing.sim.watchers import Watchers
 
@@ -32,8 +31,6 @@ class RunContext:
         self.counters: Counter[str] = Counter()
         """Counts of member reports and other events, by name."""
         self.events: EventHeap = EventHeap()
-        if profile.adversarial:
-            self.events = AdversarialHeap(choices.order, profile.duration_ms * 1_000, self.hits)
         self.journal = journal
         self.watchers: Watchers = Watchers()
         self._hash = blake2b(digest_size=16)
@@ -45,13 +42,9 @@ class RunContext:
             function(*arguments)
 
     def heal(self) -> None:
-        """End the fault phase.
-
-        Events are no longer reordered, because recovery is measured in virtual time.
-        """
+        """End the fault phase."""
         self.healed = True
         self.profile = CALM
-        self.events.stop_reordering()
 
     def trace(self, kind: str, who: int, number: int, what: Any) -> None:
         """Append one line to the trace of the run."""

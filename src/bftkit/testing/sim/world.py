@@ -56,6 +56,7 @@ from bftkit.testing.faults.signer import SimulatedSigner
 from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.clock import EventHeap
+from bftkit.testing.sim.cluster_adversary import ClusterAdversary
 from bftkit.testing.sim.cluster_settings import make_settings
 from bftkit.testing.sim.codec import SimulatedCodec
 from bftkit.testing.sim.governed_sum import GovernedSum, governed_workload
@@ -181,11 +182,14 @@ class World:
         self.nodes = []
         self.instances = [tuple(at for at, owner in enumerate(owners) if owner == index) for index in range(replicas)]
         altering = [index for index, how in byzantine.items() if how != TWINS]
-        self.network: Network = self.network_type(context, len(owners), self._deliver, self._channel_changed, altering)
         self.links: ClientLinks = self.links_type(context, self.nodes, self.instances)
         self.clients: list[SimulatedClient] = cast(list[SimulatedClient], self.links.clients)
+        self.adversary: ClusterAdversary = ClusterAdversary(context, self.nodes, self.clients)
+        self.network: Network = self.network_type(
+            context, len(owners), self._deliver, self._channel_changed, altering, self.adversary.delay_us
+        )
         shared = (context, self.network, self.links, self.nodes, self.instances)
-        self.members: SimulatedMembers[SimulatedNode] = SimulatedMembers(*shared, self.send)
+        self.members: SimulatedMembers[SimulatedNode] = SimulatedMembers(*shared, self.send, self.adversary.sending)
         parts = (context, self.members, self.links, self.signatures, workload, engine_finder(engine))
         self.nodes += [self.node_type(*parts, member_settings[owner], place) for place, owner in enumerate(owners)]
         for index, how in byzantine.items():
