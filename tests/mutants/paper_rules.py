@@ -710,6 +710,8 @@ SIMPLEX = (
         "§2.1, step 3",
         "A leader extends the losing block of a finalized view.",
         (" or qc_problem(context, block.justify, PARENT)", ""),
+        (" | Proposal(core.Block(justify=certificate))", ""),
+        ("self.learn(block.justify)", ""),
         forges=True,
     ),
     _simplex(
@@ -746,6 +748,7 @@ SIMPLEX = (
         "A member commits a notarized block whose view is also nullified and skipped.",
         ("self.commit(self.finalized)", "self.commit(self.notarized)"),
         ('["finalize"]', "PARENT"),
+        ("has_voted = ", "has_voted = bool(self.votes) or "),
     ),
     _simplex(
         "signatures are verified",
