@@ -53,13 +53,13 @@ def test_a_certificate_proves_its_block_and_the_ancestors():
     ],
 )
 def test_a_false_proof_is_refused(claimed, problem):
-    assert problem in chain_problem(claimed, finalized)
+    assert problem in (chain_problem(claimed, finalized) or "")
 
 
 def test_only_the_first_certificate_of_this_epoch_needs_no_signatures():
     assert qc_problem(CONTEXT, first_certificate(0), ["vote"]) is None
-    assert "first block" in qc_problem(CONTEXT, first_certificate(1), ["vote"])
-    assert "expected kind" in qc_problem(CONTEXT, first_certificate(0), ["finalize"])
+    assert "first block" in (qc_problem(CONTEXT, first_certificate(1), ["vote"]) or "")
+    assert "expected kind" in (qc_problem(CONTEXT, first_certificate(0), ["finalize"]) or "")
 
 
 @pytest.mark.parametrize(
@@ -73,4 +73,4 @@ def test_only_the_first_certificate_of_this_epoch_needs_no_signatures():
 )
 def test_a_malformed_block_is_refused(changes, problem):
     assert block_problem(CONTEXT, CHILD, 0) is None
-    assert problem in block_problem(CONTEXT, replace(CHILD, **changes), 0)
+    assert problem in (block_problem(CONTEXT, replace(CHILD, **changes), 0) or "")
