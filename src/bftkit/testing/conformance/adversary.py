@@ -11,7 +11,7 @@ from bftkit.testing.faults.adversary import Action, EngineTraits, Strategy
 SCHEDULES = 40
 """Number of schedules in one test case."""
 
-_FAULTS = tuple(action for action in Action if action not in (Action.FORGE, Action.READ))
+_FAULTS = tuple(action for action in Action if action not in (Action.FORGE, Action.FORGET, Action.READ))
 
 
 def attacks(trial: Trial, actions: tuple[Action, ...] = _FAULTS, count: int = SCHEDULES) -> Iterator[list[str]]:
@@ -38,6 +38,7 @@ def _attack(trial: Trial, traits: EngineTraits, actions: tuple[Action, ...], ran
     noise = {"lose CommitEntry": 0.9, "lose ForwardBatches": 0.7, "delay 1 5": 0.5, "repeat 30": 0.1, "loss 20": 0.1}
     noise[f"timers at least {traits.timeout_ms}"] = 0.7
     lines += [line for line, rate in noise.items() if random.random() < rate]
+    actions += (Action.FORGET,) if faults else ()
     strategy = Strategy(random, traits, members + twins, (*actions, Action.FORGE) if byzantine else actions)
     lines += [str(rule) for view in views for rule in strategy.rules(view)]
     lines += [f"submit b{number} of {number % members} to {number}" for number in range(members + twins)]

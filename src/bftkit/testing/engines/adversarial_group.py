@@ -15,7 +15,7 @@ from bftkit.core.inputs import EngineInput, ReadIndexRequest
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, ForwardBatches, SetTimer
 from bftkit.core.statement import SignedMessage
-from bftkit.testing.byzantine.message_kinds import describe_message
+from bftkit.testing.byzantine.message_kinds import describe_batches, describe_message
 from bftkit.testing.engines.forger import Forger
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
 from bftkit.testing.faults.adversary import BODIES, DECISION, Action, Adversary, Label, Rule, label_of
@@ -104,11 +104,28 @@ class AdversarialGroup(EngineGroup):
     # --- Events that start rules ---
 
     def _perform(self, instance: Instance, outputs: list[EngineOutput]) -> None:
-        decides = any(type(output) is Commit and output.position not in self.decided for output in outputs)
-        if decides:
-            view = instance.engine.view if self._receiving is None else self._receiving.view
-            self._observe(instance, Label(view, DECISION), self._receiving)
+        commits = [output for output in outputs if type(output) is Commit] if self._attacking else []
+        if commits and all(one.position < commits[-1].position for one in self.instances):
+            cause = self._receiving
+            if (certificate := commits[-1].proof.certificate) is not None:
+                cause = Label(certificate.statement.view, certificate.statement.kind)
+            label = Label(instance.engine.view if cause is None else cause.view, DECISION)
+            self._observe(instance, label, cause)
+            if self.adversary.take(Action.FORGET, instance.number, label):
+                self._forget(instance, commits)
+                return
         super()._perform(instance, outputs)
+
+    def _forget(self, instance: Instance, commits: list[Commit]) -> None:
+        for commit in commits:
+            entry = CommitEntry(commit.position, commit.refs, commit.proof)
+            if self._proof_problem(instance, entry) is None:
+                if self.traced:
+                    self.add_trace(
+                        f"{instance.name} PROVES {entry.position} {describe_batches(entry.refs, self.names)}"
+                    )
+                self._compare(instance, entry)
+        self._reboot(instance)
 
     def _check_commit(self, instance: Instance, output: Commit) -> CommitEntry | None:
         entry = super()._check_commit(instance, output)
@@ -135,9 +152,9 @@ class AdversarialGroup(EngineGroup):
         self._batches += 1
         self.submit(f"x{self._batches}", instance.identity, [instance.number])
 
-    def _reboot(self, instance: Instance, rule: Rule) -> None:
+    def _reboot(self, instance: Instance, rule: Rule | None = None) -> None:
         self.crash(instance.number)
-        self._after(rule.duration_ms, lambda one, _: self.restart(one.number), instance)
+        self._after(0 if rule is None else rule.duration_ms, lambda one, _: self.restart(one.number), instance)
 
     # --- Messages ---
 
@@ -175,7 +192,8 @@ class AdversarialGroup(EngineGroup):
         if self.traced:
             self.add_trace(f"{receiver.name} receives old messages")
         for sender, message, label in random.choice((old, random.sample(old, len(old) // 2))):
-            self._deliver(receiver, sender, message, label)
+            if not self.adversary.hides(self.now, sender.number, label):
+                self._deliver(receiver, sender, message, label)
 
     def _is_vote(self, sender: Instance, message: Any) -> bool:
         """Return whether another member could have signed and sent the same message."""

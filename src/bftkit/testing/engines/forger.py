@@ -52,7 +52,10 @@ class Forger:
         if not donors:
             return message
         old = [(path, value) for path, value in _parts(random.choice(donors)) if int not in map(type, path)]
-        return self._change_all(sender, message, old)
+        forged = self._change_all(sender, message, old)
+        # If `check` insists on the original certificates, the other stale fields would only contradict them.
+        before, after = (list(self._group.spec.claims(sender.identity, one))[1:] for one in (message, forged))
+        return message if before and before == after else forged
 
     def _omit(self, sender: Instance, message: Any, random: Random) -> Any:
         """Remove as many elements as possible from each sequence."""

@@ -69,6 +69,11 @@ class Action(StrEnum):
     After a decision, the votes that led to it reach no other member. The others must then decide the same position
     again, so only a later decision ends this isolation early.
     """
+    FORGET = "forget"
+    """A member that has just built a commit proof crashes before using it, and the votes reach no other member.
+
+    The decision still counts, because a Byzantine member could build the same proof and present it at any time.
+    """
     REPLAY = "replay"
     """Right after each member sends its first matching message, it receives old messages, including lost ones."""
     RESTART = "restart"
@@ -148,6 +153,8 @@ class Adversary:
                 self._isolated, self._isolated_until = member, now + rule.duration_ms
                 if label.kind == DECISION:
                     self._decider_until = self._hidden[cause or label] = self._isolated_until
+            elif rule.action is Action.FORGET:
+                self._hidden[cause or label] = now + rule.duration_ms
             if rule.action in (Action.ISOLATE, Action.CRASH, Action.SUBMIT, Action.READ):
                 self.hits[rule.action] += 1
         return started
@@ -186,7 +193,7 @@ class Adversary:
         return 0
 
     def take(self, action: Action, member: int, label: Label) -> Rule | None:
-        """Return the `TIMEOUT`, `RESTART` or `REPLAY` rule for a member and a message. Each applies once per member."""
+        """Return the rule for an action that affects each listed member only once, and mark it as used."""
         for rule, _ in self._matching(label):
             if rule.action is action and member in rule.members and (rule, member) not in self._used:
                 self._used.add((rule, member))
@@ -229,16 +236,19 @@ class Strategy:
         self._random = random
         self._traits = traits
         self._all = tuple(range(instances))
-        self._rates = {action: random.choice(_RATES[action]) for action in actions}
+        actions = tuple(actions)
+        self._rates = {action: random.choice(_RATES[action]) for action in actions if action in _RATES}
+        self._hide = Action.FORGET if Action.FORGET in actions and random.random() < 2 / 3 else Action.ISOLATE
         self._drops_bodies = random.random() < 1 / 3
-        self._hiding = random.choice((0.5, 1.0)) if Action.ISOLATE in self._rates else 0.0
+        self._decisions_per_view = random.choice((1, 1, 3))
+        self._hiding = random.choice((0.5, 1.0, 1.0)) if Action.ISOLATE in self._rates else 0.0
 
     def rules(self, view: int) -> Iterator[Rule]:
         """Yield random rules for one view."""
         random, normal, other = self._random, self._traits.normal_kinds, self._traits.other_kinds
         if random.random() < self._hiding:
-            after = random.choice((0, 0, 0, 1, 2))
-            yield Rule(view, DECISION, Action.ISOLATE, self._all, _LONG * self._traits.timeout_ms, after)
+            after = random.randrange(self._decisions_per_view)
+            yield Rule(view, DECISION, self._hide, self._all, _LONG * self._traits.timeout_ms, after)
             if Action.SUBMIT in self._rates:
                 yield Rule(view, DECISION, Action.SUBMIT, self._some(), 0, after)
         for action, rate in self._rates.items():
