@@ -186,10 +186,12 @@ class ConformanceHunt(msgspec.Struct, frozen=True):
         """Return how the promise is broken in the first case that shows it, or None when seeds or time run out."""
         seeds = range(self.first, self.first + self.count)
         for case in conformance_cases(self.engine, properties=[self.promise], members=[self.members], seeds=seeds):
-            trial = Trial(case.property, case.spec, case.members, case.seed)
-            if self.story is not None:
-                trial = trial.again(self.story(case.seed))
-            problem = trial.problem() or self._highest_view(trial)
+            if self.story is None:
+                found = case.first_problem()
+                problem = None if found is None else found[1]
+            else:
+                trial = Trial(case.property, case.spec, case.members, case.seed).again(self.story(case.seed))
+                problem = trial.problem() or self._highest_view(trial)
             if problem is not None:
                 return f"seed {case.seed}: {problem}"
             if time.process_time() > until:

@@ -90,14 +90,15 @@ def _document(report: "ConformanceReport") -> dict[str, Any]:
             "group": result.group,
             "promise": result.promise,
             "cases": result.cases,
-            "kept": result.failure is None,
+            "passed": result.failure is None,
         }
         for result in report.results
     ]
     return {
         "engine": report.engine,
         "fault_model": report.fault_model,
-        "conforms": not report.failures,
+        "passed": not report.failures,
+        "explored": msgspec.to_builtins(report.explored),
         "properties": properties,
         "not_applicable": report.not_applicable,
         "failures": [msgspec.to_builtins(failure) for failure in report.failures],
@@ -106,12 +107,25 @@ def _document(report: "ConformanceReport") -> dict[str, Any]:
 
 def _table(report: "ConformanceReport") -> str:
     rows = [
-        (result.group, result.name, str(result.cases), "kept" if result.failure is None else "BROKEN")
+        (result.group, result.name, str(result.cases), "passed" if result.failure is None else "BROKEN")
         for result in report.results
     ]
     lines = [table(("group", "property", "cases", "result"), rows)]
     cases, broken = sum(result.cases for result in report.results), len(report.failures)
     lines += [f"{name} does not apply: {reason}" for name, reason in report.not_applicable.items()]
     lines += [f"\n{failure}" for failure in report.failures]
-    verdict = f"{broken} of {len(report.results)} promises broken" if broken else "every promise kept"
-    return "\n".join([*lines, f"{report.engine}: {verdict}, {cases} cases"])
+    verdict = f"{broken} of {len(report.results)} promises broken" if broken else "no violation found"
+    return "\n".join([*lines, *_explored(report), f"{report.engine}: {verdict} in {cases} case{'s' * (cases != 1)}"])
+
+
+def _explored(report: "ConformanceReport") -> list[str]:
+    explored, lines = report.explored, [""]
+    if explored.schedules:
+        lines.append(
+            f"Explored: {explored.schedules:,} schedules ({explored.byzantine_schedules:,} with Byzantine members), "
+            f"{explored.steps:,} steps, group sizes {', '.join(map(str, explored.members))}."
+        )
+    if explored.faults:
+        counts = ", ".join(f"{action} {count:,}" for action, count in sorted(explored.faults.items()))
+        lines.append(f"Adversary: {counts}.")
+    return [*lines, "Not explored: other seeds, non-default options, and whole nodes. A random search is not a proof."]

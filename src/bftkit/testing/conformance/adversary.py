@@ -5,21 +5,30 @@ from random import Random
 
 from bftkit.core.quorum import FaultModel
 from bftkit.testing.conformance.case import Trial, promise
-from bftkit.testing.engines.traits import observe_traits
+from bftkit.testing.engines.scenario import all_decided
 from bftkit.testing.faults.adversary import Action, EngineTraits, Strategy
-
-SCHEDULES = 40
-"""Number of schedules in one test case."""
 
 _FAULTS = tuple(action for action in Action if action not in (Action.FORGE, Action.FORGET, Action.READ))
 
 
-def attacks(trial: Trial, actions: tuple[Action, ...] = _FAULTS, count: int = SCHEDULES) -> Iterator[list[str]]:
+def attacks(trial: Trial, traits: EngineTraits, actions: tuple[Action, ...] = _FAULTS) -> Iterator[list[str]]:
     """Yield scenarios in which the adversary attacks the first few views, and then the network heals."""
-    traits = observe_traits(trial.spec, trial.members)
-    for number in range(count):
-        random = Random(f"{trial.property.name}/{trial.members}/{trial.seed}/{number}")
-        yield _attack(trial, traits, actions, random)
+    while True:
+        yield _attack(trial, traits, actions, trial.random)
+
+
+def attacks_with_reads(trial: Trial, traits: EngineTraits) -> Iterator[list[str]]:
+    """Yield attacks during which members read. Clocks do not jump, because reads may rely on leases."""
+    actions = (*(action for action in _FAULTS if action is not Action.TIMEOUT), Action.READ)
+    for lines in attacks(trial, traits, actions):
+        yield [*lines, f"transfer leader to {trial.random.randrange(trial.members)}", "run 5", "read leader", "run 50"]
+        if not trial.spec.answers_reads:
+            return
+
+
+def _attacks_with_recovery(trial: Trial, traits: EngineTraits) -> Iterator[list[str]]:
+    for lines in attacks(trial, traits):
+        yield [*lines, f"settle {trial.bound_ms}"]
 
 
 def _attack(trial: Trial, traits: EngineTraits, actions: tuple[Action, ...], random: Random) -> list[str]:
@@ -45,10 +54,34 @@ def _attack(trial: Trial, traits: EngineTraits, actions: tuple[Action, ...], ran
     return [*lines, f"attack {len(views)} views of {12 * traits.timeout_ms}", "heal", f"run {traits.timeout_ms // 10}"]
 
 
-@promise("adversary", "order", search=attacks, seeds=2)
+@promise("adversary", "order", search=attacks, seeds=1, deep_seeds=39, steps=40_000)
 def adversary(trial: Trial) -> None:
     """All correct members decide the same batches at the same positions, whatever the scheduler and f members do."""
     trial.play(thorough=False)
 
 
-PROPERTIES = (adversary,)
+@promise("catches-up", "liveness", search=_attacks_with_recovery, seeds=1, deep_seeds=7, steps=25_000)
+def catches_up(trial: Trial) -> None:
+    """Once the network is timely, every correct member catches up and votes again.
+
+    A replica copies decisions from its peers even if its engine is stuck. The test therefore leaves only a quorum of
+    members running, so that a new batch needs the vote of each.
+    """
+    group = trial.play(thorough=False)
+    if not trial.lines[-1].startswith("settle"):
+        return  # shrinking has removed the recovery, so nothing is promised
+    correct = [one for one in group.instances if one.honest]
+    # Keep the members in the lowest and the highest view, which are the most likely to be stuck.
+    correct.sort(key=lambda one: one.engine.view)
+    correct.insert(0, correct.pop())
+    if not trial.spec.replaces_leader:
+        correct.sort(key=lambda one: one.engine.status().leader != one.identity)
+    needed = correct[: trial.members - trial.quorum.faults]
+    for instance in group.instances:
+        if instance not in needed:
+            group.crash(instance.number)
+    group.submit("last", needed[0].identity)
+    group.run_until(lambda: all_decided(needed), trial.bound_ms)
+
+
+PROPERTIES = (catches_up, adversary)

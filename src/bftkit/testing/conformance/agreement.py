@@ -14,15 +14,6 @@ from bftkit.testing.conformance.plans import calm, eventful, repeated, rough
 from bftkit.testing.engines.group import EngineGroup, Instance
 
 
-@promise("ordered", "order", rough)
-def ordered(trial: Trial) -> None:
-    """All members decide the same batches at the same positions, without a gap, under any loss and partition.
-
-    Run the scenario. The group compares all decisions, and requires that everything is decided in the end.
-    """
-    trial.play()
-
-
 def _expect_once(trial: Trial) -> None:
     """Run the scenario, and check that no batch is decided twice."""
     for instance in trial.play().instances:
@@ -108,4 +99,4 @@ def _forgeries(entry: CommitEntry, log: list[CommitEntry]) -> Iterator[CommitEnt
             yield CommitEntry(entry.position, entry.refs, CommitProof(fewer, entry.proof.links))
 
 
-PROPERTIES = (ordered, once_when_calm, once_when_repeated, admitted, proofs)
+PROPERTIES = (once_when_calm, once_when_repeated, admitted, proofs)

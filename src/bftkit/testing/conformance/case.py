@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from random import Random
 from typing import Any
 
@@ -16,9 +16,12 @@ from bftkit.plugins import installed_engines
 from bftkit.testing.campaign.shrink import minimal, rule_of
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.byzantine import LIES
+from bftkit.testing.engines.adversarial_group import AdversarialGroup
 from bftkit.testing.engines.group import EngineGroup, OnStep
 from bftkit.testing.engines.instance import GroupSettings
 from bftkit.testing.engines.scenario import BEGIN_OF_TRACE, Scenario, ScenarioError
+from bftkit.testing.engines.traits import observe_traits
+from bftkit.testing.faults.adversary import EngineTraits
 
 BOUND_MS = 60_000
 """Default timeout for deciding all submitted batches after the faults end."""
@@ -28,6 +31,9 @@ _LONG_BYTES = re.compile(r"""b(['"])((?:\\x..|\\[^x]|(?!\1)[^\\]){4})(?:\\.|(?!\
 
 _TRACE_LINES = 60
 """Number of trailing trace lines to include in a failure report."""
+
+_SETUP_STEPS = 100
+"""The cost of creating a group, expressed in engine steps."""
 
 BOTH = (FaultModel.CRASH, FaultModel.BYZANTINE)
 
@@ -50,8 +56,8 @@ class Property(msgspec.Struct, frozen=True):
 
     Shrinking may remove any line except the first.
     """
-    search: Callable[[Trial], Iterator[list[str]]] | None = None
-    """Generates many scenarios for one case, in place of `plan`."""
+    search: Callable[[Trial, EngineTraits], Iterator[list[str]]] | None = None
+    """Generates an unlimited number of scenarios, in place of `plan`."""
     models: tuple[FaultModel, ...] = BOTH
     """The fault models to which this property applies."""
     needs_faults: bool = False
@@ -62,7 +68,11 @@ class Property(msgspec.Struct, frozen=True):
     """Whether to test the property only once, with the smallest group and a single seed."""
     seeds: int = 3
     """Default number of seeds per group size."""
-    max_runs: int = 200
+    deep_seeds: int = 0
+    """Additional default seeds for the smallest group that tolerates a fault, where bugs are easiest to reach."""
+    steps: int = 0
+    """Number of engine steps after which a case ends its `search`. Unlike a time limit, this is reproducible."""
+    max_runs: int = 300
     """Maximum number of runs to spend on shrinking a failing scenario."""
 
     def exemption(self, spec: EngineSpec, members: int) -> str | None:
@@ -114,7 +124,7 @@ class Trial:
         self.random: Random = Random(f"{tried.name}/{members}/{seed}")
         """The random source for the property's test."""
         self.traced = False
-        self.group: EngineGroup | None = None
+        self.group: AdversarialGroup | None = None
         """The group that ran the most recent scenario."""
         self.lines: Sequence[str] = tuple(tried.plan(self))
 
@@ -130,7 +140,7 @@ class Trial:
         `on_step` is called after each engine step, and may use `self.group`.
         """
 
-        def prepare(group: EngineGroup) -> None:
+        def prepare(group: AdversarialGroup) -> None:
             self.group, group.on_step = group, on_step
 
         settings = GroupSettings(thorough=thorough, invariants=True, traced=self.traced, begin_ms=begin_ms)
@@ -141,16 +151,44 @@ class Trial:
 
     def problem(self) -> str | None:
         """Run the test and return a description of the failure, or None if the test passes."""
-        try:
-            self.property.check(self)
-        except Violation as violation:
-            return str(violation)
-        except ScenarioError:
-            raise
-        except Exception as error:
-            where = traceback.extract_tb(error.__traceback__)[-1]
-            return f"{type(error).__name__}: {error} ({where.name}, line {where.lineno} of {where.filename})"
-        return None
+        return _problem_in(lambda: self.property.check(self))
+
+
+def _problem_in(test: Callable[[], object]) -> str | None:
+    """Run code that calls an engine, and describe any violation or exception."""
+    try:
+        test()
+    except Violation as violation:
+        return str(violation)
+    except ScenarioError:
+        raise
+    except Exception as error:
+        where = traceback.extract_tb(error.__traceback__)[-1]
+        return f"{type(error).__name__}: {error} ({where.name}, line {where.lineno} of {where.filename})"
+    return None
+
+
+class Coverage(msgspec.Struct):
+    """What a set of test cases explored, not counting the runs that shrink a failure."""
+
+    members: list[int] = []
+    """The group sizes, in ascending order."""
+    schedules: int = 0
+    steps: int = 0
+    """Number of inputs that the engines handled in these schedules."""
+    byzantine_schedules: int = 0
+    """Number of schedules with a Byzantine member."""
+    faults: dict[str, int] = {}
+    """Number of times that each action of the adversarial scheduler took effect."""
+
+    def add(self, group: AdversarialGroup) -> None:
+        """Count a finished schedule."""
+        self.members = sorted({*self.members, group.members})
+        self.schedules += 1
+        self.steps += group.steps
+        self.byzantine_schedules += not all(instance.honest for instance in group.instances)
+        for action, count in group.adversary.hits.items():
+            self.faults[action.value] = self.faults.get(action.value, 0) + count
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -212,19 +250,37 @@ class Case(msgspec.Struct, frozen=True):
         if failure is not None:
             raise NotConforming([failure])
 
-    def failure(self) -> Failure | None:
-        """Run the test and return the failure, or None if the property holds."""
-        trial = Trial(self.property, self.spec, self.members, self.seed, self.settings)
-        search = self.property.search
-        for each in [trial] if search is None else map(trial.again, search(trial)):
-            if (problem := each.problem()) is not None:
-                return self._explain(each, problem)
+    def failure(self, coverage: Coverage | None = None) -> Failure | None:
+        """Run the test and return the failure, or None if it finds no violation. Add the schedules to `coverage`."""
+        found = self.first_problem(coverage)
+        return None if found is None else self._explain(*found)
+
+    def first_problem(self, coverage: Coverage | None = None) -> tuple[Trial, str] | None:
+        """Return the first trial that fails and its problem, without shrinking the scenario."""
+        first = Trial(self.property, self.spec, self.members, self.seed, self.settings)
+        trials: Iterable[Trial] = [first]
+        if self.property.search is not None:
+            traits: list[EngineTraits] = []
+            if problem := _problem_in(lambda: traits.append(observe_traits(self.spec, self.members))):
+                return first, problem
+            trials = map(first.again, self.property.search(first, traits[0]))
+        steps = 0
+        for trial in trials:
+            problem = trial.problem()
+            if trial.group is not None:
+                steps += trial.group.steps + _SETUP_STEPS
+                if coverage is not None:
+                    coverage.add(trial.group)
+            if problem is not None:
+                return trial, problem
+            if steps >= self.property.steps:
+                break
         return None
 
     def _explain(self, trial: Trial, problem: str) -> Failure:
         smallest = _Shrinking(trial, problem, self.property.max_runs).smallest()
         last = trial.again(smallest, traced=True)
-        problem = _shortened(last.problem() or problem)
+        problem = _shortened((last.problem() if smallest else None) or problem)
         trace = last.group.trace if last.group is not None else []
         shown = [*trace] if len(trace) <= _TRACE_LINES else ["  ...", *trace[-_TRACE_LINES:]]
         scenario = "\n".join([*smallest, BEGIN_OF_TRACE, *shown]) + "\n" if smallest else ""

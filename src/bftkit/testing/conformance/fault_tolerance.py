@@ -6,13 +6,15 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.inputs import Received
-from bftkit.core.outputs import ReportEquivocation
+from bftkit.core.outputs import Commit, Persist, ReportEquivocation
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import SignedMessage
-from bftkit.testing.byzantine.mutation import alterations
+from bftkit.testing.byzantine.message_kinds import describe_message
+from bftkit.testing.byzantine.mutation import alterations, leaves, with_value, without_a_signer
 from bftkit.testing.conformance.case import Trial, expect, promise
-from bftkit.testing.conformance.plans import eventful, with_byzantine, with_twins
+from bftkit.testing.conformance.plans import eventful, with_byzantine
 from bftkit.testing.conformance.recordings import Recording, SentMessage
 
 _BYZANTINE = (FaultModel.BYZANTINE,)
@@ -32,10 +34,45 @@ def changed_messages(trial: Trial) -> None:
     trial.play()
 
 
-@_of_faulty_members("twins", "faults", with_twins)
-def twins(trial: Trial) -> None:
-    """Byzantine members that run two instances with the same key cannot break safety or liveness."""
-    trial.play()
+@_of_faulty_members("certificates", "faults", eventful)
+def certificates(trial: Trial) -> None:
+    """Where correct members always send the signatures of a quorum, no member acts on fewer.
+
+    Remove a signer from each certificate in a message, and check that the receiver does not proceed as before.
+    """
+    recording = Recording(trial)
+    group, quorum = recording.group, trial.quorum.quorum
+    fewest: dict[tuple[type, str], int] = {}
+    for _, message in recording.messages:
+        for _, kind, signers in _without_one_signer(message):
+            fewest[type(message), kind] = min(signers, fewest.get((type(message), kind), signers))
+    for number, inputs in recording.inputs.items():
+        box = recording.sandbox(number, 0)
+        for place, event in enumerate(inputs):
+            expected = list(map(type, box.step(event)))
+            if not isinstance(event, Received) or not {Persist, Commit}.intersection(expected):
+                continue
+            for weaker, kind, signers in _without_one_signer(event.message):
+                forged = group.accepted(box.context, event.sender, weaker)
+                if forged is not None and signers == fewest[type(weaker), kind] == quorum:
+                    outputs = recording.sandbox(number, place).step(Received(event.now, event.sender, forged))
+                    expect(
+                        list(map(type, outputs)) != expected,
+                        f"a certificate is accepted without a quorum: n{number} acts on {signers - 1} {kind} "
+                        f"signatures in {describe_message(forged, group.names)}",
+                    )
+
+
+def _without_one_signer(message: Any) -> Iterator[tuple[Any, str, int]]:
+    """Yield copies of a message with one certificate shortened, each with that certificate's kind and original size.
+
+    A certificate is a `QuorumCertificate`, or a sequence of structs that each hold one signature.
+    """
+    for path, value in leaves(message):
+        if isinstance(value, QuorumCertificate) and value.signatures:
+            yield with_value(message, path, without_a_signer(value)), value.statement.kind, len(value.signers)
+        elif isinstance(value, tuple) and value and all(hasattr(part, "signature") for part in value):
+            yield with_value(message, path, value[:-1]), type(value[0]).__name__, len(value)
 
 
 @promise("accusations", "faults", eventful, models=_BYZANTINE, once=True)
@@ -87,4 +124,4 @@ def _other_statement(trial: Trial, recording: Recording, number: int, sent: Sent
     return None
 
 
-PROPERTIES = (silent_members, changed_messages, twins, accused)
+PROPERTIES = (silent_members, changed_messages, certificates, accused)

@@ -15,8 +15,9 @@ from bftkit.core.inputs import (
 )
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, ReadIndexReady, Send
+from bftkit.testing.conformance.adversary import attacks_with_reads
 from bftkit.testing.conformance.case import Trial, expect, promise
-from bftkit.testing.conformance.plans import calm, eventful, rough
+from bftkit.testing.conformance.plans import calm, eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording
 from bftkit.testing.engines.group import Instance
 
@@ -143,19 +144,7 @@ def _nothing_new(instance: Instance, event: EngineInput, outputs: list[EngineOut
             expect(not named, f"{instance.name} proposes after the end of the epoch: {output.message}")
 
 
-def _with_reads(trial: Trial) -> list[str]:
-    lines: list[str] = []
-    for line in rough(trial, crashes=False):
-        lines.append(line)
-        if line.startswith(("submit", "run")):
-            lines.append(f"read {len(lines) % trial.members}")
-        if line.startswith("run") and trial.seed % 2 == 0:
-            # During a leadership transfer, two members may believe that they are the leader.
-            lines += [f"transfer leader to {len(lines) % trial.members}", "run 5", "read leader"]
-    return lines
-
-
-@promise("reads", "inputs", _with_reads)
+@promise("reads", "inputs", search=attacks_with_reads, seeds=1, deep_seeds=7, steps=20_000)
 def reads(trial: Trial) -> None:
     """A read is answered at most once, with a position that covers everything decided before the request."""
     asked: dict[int, tuple[int, int]] = {}

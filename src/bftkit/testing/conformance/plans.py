@@ -44,12 +44,12 @@ def eventful(trial: Trial) -> list[str]:
     return [*lines, f"settle {trial.bound_ms}"]
 
 
-def rough(trial: Trial, *, crashes: bool = True) -> list[str]:
+def rough(trial: Trial) -> list[str]:
     """Submit batches during phases of message loss, duplication, delay, partitions and crashes."""
     random, name, members = _random(trial), names(), trial.members
     lines = [_cluster(trial), f"delay 1 {random.choice([1, 30, 300])}"]
     for _ in range(random.randint(3, 6)):
-        lines += _troubles(random, members, crashes=crashes)
+        lines += _troubles(random, members)
         for _ in range(random.randint(0, 5)):
             some = sorted(random.sample(range(members), random.randint(1, members)))
             lines.append(f"submit {next(name)} of {random.choice(some)} to {' '.join(map(str, some))}")
@@ -57,14 +57,14 @@ def rough(trial: Trial, *, crashes: bool = True) -> list[str]:
     return [*lines, f"settle {trial.bound_ms}"]
 
 
-def _troubles(random: Random, members: int, *, crashes: bool) -> list[str]:
+def _troubles(random: Random, members: int) -> list[str]:
     lines = [f"loss {random.choice([0, 5, 30])}", f"repeat {random.choice([0, 30])}"]
     if random.random() < 1 / 3:
         side = sorted(random.sample(range(members), random.randint(1, members)))
         lines.append(f"cut {' '.join(map(str, side))}")
     elif random.random() < 1 / 2:
         lines += ["heal", f"delay 1 {random.choice([1, 30, 300])}"]
-    for member in range(members if crashes else 0):
+    for member in range(members):
         chance = random.random()
         if chance < 0.2:
             lines.append(f"crash {member} after {random.randint(0, 30)}")
@@ -81,17 +81,6 @@ def crashes_at_outputs(trial: Trial) -> list[str]:
     for _ in range(6):
         lines += [f"crash {victim} after {random.randint(0, 12)}", *_submits(random, members, name, 2), "run 300"]
         lines += ["restart all", "run 30"]
-    return [*lines, f"settle {trial.bound_ms}"]
-
-
-def all_crash(trial: Trial) -> list[str]:
-    """Generate a scenario in which all members crash at about the same time and restart together."""
-    random, name, members = _random(trial), names(), trial.members
-    lines = [_cluster(trial, interval=2)]
-    for _ in range(4):
-        lines += [f"crash {member} after {random.randint(0, 9)}" for member in range(members)]
-        lines += [*_submits(random, members, name, 3), "run 200", "restart all"]
-        lines.append(f"run {random.choice([1, 50, 1_500])}")
     return [*lines, f"settle {trial.bound_ms}"]
 
 
@@ -153,24 +142,4 @@ def with_byzantine(trial: Trial, behaviours: list[str]) -> list[str]:
     for _ in range(random.randint(2, 4)):
         lines += [f"loss {random.choice([0, 0, 10])}", *_submits(random, members, name, random.randint(1, 4))]
         lines.append(f"run {random.randint(20, 3_000)}")
-    return [*lines, f"settle {trial.bound_ms}"]
-
-
-def with_twins(trial: Trial) -> list[str]:
-    """Give f members a twin, and deliver batches to the instances in different orders."""
-    random, members, faults = _random(trial), trial.members, trial.quorum.faults
-    lines = [_cluster(trial, twins=faults), f"delay 1 {random.choice([1, 5, 40])}"]
-    instances = range(members + faults)
-    for turn in range(random.randint(2, 4)):
-        if random.random() < 2 / 3:
-            side = [one for one in instances if random.random() < 1 / 2]
-            lines.append(f"cut {' '.join(map(str, side))}" if side else "heal")
-        first, second = f"a{turn}", f"b{turn}"
-        seconds = [str(one) for one in instances if random.random() < 1 / 2]
-        firsts = [str(one) for one in instances if str(one) not in seconds]
-        origin = {batch: random.randrange(faults, members) for batch in (first, second)}
-        for batch, to in ((first, firsts), (second, seconds), (second, firsts), (first, seconds)):
-            if to:
-                lines.append(f"submit {batch} of {origin[batch]} to {' '.join(to)}")
-        lines.append(f"run {random.randint(2, 3_000)}")
     return [*lines, f"settle {trial.bound_ms}"]

@@ -71,27 +71,40 @@ class Recording:
 
     def sandbox(self, number: int, inputs: int) -> EngineSandbox:
         """Return a fresh engine that has handled the first `inputs` inputs of an instance."""
-        box = EngineSandbox(self.group, number)
+        box = EngineSandbox(self.group, number, START, (), self.group.settings.begin_ms)
         for event in self.inputs[number][:inputs]:
             box.step(event)
         # The inputs include its messages to itself.
         box.own_messages.clear()
         return box
 
+    def restarted(self, box: EngineSandbox, durable: list[Persist]) -> EngineSandbox:
+        """Return a new engine for the same member, restored from the given records and the member's log."""
+        first = max((place for place, output in enumerate(durable) if output.replaces_earlier), default=0)
+        records = tuple(output.record for output in durable[first:])
+        new = EngineSandbox(self.group, box.context.own, self.stables.get(box.stable, START), records, box.now)
+        if entries := self.entries[box.stable : box.position]:
+            refs = tuple(ref for entry in entries for ref in entry.refs)
+            new.step(CaughtUp(box.now, box.position, refs, entries[-1].proof))
+        return new
+
 
 class EngineSandbox:
     """An isolated engine that receives its self-addressed messages but cannot reach its peers."""
 
-    def __init__(self, group: EngineGroup, number: int) -> None:
+    def __init__(
+        self, group: EngineGroup, number: int, stable: CheckpointCertificate, records: tuple[Any, ...], now: int
+    ) -> None:
         instance = group.instances[number]
         self._group = group
         self.context: EngineContext = instance.context
-        self.engine: ConsensusEngine[Any] = group.spec.build(instance.context, group.genesis, START, ())
-        self.now: int = group.settings.begin_ms
-        self.position: int = 0
+        self.engine: ConsensusEngine[Any] = group.spec.build(instance.context, group.genesis, stable, records)
+        self.now: int = now
+        self.position: int = stable.position
         """The last position that the engine decided or caught up to."""
-        self.stable: int = 0
+        self.stable: int = stable.position
         """Position of the highest stable checkpoint that the engine knows."""
+        self.written: list[Persist] = []
         self.own_messages: deque[Any] = deque()
         self._note(self.engine.start(self.now))
 
@@ -124,5 +137,7 @@ class EngineSandbox:
         for output in outputs:
             if isinstance(output, Broadcast) or (isinstance(output, Send) and output.to == own):
                 self.own_messages.append(self._group.sign(own, output.message))
+            elif isinstance(output, Persist):
+                self.written.append(output)
             elif isinstance(output, Commit):
                 self.position = max(self.position, output.position)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from bftkit.core.engine import EngineSpec
+from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 from bftkit.testing.conformance import (
@@ -16,6 +17,7 @@ from bftkit.testing.conformance import (
     bounded_state,
     declarations,
     determinism,
+    durable_votes,
     fault_tolerance,
     inputs,
     liveness,
@@ -23,7 +25,7 @@ from bftkit.testing.conformance import (
     recovery,
     robustness,
 )
-from bftkit.testing.conformance.case import BOUND_MS, Case, Failure, NotConforming, Property, Settings
+from bftkit.testing.conformance.case import BOUND_MS, Case, Coverage, Failure, NotConforming, Property, Settings
 from bftkit.testing.engines.group import EngineGroup
 
 LARGEST_GROUP = 7
@@ -38,6 +40,7 @@ PROPERTIES: tuple[Property, ...] = (
     *bounded_state.PROPERTIES,
     *liveness.PROPERTIES,
     *recovery.PROPERTIES,
+    *durable_votes.PROPERTIES,
     *inputs.PROPERTIES,
     *fault_tolerance.PROPERTIES,
     *adversary.PROPERTIES,
@@ -62,6 +65,8 @@ class ConformanceReport(msgspec.Struct, frozen=True):
     engine: str
     fault_model: str
     results: tuple[PropertyResult, ...]
+    explored: Coverage
+    """The extent of the search. A report without failures claims nothing beyond it."""
     not_applicable: dict[str, str] = {}
     """Properties that were skipped because they do not apply to the engine, each with the reason."""
 
@@ -133,13 +138,18 @@ def conformance_cases(
             raise ConfigurationError(
                 f"unsupported group size: {spec.name} supports {', '.join(map(str, possible))} members, not {size}"
             )
+    smallest = next((size for size in possible if Quorum.of(spec.fault_model, size).faults), None)
     return [
         Case(spec, each, size, seed, settings)
         for each in chosen
         for size in (sizes[:1] if each.once else sizes)
         if each.exemption(spec, size) is None
-        for seed in (range(1, 2 if each.once else each.seeds + 1) if given is None else given)
+        for seed in (_default_seeds(each, deep=size == smallest) if given is None else given)
     ]
+
+
+def _default_seeds(tested: Property, *, deep: bool) -> range:
+    return range(1, 2 if tested.once else 1 + tested.seeds + deep * tested.deep_seeds)
 
 
 def _chosen(names: Iterable[str] | None) -> Sequence[Property]:
@@ -154,7 +164,7 @@ def _chosen(names: Iterable[str] | None) -> Sequence[Property]:
 
 
 def run_cases(
-    cases: Iterable[Case], progress: Callable[[Case], None] = lambda case: None
+    cases: Iterable[Case], progress: Callable[[Case], None] = lambda case: None, coverage: Coverage | None = None
 ) -> tuple[PropertyResult, ...]:
     """Run test cases, skipping a property's remaining cases after its first failure.
 
@@ -166,7 +176,7 @@ def run_cases(
         so_far = results.get(what.name, PropertyResult(what.name, what.group, what.promise, 0))
         if so_far.failure is None:
             progress(case)
-            failure = case.failure()
+            failure = case.failure(coverage)
             so_far = msgspec.structs.replace(so_far, cases=so_far.cases + 1, failure=failure)
         results[what.name] = so_far
     return tuple(results.values())
@@ -225,4 +235,5 @@ def examine_engine(
     )
     largest = max(sizes, default=spec.min_members)
     exempt = {each.name: reason for each in _chosen(names) if (reason := each.exemption(spec, largest))}
-    return ConformanceReport(spec.name, str(spec.fault_model), run_cases(cases, progress), exempt)
+    coverage = Coverage()
+    return ConformanceReport(spec.name, str(spec.fault_model), run_cases(cases, progress, coverage), coverage, exempt)

@@ -75,7 +75,7 @@ class Scenario:
         lies: Mapping[str, Lie] | None = None,
         *,
         settings: GroupSettings | None = None,
-        prepare: Callable[[EngineGroup], None] = lambda group: None,
+        prepare: Callable[[AdversarialGroup], None] = lambda group: None,
     ) -> None:
         self._spec = spec
         self._lies = lies or {}

@@ -30,7 +30,7 @@ LATEST_START = 4
 MAX_VIEWS = 24
 """Maximum number of attacked views per epoch."""
 
-ACTIONS = tuple(action for action in Action if action not in (Action.FORGE, Action.READ))
+ACTIONS = tuple(action for action in Action if action not in (Action.FORGE, Action.FORGET, Action.READ, Action.REPLAY))
 """The actions that the simulator applies. Forgeries and reads come from the profile's Byzantine members and clients."""
 
 

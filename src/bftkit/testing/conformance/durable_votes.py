@@ -1,0 +1,140 @@
+"""Check directly that a vote is durable before it is sent, and that a restarted engine still knows the vote.
+
+A forgotten vote causes a fork only in a rare schedule. This test does not wait for that schedule: it restarts an engine
+at the moment a vote leaves, and compares the engine with a copy that never crashed.
+
+A *vote* is a signed message. In an engine that signs nothing, it is a reply from a step that also writes a record.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import msgspec
+
+from bftkit.core.engine import EngineSpec
+from bftkit.core.inputs import BatchesAvailable, EngineInput, Received, TimerFired
+from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
+from bftkit.core.statement import SignedMessage
+from bftkit.testing.byzantine.message_kinds import describe_message
+from bftkit.testing.conformance.case import Trial, expect, promise
+from bftkit.testing.conformance.plans import eventful
+from bftkit.testing.conformance.recordings import EngineSandbox, Recording
+
+_RESTARTS = 2
+"""Number of restarts per member for each kind of vote, and for log compaction."""
+
+
+class _Vote(NamedTuple):
+    message: Any
+    identity: Any
+    """The signed statement, or the message if it is unsigned."""
+    place: int
+    """Index of the vote among the outputs of its step."""
+    record: Any
+    """The step's last record before the vote, or else its first record after the vote, or None."""
+
+
+def _votes(spec: EngineSpec, event: EngineInput, outputs: list[EngineOutput]) -> Iterator[_Vote]:
+    records = [output.record for output in outputs if isinstance(output, Persist)]
+    record = records[0] if records else None
+    for place, output in enumerate(outputs):
+        match output:
+            case Persist():
+                record = output.record
+            case Send(_, SignedMessage() as message) | Broadcast(SignedMessage() as message):
+                yield _Vote(message, message.statement(), place, record)
+            case Send(to, message, False) if records and not spec.signing and to == getattr(event, "sender", None):
+                yield _Vote(message, message, place, record)
+
+
+class _Audit:
+    """Follows one member through a recorded run, and restarts it at selected steps."""
+
+    def __init__(self, recording: Recording, number: int) -> None:
+        self._recording = recording
+        self._spec = recording.group.spec
+        self._number = number
+        self._inputs = recording.inputs[number]
+        self._cast: dict[Any, Any] = {}
+        """The record that accompanied each vote when it was first sent."""
+        self._restarts: Counter[Any] = Counter()
+
+    def run(self) -> None:
+        box = self._recording.sandbox(self._number, 0)
+        written_at_last_vote = 0
+        for count, event in enumerate(self._inputs, 1):
+            earlier, outputs = list(box.written), box.step(event)
+            written = written_at_last_vote
+            for vote in _votes(self._spec, event, outputs):
+                if vote.identity in self._cast:
+                    continue
+                self._cast[vote.identity] = vote.record
+                durable = earlier + [output for output in outputs[: vote.place] if isinstance(output, Persist)]
+                written = len(durable)
+                self._expect(written > written_at_last_vote, vote, "before it has written any record for that vote")
+                if self._is_selected(type(vote.message), getattr(vote.identity, "kind", None)):
+                    self._check_remembered(count, durable)
+                    if isinstance(event, Received) and not self._spec.signing:
+                        self._check_reply(count, durable, event, vote)
+            written_at_last_vote = written
+            if any(output.replaces_earlier for output in box.written[len(earlier) :]) and self._is_selected(Persist):
+                self._check_remembered(count, box.written)
+
+    def _is_selected(self, *kind: object) -> bool:
+        self._restarts[kind] += 1
+        return self._restarts[kind] <= _RESTARTS
+
+    def _expect(self, condition: bool, vote: _Vote, problem: str) -> None:
+        described = describe_message(vote.message, self._recording.group.names)
+        expect(condition, f"a vote does not survive a restart: n{self._number} sends {described} {problem}")
+
+    def _pair(self, count: int, durable: list[Persist]) -> tuple[EngineSandbox, EngineSandbox]:
+        """Return the engine after `count` inputs, and an engine that has only its durable records."""
+        running = self._recording.sandbox(self._number, count)
+        return running, self._recording.restarted(running, durable)
+
+    def _check_remembered(self, count: int, durable: list[Persist]) -> None:
+        """Repeat the inputs. An engine that knows a vote may retransmit it, but has no reason to record it again."""
+        running, restarted = self._pair(count, durable)
+        for vote in self._recorded_again(restarted, count):
+            # Some engines write the record with every retransmission.
+            is_habit = any(type(one.record) is type(vote.record) for one in self._recorded_again(running, count))
+            self._expect(is_habit, vote, "and, after a restart, casts it again as a new vote; persist and restore it")
+            return
+
+    def _recorded_again(self, box: EngineSandbox, count: int) -> Iterator[_Vote]:
+        offset_ms = box.now
+        for event in self._inputs[:count]:
+            if isinstance(event, Received | BatchesAvailable | TimerFired):
+                outputs = box.step(msgspec.structs.replace(event, now=event.now + offset_ms))
+                for vote in _votes(self._spec, event, outputs):
+                    if vote.record is not None and vote.record == self._cast.get(vote.identity):
+                        yield vote
+
+    def _check_reply(self, count: int, durable: list[Persist], request: Received, vote: _Vote) -> None:
+        """Check that the view survives, and that a rival whom the running engine refuses is still refused."""
+        running, restarted = self._pair(count, durable)
+        view = restarted.engine.view
+        self._expect(view >= running.engine.view, vote, f"in view {running.engine.view}, but restarts in view {view}")
+        for rival in range(self._recording.group.members):
+            is_possible = self._spec.check(running.context, rival, request.message) is None
+            if is_possible and rival not in (request.sender, running.context.own):
+                refusal, grant = (
+                    [output.message for output in box.receive(rival, request.message) if isinstance(output, Send)]
+                    for box in (running, restarted)
+                )
+                is_refused = type(vote.message) in map(type, refusal) and vote.message not in refusal
+                self._expect(not is_refused or vote.message not in grant, vote, "to a second member after a restart")
+                return
+
+
+@promise("durable-votes", "records", eventful, seeds=2)
+def durable_votes(trial: Trial) -> None:
+    """A vote is durable before it is sent, and the engine restores it after a restart."""
+    recording = Recording(trial)
+    for number in recording.inputs:
+        _Audit(recording, number).run()
+
+
+PROPERTIES = (durable_votes,)
