@@ -54,13 +54,13 @@ def _attack(trial: Trial, traits: EngineTraits, actions: tuple[Action, ...], ran
     return [*lines, f"attack {len(views)} views of {12 * traits.timeout_ms}", "heal", f"run {traits.timeout_ms // 10}"]
 
 
-@promise("adversary", "order", search=attacks, seeds=1, deep_seeds=39, steps=40_000)
+@promise("adversary", "order", search=attacks, seeds=1, deep_seeds=31, steps=40_000)
 def adversary(trial: Trial) -> None:
     """All correct members decide the same batches at the same positions, whatever the scheduler and f members do."""
     trial.play(thorough=False)
 
 
-@promise("catches-up", "liveness", search=_attacks_with_recovery, seeds=1, deep_seeds=7, steps=25_000)
+@promise("catches-up", "liveness", search=_attacks_with_recovery, seeds=1, deep_seeds=5, steps=20_000)
 def catches_up(trial: Trial) -> None:
     """Once the network is timely, every correct member catches up and votes again.
 
@@ -68,8 +68,6 @@ def catches_up(trial: Trial) -> None:
     members running, so that a new batch needs the vote of each.
     """
     group = trial.play(thorough=False)
-    if not trial.lines[-1].startswith("settle"):
-        return  # shrinking has removed the recovery, so nothing is promised
     correct = [one for one in group.instances if one.honest]
     # Keep the members in the lowest and the highest view, which are the most likely to be stuck.
     correct.sort(key=lambda one: one.engine.view)

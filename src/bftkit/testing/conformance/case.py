@@ -54,7 +54,7 @@ class Property(msgspec.Struct, frozen=True):
     plan: Callable[[Trial], list[str]] = lambda trial: []
     """Generates the scenario lines for `check`.
 
-    Shrinking may remove any line except the first.
+    Shrinking may remove any line except the first and those that end the faults.
     """
     search: Callable[[Trial, EngineTraits], Iterator[list[str]]] | None = None
     """Generates an unlimited number of scenarios, in place of `plan`."""
@@ -281,7 +281,7 @@ class Case(msgspec.Struct, frozen=True):
         smallest = _Shrinking(trial, problem, self.property.max_runs).smallest()
         last = trial.again(smallest, traced=True)
         problem = _shortened((last.problem() if smallest else None) or problem)
-        trace = last.group.trace if last.group is not None else []
+        trace = _condensed(last.group.trace) if last.group is not None else []
         shown = [*trace] if len(trace) <= _TRACE_LINES else ["  ...", *trace[-_TRACE_LINES:]]
         scenario = "\n".join([*smallest, BEGIN_OF_TRACE, *shown]) + "\n" if smallest else ""
         name, what = self.spec.name, self.property
@@ -302,6 +302,18 @@ class Case(msgspec.Struct, frozen=True):
         return (command, call) if name in installed_engines() else (call.replace(repr(name), "spec", 1),)
 
 
+def _condensed(trace: list[str]) -> list[str]:
+    """Omit the timers and retransmissions from a trace that is too long to show."""
+    if len(trace) <= _TRACE_LINES:
+        return trace
+    first: dict[str, str] = {}
+    for line in trace:
+        _, event = line.split(maxsplit=1)
+        if " timer " not in event:
+            first.setdefault(event.partition(" -> ")[0] if " -> " in event else line, line)
+    return list(first.values())
+
+
 def _shortened(problem: str) -> str:
     """Abbreviate the digests and signatures in a failure message."""
     return _LONG_BYTES.sub(r"b\1\2..\1", problem)[:_LONGEST_PROBLEM]
@@ -319,7 +331,14 @@ class _Shrinking:
         """Return the smallest scenario found that violates the same rule as the original."""
         lines = list(self._trial.lines)
         begin = lines[:1]
-        rest = minimal(lines[1:], lambda some: self._fails([*begin, *some]), lambda: self._runs_left > 0)
+        # Without the end of the faults, even a correct engine would time out.
+        fixed = [place for place, line in enumerate(lines) if line.startswith(("heal", "settle"))]
+
+        def chosen(places: Sequence[int]) -> list[str]:
+            return [lines[place] for place in sorted([*fixed, *places])]
+
+        removable = [place for place in range(1, len(lines)) if place not in fixed]
+        rest = chosen(minimal(removable, lambda some: self._fails(begin + chosen(some)), lambda: self._runs_left > 0))
         for place, line in enumerate(rest):
             for smaller in _with_smaller_numbers(line):
                 if self._fails([*begin, *rest[:place], smaller, *rest[place + 1 :]]):

@@ -66,12 +66,16 @@ def certificates(trial: Trial) -> None:
 def _without_one_signer(message: Any) -> Iterator[tuple[Any, str, int]]:
     """Yield copies of a message with one certificate shortened, each with that certificate's kind and original size.
 
-    A certificate is a `QuorumCertificate`, or a sequence of structs that each hold one signature.
+    A certificate is a `QuorumCertificate`, or a sequence of structs that each have a `signature` or `signer` field.
     """
     for path, value in leaves(message):
         if isinstance(value, QuorumCertificate) and value.signatures:
             yield with_value(message, path, without_a_signer(value)), value.statement.kind, len(value.signers)
-        elif isinstance(value, tuple) and value and all(hasattr(part, "signature") for part in value):
+        elif (
+            isinstance(value, tuple)
+            and value
+            and all(hasattr(part, "signature") or hasattr(part, "signer") for part in value)
+        ):
             yield with_value(message, path, value[:-1]), type(value[0]).__name__, len(value)
 
 

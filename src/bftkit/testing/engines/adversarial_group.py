@@ -17,7 +17,7 @@ from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, ForwardBatch
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.byzantine.message_kinds import describe_batches, describe_message
 from bftkit.testing.engines.forger import Forger
-from bftkit.testing.engines.group import EngineGroup, GroupSettings, Instance
+from bftkit.testing.engines.group import EngineGroup, GroupSettings, Handler, Instance
 from bftkit.testing.faults.adversary import BODIES, DECISION, Action, Adversary, Label, Rule, label_of
 
 HOSTED = (FetchBatches, ForwardBatches, CommitEntry, CheckpointCertificate)
@@ -27,6 +27,8 @@ _POLL_MS = 50
 """Interval at which `attack` checks whether it is finished."""
 _STEPS_PER_LINK = 30
 """Number of steps that one view may take, per pair of instances."""
+_TIMERS_PER_JUMP = 200
+"""Maximum number of timers that one `TIMEOUT` rule fires at a member."""
 _REPLAYED = 24
 """Maximum number of old messages that one `REPLAY` rule delivers to a member."""
 
@@ -86,7 +88,7 @@ class AdversarialGroup(EngineGroup):
         self.adversary.stop()
         self.shortest_timer_ms = 0
 
-    def read(self, instance: Instance, _: Any = None) -> None:
+    def read(self, instance: Instance) -> None:
         """Start a linearizable read at an instance."""
         self._read_token += 1
         self.step(instance, ReadIndexRequest(self.now, self._read_token))
@@ -140,13 +142,22 @@ class AdversarialGroup(EngineGroup):
         super()._append(instance, entry)
 
     def _observe(self, instance: Instance, label: Label, cause: Label | None = None) -> None:
-        handlers = {Action.CRASH: self._reboot, Action.SUBMIT: self._submit_own, Action.READ: self.read}
+        handlers: dict[Action, Handler] = {
+            Action.CRASH: self._reboot,
+            Action.SUBMIT: self._submit_own,
+            Action.READ: self._read_and_replay,
+        }
         for rule in self.adversary.observe(self.now, instance.number, label, cause):
             if rule.action is Action.ISOLATE and self.traced:
                 self.add_trace(f"{instance.name} is isolated")
             if rule.action in handlers:
                 for number in rule.members:
                     self._after(0, handlers[rule.action], self.instances[number], rule)
+
+    def _read_and_replay(self, instance: Instance, rule: Rule) -> None:
+        self.read(instance)
+        if rule.kind == DECISION:  # a deposed leader must not take old replies for a confirmation
+            self._replay(instance, rule)
 
     def _submit_own(self, instance: Instance, rule: Rule) -> None:
         self._batches += 1
@@ -267,7 +278,9 @@ class AdversarialGroup(EngineGroup):
         """Advance an instance's clock through the timers that expire within `duration_ms`, and fire them in order."""
         number = instance.number
         end = self.now + self._ahead_ms[number] + duration_ms
-        while instance.timers:
+        for _ in range(_TIMERS_PER_JUMP):
+            if not instance.timers:
+                return
             deadline, name = min((self._deadlines[number, name], name) for name in instance.timers)
             if deadline > end:
                 return

@@ -13,7 +13,7 @@ from bftkit.core.batch import BatchBody
 from bftkit.replication.replica.messages import AnyReplicaMessage, Commits, SnapshotAvailable, StableCheckpoint
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.engines.traits import observe_traits
-from bftkit.testing.faults.adversary import DECISION, Action, Adversary, Label, Rule, Strategy, label_of
+from bftkit.testing.faults.adversary import BODIES, DECISION, Action, Adversary, Label, Rule, Strategy, label_of
 from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
@@ -126,7 +126,7 @@ class ClusterAdversary:
             self._count(Action.TIMEOUT)
             node.later(0, self._context.unless_healed, node.expire_timers, rule.duration_ms)
             return 1
-        if label.kind != CATCH_UP:
+        if label.kind not in (CATCH_UP, BODIES):
             self._received[receiver] = schedule, label
         return 0
 
@@ -167,7 +167,9 @@ def _label(node: SimulatedNode, message: Any) -> Label | None:
     settings, view = node.wire_settings, node.replica.engine.view
     if isinstance(message, Commits | SnapshotAvailable | StableCheckpoint):
         return Label(view, CATCH_UP)
-    if isinstance(message, BatchBody | AnyReplicaMessage):
+    if isinstance(message, BatchBody):
+        return Label(view, BODIES)
+    if isinstance(message, AnyReplicaMessage):
         return None
     # An engine lists the signatures of well-formed messages only.
     if not node.honest and settings.spec.check(settings.context, node.index, message):
