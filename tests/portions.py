@@ -79,5 +79,12 @@ def one_in(step: int, cases: Iterable[Any]) -> list[Any]:
 
 
 def one_seed(cases: Iterable[Case]) -> list[Any]:
-    """Return promises as parameters of a test: all run always with one seed, and with more of them elsewhere."""
-    return [case if case.seed == 1 else pytest.param(case, marks=pytest.mark.slow) for case in cases]
+    """Return promises as parameters of a test: all run always with one seed, and with more of them elsewhere.
+
+    The adversary's searches take seconds per seed, so they get only two seeds.
+    """
+    return [
+        case if case.seed == 1 else pytest.param(case, marks=pytest.mark.slow)
+        for case in cases
+        if case.seed <= 2 or not case.property.search
+    ]

@@ -3,6 +3,7 @@
 import pytest
 
 from bftkit.testing.checks.engine_invariants import load_invariants
+from bftkit.testing.conformance import conformance_cases
 from bftkit.testing.conformance.case import Failure
 from bftkit.testing.engines.group import EngineGroup
 from tests.mutants.paper_rules import IMPLIED
@@ -31,3 +32,25 @@ def test_a_mutant_that_cannot_be_pickled_is_not_reported_for_that(capsys):
 )
 def test_late_reports_and_stale_mutants_do_not_count(problem, seconds, counts):
     assert verdict(Failure("raft", "agreement", "", 3, 1, problem, "", ()), seconds)[0] is counts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "tested", "problem"),
+    [
+        ("raft: votes are from the current term", "adversary", "decided"),
+        ("pbft: COMMIT only when prepared", "adversary", "another instance decided"),
+        ("pbft: backups recompute the NEW-VIEW", "adversary", "another instance decided"),
+        ("hotstuff: two-chain commit", "adversary", "another instance decided"),
+        ("hotstuff: received TCs hold a quorum", "certificates", "without a quorum"),
+        ("raft: durable vote", "durable-votes", "does not survive a restart"),
+        ("raft: durable term", "durable-votes", "restarts in view"),
+        ("raft: entries are durable before the reply", "durable-votes", "before it has written"),
+        ("simplex: votes survive log compaction", "durable-votes", "casts it again"),
+    ],
+)
+def test_each_technique_of_the_kit_finds_its_mutant(name, tested, problem):
+    (rule,) = (rule for rule in RULES if str(rule) == name)
+    with without(rule) as spec:
+        _, found = next(filter(None, (case.first_problem() for case in conformance_cases(spec, properties=[tested]))))
+    assert problem in found

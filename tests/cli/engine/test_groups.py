@@ -15,11 +15,11 @@ def test_a_conforming_engine_passes(capsys):
     document = json.loads(printed.out)
     assert document["engine"] == "solo"
     assert document["fault_model"] == "crash"
-    assert document["conforms"] is True
+    assert document["passed"] is True
     assert document["failures"] == []
     kept = {found["name"]: found for found in document["properties"]}
     assert set(kept) < {each.name for each in PROPERTIES}
-    assert kept["restarts"]["kept"] is True
+    assert kept["restarts"]["passed"] is True
     assert kept["restarts"]["cases"] == 1
     assert "records: restarts" in printed.err
 
@@ -41,10 +41,12 @@ def test_selected_properties_are_printed_as_a_table(capsys):
     assert run(arguments) == FINE
     lines = capsys.readouterr().out.splitlines()
     assert [line.split() for line in lines[1:3]] == [
-        ["messages", "early", "2", "kept"],
-        ["order", "calm", "4", "kept"],
+        ["messages", "early", "2", "passed"],
+        ["order", "calm", "4", "passed"],
     ]
-    assert lines[-1] == "pbft: every promise kept, 6 cases"
+    assert lines[-1] == "pbft: no violation found in 6 cases"
+    assert lines[-3].startswith("Explored: 6 schedules (0 with Byzantine members), ")
+    assert lines[-3].endswith("group sizes 4, 5.")
 
 
 def test_a_broken_property_is_reported(capsys):
@@ -53,10 +55,10 @@ def test_a_broken_property_is_reported(capsys):
     text = capsys.readouterr().out
     assert text.splitlines()[1].split() == ["liveness", "heals", "1", "BROKEN"]
     assert "Repeat it with: bftkit engine test pbft --property heals --members 4 --seeds 5 --bound-ms 1" in text
-    assert text.endswith("pbft: 1 of 1 promises broken, 1 cases\n")
+    assert text.endswith("pbft: 1 of 1 promises broken in 1 case\n")
     assert run([*arguments, "--json"]) == CHECK_FAILED
     document = json.loads(capsys.readouterr().out)
-    assert document["conforms"] is False
+    assert document["passed"] is False
     (failure,) = document["failures"]
     assert (failure["property"], failure["members"], failure["seed"]) == ("heals", 4, 5)
     assert failure["scenario"].startswith("cluster 4 interval=3 seed=5\n")
@@ -79,7 +81,7 @@ def test_invalid_arguments_are_usage_errors(arguments, reason, capsys):
 
 
 def test_promises_that_do_not_apply_are_named_and_are_no_success(capsys):
-    assert run(["engine", "test", "raft", "--property", "twins", "--property", "options", "--json"]) == FINE
-    assert json.loads(capsys.readouterr().out)["not_applicable"] == {"twins": "the fault model is crash"}
+    assert run(["engine", "test", "raft", "--property", "certificates", "--property", "options", "--json"]) == FINE
+    assert json.loads(capsys.readouterr().out)["not_applicable"] == {"certificates": "the fault model is crash"}
     assert run(["engine", "test", "raft", "--property", "without-leader", "--members", "2"]) == USAGE
     assert "nothing was tested: without-leader does not apply: the group is too small" in capsys.readouterr().err

@@ -10,7 +10,7 @@ import msgspec
 
 from bftkit.core.bounds import Number, Signature
 from bftkit.core.engine import ConsensusEngine, EngineSpec, EngineStatus, SigningRule
-from bftkit.core.inputs import BatchesAvailable, EpochEnded, Received, TimerFired
+from bftkit.core.inputs import BatchesAvailable, CaughtUp, EpochEnded, Received, TimerFired
 from bftkit.core.outputs import (
     Broadcast,
     Commit,
@@ -235,20 +235,15 @@ class Twice(Wrapped):
         return out
 
 
-class Skipping(Wrapped):
-    """An engine that loses the first decision after a change of views."""
+class Resigning(Wrapped):
+    """An engine whose last member never votes again once it has lagged, although its replica keeps up."""
 
-    def __init__(self, inner: ConsensusEngine[Any]) -> None:
-        super().__init__(inner)
-        self.lost_in = 0
-        """The view of the last decision that was lost."""
+    has_lagged = False
 
     def step(self, event: Any) -> list[Any]:
+        self.has_lagged |= isinstance(event, CaughtUp) and self.inner.state.own == 3
         out = self.inner.step(event)
-        if self.view != self.lost_in and any(isinstance(one, Commit) for one in out):
-            self.lost_in = self.view
-            out = [one for one in out if not isinstance(one, Commit)]
-        return out
+        return [one for one in out if not (self.has_lagged and isinstance(one, Broadcast))]
 
 
 class Touchy(Wrapped):
@@ -442,7 +437,7 @@ BROKEN: dict[str, EngineSpec] = {
     "total-functions": broken(PBFT, routing_key=routing_key_of_four_bytes),
     "total-steps": broken(PBFT, Trusting),
     "any-order": broken(PBFT, Orderly),
-    "ordered": broken(PBFT, Skipping),
+    "catches-up": broken(PBFT, Resigning),
     "calm": broken(SOLO, Twice),
     "repetition": broken(PBFT, Touchy),
     "admitted": broken(PBFT, Innocent),
@@ -456,7 +451,7 @@ BROKEN: dict[str, EngineSpec] = {
     "heals": broken(PBFT, Fading),
     "explains": broken(PBFT, Secretive),
     "restarts": forgetting(),
-    "everybody-restarts": forgetting("Accepted", "Prepared", "CompactedState"),
+    "durable-votes": forgetting("Prepared"),
     "rebuilt": forgetting("ViewLeft", "ViewEntered", "CompactedState"),
     "proofs": broken(PBFT, commit_problem=anything_is_proved),
     "any-input": altering(PBFT, keeping_records),
@@ -464,7 +459,8 @@ BROKEN: dict[str, EngineSpec] = {
     "reads": altering(SOLO, old_reads),
     "silent-members": broken(PBFT, with_quorum(lambda quorum: quorum.members)),
     "liars": broken(PBFT, Credulous),
-    "twins": broken(PBFT, with_quorum(lambda quorum: quorum.weak), commit_problem=anything_is_proved),
+    "certificates": broken(PBFT, check=lambda context, sender, message: None),
+    "adversary": broken(PBFT, with_quorum(lambda quorum: quorum.weak), commit_problem=anything_is_proved),
     "accusations": altering(PBFT, without(ReportEquivocation)),
 }
 """For each promise an engine that breaks it."""

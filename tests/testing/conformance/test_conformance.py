@@ -199,7 +199,7 @@ def test_groups_of_all_sizes_that_an_engine_takes_are_tried():
 
 def test_promises_of_another_fault_model_are_not_tried():
     names = {case.property.name for case in conformance_cases("solo")}
-    assert "twins" not in names
+    assert "certificates" not in names
     assert "without-leader" not in names, "a group of one tolerates no crash"
     assert "restarts" in names
 

@@ -32,6 +32,9 @@ _LONG_BYTES = re.compile(r"""b(['"])((?:\\x..|\\[^x]|(?!\1)[^\\]){4})(?:\\.|(?!\
 _TRACE_LINES = 60
 """Number of trailing trace lines to include in a failure report."""
 
+_SHRINK_STEPS = 300_000
+"""Maximum number of engine steps to spend on shrinking one failure."""
+
 _SETUP_STEPS = 100
 """The cost of creating a group, expressed in engine steps."""
 
@@ -326,6 +329,7 @@ class _Shrinking:
         self._trial = trial
         self._rule = rule_of(problem)
         self._runs_left = max_runs
+        self._steps = 0
 
     def smallest(self) -> list[str]:
         """Return the smallest scenario found that violates the same rule as the original."""
@@ -351,7 +355,11 @@ class _Shrinking:
             return False
         self._runs_left -= 1
         # Another broken rule does not count: shrinking would then explain a different failure.
-        found = self._trial.again(lines).problem()
+        trial = self._trial.again(lines)
+        found = trial.problem()
+        self._steps += 0 if trial.group is None else trial.group.steps
+        if self._steps > _SHRINK_STEPS:
+            self._runs_left = 0
         return found is not None and rule_of(found) == self._rule
 
 

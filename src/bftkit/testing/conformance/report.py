@@ -168,13 +168,15 @@ def run_cases(
 ) -> tuple[PropertyResult, ...]:
     """Run test cases, skipping a property's remaining cases after its first failure.
 
+    After any failure, the remaining searches run only one case each, so that the report is not held up.
     `progress` is called before each case.
     """
     results: dict[str, PropertyResult] = {}
     for case in cases:
         what = case.property
         so_far = results.get(what.name, PropertyResult(what.name, what.group, what.promise, 0))
-        if so_far.failure is None:
+        is_cut_short = what.search and so_far.cases and any(result.failure for result in results.values())
+        if so_far.failure is None and not is_cut_short:
             progress(case)
             failure = case.failure(coverage)
             so_far = msgspec.structs.replace(so_far, cases=so_far.cases + 1, failure=failure)

@@ -48,6 +48,9 @@ from bftkit.testing.faults.adversary import Action, Rule
 BEGIN_OF_TRACE = "----"
 
 
+_INSTANT = (Action.RESTART, Action.CRASH, Action.REPLAY, Action.SUBMIT, Action.READ)
+"""The actions that have an effect without a duration."""
+
 Lie = Callable[[int, EngineGroup], Rewrite]
 """A function that creates a Byzantine behaviour, given the member's index and the group."""
 
@@ -194,6 +197,8 @@ class Scenario:
 
     def _rule(self, view: str, kind: str, after: str | None, action: str, members: str, duration: str | None) -> None:
         numbers = tuple(self._instances(members))
+        if duration is None and action not in _INSTANT:
+            raise ScenarioError(f"missing duration: {action} needs `for MILLISECONDS`")
         self.group.add_rule(Rule(int(view), kind, Action(action), numbers, int(duration or 0), int(after or 0)))
 
     def _timers(self, milliseconds: str) -> None:

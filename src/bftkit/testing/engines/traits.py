@@ -33,14 +33,15 @@ def observe_traits(spec: EngineSpec, members: int, options: Any = None) -> Engin
     _decide(group, "first")  # may include an election
     group.run(_STEP_MS)
     start = len(sent)
-    _decide(group, "second")
+    normal_ms = _decide(group, "second")
     normal = tuple(dict.fromkeys(label.kind for label in sent[start:]))
     first_view = min((label.view for label in sent if label.kind in normal), default=0)
     timeout_ms = None
     if spec.replaces_leader and group.quorum.faults:
         group.crash(group.instances[0].engine.status().leader or 0)
         # Decide one batch per member, so that rotating leadership reaches the crashed member.
-        timeout_ms = next(filter(None, (_decide(group, f"later {n}") // 100 * 100 for n in range(members))), None)
+        delays = (_decide(group, f"later {number}") for number in range(members))
+        timeout_ms = next((delay for delay in delays if delay > 2 * normal_ms), None)
     other = tuple(dict.fromkeys(label.kind for label in sent if label.kind not in normal))
     return EngineTraits(normal, other, first_view, timeout_ms or _DEFAULT_TIMEOUT_MS)
 
