@@ -12,6 +12,7 @@ import msgspec
 
 from bftkit.app.execution.user_code import near_fixed_depth
 from bftkit.app.typed.machine import Application, command_maker_of
+from bftkit.client.ordered_reads import LONGEST_RETRY_MS
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
@@ -22,6 +23,7 @@ from bftkit.testing.checks.reconfig_trace import TracingCheckers
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import Settings
 from bftkit.testing.faults.profile import CALM, Profile
+from bftkit.testing.sim.client import POLICY
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.wall_clock import BEGINNING_MS, SKEW_MS, STEP_MS
 from bftkit.testing.sim.workload import Commands, Queries, Workload, small_numbers
@@ -62,6 +64,9 @@ VIEW_CAP_MS = 8_000
 
 ELECTIONS_TO_HEAL = 10
 """Time limit for an election-based engine to recover, as a multiple of its maximum election timeout."""
+
+CLIENT_BACKOFF_MS = max(LONGEST_RETRY_MS, POLICY.longest_retry_ms)
+"""Maximum delay before a client retransmits a read or a command."""
 
 QUIET_MS = 60_000
 """How long a group may keep sending messages after its work is done."""
@@ -405,13 +410,14 @@ def _newest_settings(world: World) -> ReplicaSettings:
 def liveness_bound_ms(world: World) -> int:
     """Return the time limit for a healed group to answer a request, in milliseconds.
 
-    The limit allows for several views or elections at the maximum timeout.
+    The limit allows for a client to retransmit a request that was lost just before healing, and for several views or
+    elections at the maximum timeout.
     """
     options = _newest_settings(world).context.options
     if hasattr(options, "election_timeout_ms"):
-        return int(ELECTIONS_TO_HEAL * 2 * options.election_timeout_ms)
+        return CLIENT_BACKOFF_MS + int(ELECTIONS_TO_HEAL * 2 * options.election_timeout_ms)
     cap = getattr(options, "view_timeout_ms", VIEW_CAP_MS) * getattr(options, "timeout_cap_factor", 1)
-    return int(max_views(world) * cap)
+    return CLIENT_BACKOFF_MS + int(max_views(world) * cap)
 
 
 def _advance(world: World, duration_ms: int, stop: Any = None) -> bool:
