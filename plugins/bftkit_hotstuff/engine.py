@@ -69,7 +69,7 @@ from bftkit_hotstuff.request_timers import (
     window_is_full,
 )
 from bftkit_hotstuff.state import State
-from bftkit_hotstuff.validation import check, claims, references, routing_key, window_length
+from bftkit_hotstuff.validation import check, claims, routing_key, window_length
 from bftkit_hotstuff.voting import on_vote, repeat_vote, try_vote
 
 MESSAGE_HANDLERS: dict[type, Handler] = {
@@ -237,7 +237,6 @@ SPEC = EngineSpec(
     build=build,
     check=check,
     claims=claims,
-    references=references,
     proposals=frozenset((Proposal, RelayedProposal)),
     routing_key=routing_key,
     commit_problem=commit_problem,

@@ -3,7 +3,7 @@
 These functions are pure and run outside the engine, possibly in parallel.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from bftkit.core.batch import BatchRef, refs_problem
@@ -181,18 +181,6 @@ def _timeout_claims(tc: TimeoutCertificate | None, scheme: CertificateScheme) ->
         for vote in tc.votes:
             yield MemberSignature(vote.signer, timeout_statement(tc.round, vote.high_qc_round), vote.signature)
         yield from scheme.claims(tc.high_qc)
-
-
-def references(message: HotStuffMessage) -> Iterable[BatchRef]:
-    """Return the batches that a message refers to."""
-    match message:
-        case Proposal():
-            return message.block.refs
-        case RelayedProposal(proposal):
-            return proposal.block.refs
-        case Blocks():
-            return [ref for block in message.blocks for ref in block.refs]
-    return ()
 
 
 def routing_key(message: HotStuffMessage) -> bytes:

@@ -73,7 +73,7 @@ from bftkit_pbft.retransmission import (
     on_retransmit_timeout,
 )
 from bftkit_pbft.state import Slot, State
-from bftkit_pbft.validation import check, claims, commit_problem, references, routing_key
+from bftkit_pbft.validation import check, claims, commit_problem, routing_key
 from bftkit_pbft.view_change import (
     on_caught_up,
     on_members_away,
@@ -210,7 +210,6 @@ SPEC = EngineSpec(
     build=build,
     check=check,
     claims=claims,
-    references=references,
     proposals=frozenset((PrePrepare,)),
     routing_key=routing_key,
     commit_problem=commit_problem,

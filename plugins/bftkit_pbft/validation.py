@@ -3,7 +3,7 @@
 These functions are pure and run outside the engine, possibly in parallel.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from bftkit.core.batch import BatchRef, refs_problem
@@ -173,24 +173,6 @@ def claims(sender: ReplicaIndex, message: PbftMessage) -> Iterator[MemberSignatu
             yield from claims(signer, new_view)
         case PrePrepareCopy(signer, pre_prepare):
             yield from claims(signer, pre_prepare)
-
-
-def references(message: PbftMessage) -> Iterable[BatchRef]:
-    """Return the batches that a message refers to."""
-    match message:
-        case PrePrepare():
-            return message.refs
-        case PrePrepareCopy():
-            return message.pre_prepare.refs
-        case NewView():
-            return [ref for proposal in message.proposals for ref in proposal.refs]
-        case ViewChange():
-            return [ref for proof in message.prepared for ref in proof.refs]
-        case NewViewCopy():
-            return references(message.new_view)
-        case ViewChangeCopy():
-            return references(message.view_change)
-    return ()
 
 
 def routing_key(message: PbftMessage) -> bytes:

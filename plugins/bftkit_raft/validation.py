@@ -94,13 +94,6 @@ def claims(sender: ReplicaIndex, message: RaftMessage) -> Iterable[MemberSignatu
     return ()
 
 
-def references(message: RaftMessage) -> Iterable[BatchRef]:
-    """Return the batches that a message refers to."""
-    if type(message) is AppendEntries:
-        return [ref for entry in message.entries for ref in entry.refs]
-    return ()
-
-
 def routing_key(message: RaftMessage) -> bytes:
     """Return the same routing key for every message, so that messages are processed in the order they were sent."""
     return b"log"

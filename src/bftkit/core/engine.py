@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.bounds import unbounded_fields
+from bftkit.core.bounds import find_instances, unbounded_fields
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
@@ -238,6 +238,20 @@ def never_redundant(engine: Any, sender: ReplicaIndex, message: Any) -> bool:
     return False
 
 
+def contained_batches(message: Any) -> Iterable[BatchRef]:
+    """Find the batch references in a message, however deeply they are nested.
+
+    This function is the default for `EngineSpec.references`.
+
+    Args:
+        message: One of the engine's messages.
+
+    Returns:
+        The references, in the order of the fields.
+    """
+    return find_instances(message, BatchRef)
+
+
 def no_claims(sender: ReplicaIndex, message: Any) -> Iterable[MemberSignature]:
     """Declare that the engine's messages are unsigned.
 
@@ -339,7 +353,7 @@ class EngineSpec(msgspec.Struct, frozen=True):
 
     Signatures are verified separately.
     """
-    references: Callable[[Any], Iterable[BatchRef]]
+    references: Callable[[Any], Iterable[BatchRef]] = contained_batches
     """Return every batch that a message refers to."""
     claims: Callable[[ReplicaIndex, Any], Iterable[MemberSignature]] = no_claims
     """Return every signed statement that the node must verify in a message, including nested certificates."""

@@ -254,11 +254,6 @@ def claims(sender: ReplicaIndex, message: Durable) -> Iterable[MemberSignature]:
     return ()
 
 
-def references(message: Durable) -> Iterable[BatchRef]:
-    """Return no batches, because solo messages do not refer to any."""
-    return ()
-
-
 def routing_key(message: Durable) -> bytes:
     """Return the key that assigns a message to a verification worker."""
     return message.position.to_bytes(8, "big", signed=True)
@@ -287,7 +282,6 @@ _SPEC = EngineSpec(
     build=build,
     check=check,
     claims=claims,
-    references=references,
     routing_key=routing_key,
     commit_problem=commit_problem,
     signing={},

@@ -21,7 +21,7 @@ from bftkit_hotstuff.messages import (
     TimeoutCertificate,
     Vote,
 )
-from bftkit_hotstuff.validation import check, claims, references, routing_key
+from bftkit_hotstuff.validation import check, claims, routing_key
 from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.hotstuff.parts import (
     batch,
@@ -150,9 +150,9 @@ def test_every_message_type_is_looked_at():
 
 
 def test_the_batches_of_a_message_are_named():
-    assert list(references(Proposal(FIRST, None))) == list(FIRST.refs)
-    assert list(references(Blocks(bytes(32), 0, (SECOND, FIRST)))) == [*SECOND.refs, *FIRST.refs]
-    assert list(references(Vote(1, bytes(32)))) == []
+    assert list(SPEC.references(Proposal(FIRST, None))) == list(FIRST.refs)
+    assert list(SPEC.references(Blocks(bytes(32), 0, (SECOND, FIRST)))) == [*SECOND.refs, *FIRST.refs]
+    assert list(SPEC.references(Vote(1, bytes(32)))) == []
 
 
 def test_an_id_says_everything_but_signatures():

@@ -27,7 +27,7 @@ from bftkit_pbft.messages import (
     ViewChangeName,
     proposal_digest,
 )
-from bftkit_pbft.validation import check, claims, commit_problem, references, routing_key
+from bftkit_pbft.validation import check, claims, commit_problem, routing_key
 from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.plugins.pbft.lone import new_view, prepared_at, signed, view_change
 from tests.plugins.pbft.parts import START, batch, checkpoint_at, context_of, signature_of
@@ -167,10 +167,10 @@ def test_every_field_of_a_signed_message_that_is_used_is_signed():
 
 
 def test_the_batches_that_a_message_names_are_listed():
-    assert list(references(PrePrepare(0, 1, (A, B)))) == [A, B]
-    assert list(references(NewViewCopy(1, NEW_VIEW))) == [A]
-    assert list(references(ViewChangeCopy(1, VOTES[1]))) == [A]
-    assert list(references(Prepare(0, 1, DA))) == []
+    assert list(SPEC.references(PrePrepare(0, 1, (A, B)))) == [A, B]
+    assert list(SPEC.references(NewViewCopy(1, NEW_VIEW))) == [A]
+    assert list(SPEC.references(ViewChangeCopy(1, VOTES[1]))) == [A]
+    assert list(SPEC.references(Prepare(0, 1, DA))) == []
 
 
 def test_messages_about_one_position_share_a_shard():

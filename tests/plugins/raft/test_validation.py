@@ -8,6 +8,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.statement import Statement
+from bftkit_raft.engine import SPEC
 from bftkit_raft.messages import (
     MAX_ENTRIES,
     AppendAccepted,
@@ -26,7 +27,6 @@ from bftkit_raft.validation import (
     claims,
     commit_problem,
     proof_of_term,
-    references,
     routing_key,
     term_of_proof,
     window_length,
@@ -94,8 +94,8 @@ def test_what_is_refused(message, problem):
 
 
 def test_references_are_the_batches_of_all_entries():
-    assert list(references(AppendEntries(1, 0, 0, (entry(1, A), entry(1, B, C)), 0, 1))) == [A, B, C]
-    assert list(references(TimeoutNow(1))) == []
+    assert list(SPEC.references(AppendEntries(1, 0, 0, (entry(1, A), entry(1, B, C)), 0, 1))) == [A, B, C]
+    assert list(SPEC.references(TimeoutNow(1))) == []
 
 
 def test_the_window_is_some_checkpoint_intervals():
