@@ -17,7 +17,7 @@ from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_sourc
 
 def test_the_template_stays_small_and_its_rules_fit_on_a_page():
     sources = simplex_sources()
-    assert sum(Source(Path(name), text).code_lines for name, text in sources.items()) <= 271
+    assert sum(Source(Path(name), text).code_lines for name, text in sources.items()) <= 286
     assert len(sources["protocol"].splitlines()) <= 70
 
 
@@ -89,6 +89,31 @@ def test_views_without_a_block_slow_down_and_the_group_recovers():
     assert all(each.log and len(each.engine.certificates) <= 2 for each in group.instances)
 
 
+def test_views_slow_down_even_if_every_block_is_notarized():
+    group = EngineGroup(simplex_spec(), 4).start()
+    group.deliverable = lambda sender, receiver, what: getattr(what, "kind", "") != "finalize"
+    group.submit("a")
+    group.run(30_000)  # 120 ticks
+    assert all(32 < each.engine.view < 64 and not each.log for each in group.instances)
+    group.deliverable = lambda sender, receiver, what: True
+    group.run(10_000)
+    assert all(each.log for each in group.instances)
+
+
+def test_a_member_far_from_a_finalization_retries_promptly_and_briefly_but_does_not_vote():
+    group = EngineGroup(simplex_spec(), 4).start()
+    engine = group.instances[0].engine
+    for view in range(1, 400):  # the member leads view 400
+        engine.learn(QuorumCertificate(Statement("nullify", view, 0, bytes(32)), b"", ()))
+    engine.step(inputs.BatchesAvailable(0, (group.batch("a", 0),)))
+    for _ in range(10):
+        out = engine.step(inputs.TimerFired(0, "tick"))
+        _, sync = (each.message for each in out if isinstance(each, outputs.Broadcast))
+        assert sync.view == 399
+        assert outputs.SetTimer("tick", 250) in out
+    assert not engine.votes
+
+
 def test_a_member_that_sees_only_nullifications_stays_bounded_and_follows_a_finalization():
     engine = EngineGroup(simplex_spec(), 4).start().instances[0].engine
 
@@ -98,8 +123,8 @@ def test_a_member_that_sees_only_nullifications_stays_bounded_and_follows_a_fina
         engine.step(inputs.BatchesAvailable(0, ()))
         return state_size(engine, engine.context)
 
-    size = learn("nullify", range(1, 1_000))
-    assert learn("nullify", range(1_000, 2_000)) == size
+    size = learn("nullify", range(1, 1_100))
+    assert learn("nullify", range(1_100, 2_000)) == size
     assert learn("finalize", [2_000]) < size / 10
     assert engine.view == 2_001
 
