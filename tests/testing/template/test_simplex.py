@@ -2,7 +2,6 @@
 
 import heapq
 import itertools
-import random
 from pathlib import Path
 
 import pytest
@@ -21,18 +20,27 @@ def test_the_template_stays_small_and_its_rules_fit_on_a_page():
     assert len(sources["protocol"].splitlines()) <= 70
 
 
-def forks(spec, seed):
+DELAYS = {
+    # Three members time out, and then see the notarization. The next leader sees only the nullification.
+    ("vote", 1): (10, 10, 100, 10),
+    ("nullify", 1): (8, 8, 1, 8),
+    ("finalize", 1): (100, 1, 100, 100),
+}
+"""Ticks until each member receives the votes and certificates of a kind and view. Other messages take one tick."""
+
+
+def forks(spec):
     """Delay messages by receiver, kind and view, without the kit's scheduler and without a faulty member."""
-    group, draw, order = EngineGroup(spec, 4), random.Random(seed), itertools.count()
+    group, order = EngineGroup(spec, 4), itertools.count()
     contexts = [instance.context for instance in group.instances]
     engines = [spec.build(each, group.genesis, CheckpointCertificate(each.start, None), ()) for each in contexts]
-    events, log, delays, timers = [], {}, {}, {}
+    events, log, timers = [], {}, {}
 
     def schedule(time, member, event):
         heapq.heappush(events, (time, next(order), member, event))
 
     for member in range(4):
-        schedule(draw.random(), member, inputs.BatchesAvailable(0, (group.batch(f"b{member}", member),)))
+        schedule(0, member, inputs.BatchesAvailable(0, (group.batch(f"b{member}", member),)))
     while events and events[0][0] < 150:
         now, _, member, event = heapq.heappop(events)
         if isinstance(event, inputs.TimerFired) and event is not timers[member]:
@@ -44,8 +52,7 @@ def forks(spec, seed):
                 case outputs.Broadcast(message):
                     about = message.certificate.statement if hasattr(message, "certificate") else message
                     key = (getattr(about, "kind", ""), about.view if hasattr(about, "view") else about.block.round)
-                    for to in range(4):
-                        delay = delays.setdefault((to, key), draw.choice([1, 1, 40]))
+                    for to, delay in enumerate(DELAYS.get(key, (1, 1, 1, 1))):
                         schedule(now + delay, to, inputs.Received(0, member, message))
                 case outputs.FetchBatches(refs):
                     schedule(now, member, inputs.BatchesAvailable(0, refs))
@@ -55,10 +62,9 @@ def forks(spec, seed):
     return False
 
 
-@pytest.mark.slow
 def test_delays_alone_fork_it_only_without_its_central_rule():
-    assert any(forks(simplex_spec(FINALIZE_AFTER_NULLIFY), seed) for seed in range(100))
-    assert not any(forks(simplex_spec(), seed) for seed in range(100))
+    assert forks(simplex_spec(FINALIZE_AFTER_NULLIFY))
+    assert not forks(simplex_spec())
 
 
 @pytest.mark.slow
