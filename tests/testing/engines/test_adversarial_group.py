@@ -46,7 +46,7 @@ def test_a_rule_affects_only_its_view_kind_members_and_duration(rule, expected):
 
 
 def test_the_others_decide_again_without_the_first_member_that_decided():
-    group = play("view 0 on decision isolate 0 1 2 3 for 60000")
+    group = play("view 0 on commit delay 1 2 3 for 10", "view 0 on decision isolate 0 1 2 3 for 60000")
     assert sum(positions(group)) == 1
     group.run(20_000)
     assert sorted(one.log[0].proof.certificate.statement.view > 0 for one in group.instances) == [0, 1, 1, 1]
