@@ -12,8 +12,8 @@ from bftkit.core.certificate import QuorumCertificate, signers_problem
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import MemberSignature, Statement, statement_bytes
-from bftkit.core.votes import Evidence
-from bftkit_hotstuff.certificates import CertificateScheme, Votes
+from bftkit.core.votes import Evidence, VoteTally
+from bftkit_hotstuff.certificates import CertificateScheme
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.engine import engine_with
 from bftkit_hotstuff.messages import Vote
@@ -47,7 +47,7 @@ def is_signed(keys: tuple[str, ...], statement: bytes, signature: bytes) -> bool
     return bool(GT.pairing_check([point, -G1Point.hash_to_curve(statement, TAG)], [G2Point(), together]))
 
 
-class BlsVotes(Votes):
+class BlsVotes(VoteTally):
     """Counts votes, and keeps their shares."""
 
     def __init__(self, members: int) -> None:

@@ -12,22 +12,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.statement import MemberSignature, Statement
-from bftkit.core.votes import Evidence, VoteTally
-from bftkit_hotstuff.messages import Vote
-
-
-class Votes(VoteTally):
-    """A tally that collects one round's votes into a quorum certificate."""
-
-    __slots__ = ()
-
-    def take(self, signer: ReplicaIndex, vote: Vote) -> Evidence | None:
-        """Count a verified vote.
-
-        Returns:
-            Evidence of equivocation if the signer already voted for a different block, otherwise None.
-        """
-        return self.add(signer, vote.statement(), vote.signature)
+from bftkit.core.votes import VoteTally
 
 
 class CertificateScheme(Protocol):
@@ -48,7 +33,7 @@ class CertificateScheme(Protocol):
         """Return why the signature share in a member's vote is invalid, or None if the share is valid."""
         ...
 
-    def votes(self, members: int) -> Votes:
+    def votes(self, members: int) -> VoteTally:
         """Return an empty tally for the votes of one round."""
         ...
 
@@ -77,9 +62,9 @@ class Ed25519Certificates:
         """Reject any signature share, because this scheme does not use shares."""
         return "the vote has a signature share, which Ed25519 certificates do not use" if share else None
 
-    def votes(self, members: int) -> Votes:
+    def votes(self, members: int) -> VoteTally:
         """Return an empty tally for the votes of one round."""
-        return Votes(members)
+        return VoteTally(members)
 
     def problem(self, context: EngineContext, certificate: QuorumCertificate) -> str | None:
         """Return why a certificate is malformed, or None."""

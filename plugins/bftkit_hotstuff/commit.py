@@ -6,12 +6,12 @@
 from collections.abc import Sequence
 from itertools import pairwise
 
-from bftkit.core.block import Header, block_of, chain_problem, follows, links_of
+from bftkit.core.block import Header, block_of, chain_problem, follows
 from bftkit.core.block_tree import BlockNode
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineContext
-from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.core.outputs import Commit, EngineOutput
+from bftkit.core.log import CommitEntry
+from bftkit.core.outputs import EngineOutput
 from bftkit_hotstuff.block_sync import report_behind, want_block
 from bftkit_hotstuff.messages import LeaderRecord
 from bftkit_hotstuff.request_timers import note_ordered
@@ -54,16 +54,14 @@ def decide(state: State, out: list[EngineOutput]) -> None:
     if not state.tree.is_joined(branch[-1]) or state.is_left_behind:
         _close_gap(state, branch, out)
         return
-    proofs = _proofs(state, branch)
-    if proofs[-1] is None:
+    length = state.chain_length
+    commits = state.tree.commit_branch(state.high_qc, length, lambda _, chain: commits_last(chain, length))
+    if not commits:
         state.undecided = state.high_qc
         return
-    for node, proof in zip(reversed(branch), reversed(proofs), strict=True):
-        if proof is None:
-            break
-        state.tree.commit(node)
+    for node, commit in commits:
         record_history(state, node)
-        out.append(Commit(node.height, node.block.refs, proof))
+        out.append(commit)
         for ref in node.block.refs:
             note_ordered(state, ref)
         state.failures = state.skipped_rounds = 0
@@ -110,28 +108,6 @@ def voted_position(state: State) -> int | None:
 
 
 # --- Proofs of decisions ----------------------------------------------------------------------------------------------
-
-
-def _proofs(state: State, branch: list[BlockNode]) -> list[CommitProof | None]:
-    """Return the commit proof for each block of a certified branch, newest first.
-
-    A proof consists of the QC for the nearest chain that satisfies the commit rule, and the headers from that QC's
-    block down to the committed block. Undecided blocks get None instead of a proof.
-    """
-    headers = [node.header for node in branch]
-    length = state.chain_length
-    proofs: list[CommitProof | None] = [None] * min(length - 1, len(branch))
-    top: int | None = None
-    for place in range(length - 1, len(branch)):
-        begin = place - length + 1
-        if commits_last(headers[begin : place + 1], length):
-            top = begin
-        if top is None:
-            proofs.append(None)
-        else:
-            certificate: QuorumCertificate = state.high_qc if top == 0 else branch[top - 1].block.justify
-            proofs.append(CommitProof(certificate, links_of(headers[top : place + 1])))
-    return proofs
 
 
 def commit_problem(context: EngineContext, entry: CommitEntry) -> str | None:

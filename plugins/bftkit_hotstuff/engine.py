@@ -324,7 +324,7 @@ def missing_for(state: State, node: BlockNode) -> tuple[str, tuple[ReplicaIndex,
         return f"the parent of the block of round {node.round}", state.others
     collector = next_leader(state, node)
     if collector == state.own:
-        tally = state.votes.get(node.round)
+        tally = state.votes.tallies.get((VOTE_KIND, node.round))
         absent = tally.missing(node.id) if tally is not None else tuple(range(state.quorum.members))
         return f"votes for the block of round {node.round}", absent
     whom = state.others if collector is None else (collector,)

@@ -211,8 +211,8 @@ def _size_problem(state: State) -> str | None:
             return f"the member keeps a block at height {node.height}, although height {tree.low} is stable"
         if tree.is_orphan(node.header):
             return f"the member keeps a block at height {node.height} that conflicts with the committed branch"
-    if len(state.votes) > ROUNDS_COUNTED:
-        return f"the member counts votes in {len(state.votes)} rounds, more than {ROUNDS_COUNTED}"
+    if len(state.votes.tallies) > ROUNDS_COUNTED:
+        return f"the member counts votes in {len(state.votes.tallies)} rounds, more than {ROUNDS_COUNTED}"
     if len(state.wanted) > MAX_WANTED:
         return f"the member asks for {len(state.wanted)} blocks, more than {MAX_WANTED}"
     return None

@@ -86,8 +86,7 @@ def enter_round(state: State, number: int) -> None:
     state.waiting_since = None
     state.retransmissions = 0
     state.repeated_to.clear()
-    for old in [known for known in state.votes if known < number - 1]:
-        del state.votes[old]
+    state.votes.discard_before(number - 1)
 
 
 def on_certificates(state: State, event: Received) -> list[EngineOutput]:

@@ -25,8 +25,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.core.outputs import EngineOutput, ReportEquivocation
 from bftkit.core.quorum import Quorum
 from bftkit.core.timers import TimerState
-from bftkit.core.votes import Evidence
-from bftkit_hotstuff.certificates import Votes
+from bftkit.core.votes import CertificateCollector, Evidence
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import (
     GENESIS_QC,
@@ -85,6 +84,8 @@ class State(TimerState):
     quorum: Quorum
     stable: CheckpointCertificate
     tree: BlockTree
+    votes: CertificateCollector
+    """Vote tallies by round, from the previous round to `ROUNDS_AHEAD` rounds in the future."""
     pending: PendingBatches
     """Uncommitted batches whose bodies are stored locally."""
     timeouts: list[Timeout | None]
@@ -126,8 +127,6 @@ class State(TimerState):
     """The current round's block, or None if it has not arrived."""
     rivals: dict[ReplicaIndex, Proposal] = field(default_factory=dict)
     """Competing proposals for this round, kept until the missing parent arrives and identifies the leader."""
-    votes: dict[int, Votes] = field(default_factory=dict)
-    """Vote tallies by round, from the previous round to `ROUNDS_AHEAD` rounds in the future."""
     unannounced: bool = False
     """Whether this replica formed `high_qc` and has not yet sent it to any peer."""
     accused: dict[tuple[ReplicaIndex, str, int], None] = field(default_factory=dict)
@@ -270,6 +269,7 @@ def initial_state(context: EngineContext, checkpoint: CheckpointCertificate) -> 
         stable=checkpoint,
         tree=BlockTree(checkpoint.position, context.start.position),
         high_qc=first_certificate(context.start.position),
+        votes=CertificateCollector(members, options.scheme.votes),
         pending=PendingBatches(members),
         timeouts=[None] * members,
         resent_at=[-LONG_AGO_MS] * members,

@@ -3,11 +3,12 @@
 Jolteon Fig. 2, Vote; HotStuff Algorithm 4 and 5 for `three_chain`.
 """
 
-from bftkit.core.block import Block, round_of
+from bftkit.core.block import VOTE_KIND, Block, round_of
 from bftkit.core.block_tree import BlockNode
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.inputs import Received
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
+from bftkit.core.votes import Evidence
 from bftkit_hotstuff.block_sync import request_block
 from bftkit_hotstuff.leader_reputation import next_leader
 from bftkit_hotstuff.messages import TimeoutCertificate, Vote, Voted
@@ -128,16 +129,12 @@ def on_vote(state: State, event: Received) -> list[EngineOutput]:
         return out
     if not state.round - 1 <= message.round <= state.round + ROUNDS_AHEAD:
         return out
-    tally = state.votes.get(message.round)
-    if tally is None:
-        tally = state.votes[message.round] = state.options.scheme.votes(state.quorum.members)
-    evidence = tally.take(event.sender, message)
-    if evidence is not None:
-        state.report_equivocation(evidence, out)
-        return out
-    certificate = tally.certificate(message.block, state.quorum.quorum)
-    if certificate is not None:
-        take_qc(state, certificate, out)
+    result = state.votes.add(event.sender, message, state.quorum.quorum)
+    tally = state.votes.tallies[VOTE_KIND, message.round]
+    if isinstance(result, Evidence):
+        state.report_equivocation(result, out)
+    elif result is not None:
+        take_qc(state, result, out)
         state.unannounced = True
     elif tally.count(message.block) >= state.quorum.weak:
         # One of f + 1 voters is correct, so the block is this round's. The author may not reach this replica, whose

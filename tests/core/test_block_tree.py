@@ -4,8 +4,9 @@ import random
 
 import pytest
 
-from bftkit.core.block import Block
+from bftkit.core.block import Block, chain_problem, headers_of
 from bftkit.core.block_tree import MAX_SIDE_BLOCKS, BlockTree
+from bftkit.core.log import CommitEntry
 from bftkit_hotstuff.messages import GENESIS
 from tests.plugins.hotstuff.parts import block_on, chain_of
 
@@ -122,3 +123,19 @@ def test_no_order_of_additions_matters():
         tree.prune()
         found.append(sorted(node.round for node in tree.nodes.values()))
     assert all(one == found[0] for one in found)
+
+
+@pytest.mark.parametrize(("length", "links"), [(1, [2, 1, 2, 1]), (2, [2, 3, 2])])
+def test_a_branch_is_committed_oldest_first_with_the_shortest_proofs(length, links):
+    *chain, child = chain_of(5)
+
+    def rule(certificate, headers):
+        return headers[0].height % 2 == 0
+
+    assert planted(chain[1:]).commit_branch(child.justify, length, rule) == []
+    tree = planted(chain)
+    commits = [commit for _, commit in tree.commit_branch(child.justify, length, rule)]
+    assert [commit.position for commit in commits] == list(range(1, tree.committed + 1))
+    assert [len(headers_of(commit.proof.links) or ()) for commit in commits] == links
+    for commit in commits:
+        assert chain_problem(CommitEntry(commit.position, commit.refs, commit.proof), lambda *_: None) is None

@@ -3,8 +3,10 @@
 import pytest
 from hypothesis import given, strategies as st
 
+from bftkit.core import CertificateCollector, Evidence, QuorumCertificate
 from bftkit.core.statement import Statement
 from bftkit.core.votes import VoteTally
+from bftkit_pbft.messages import CommitVote, Prepare
 
 A, B = bytes(32), b"\x01" * 32
 
@@ -72,3 +74,15 @@ def test_statements_for_different_slots_are_no_equivocation(other):
     evidence = tally.add(1, other, b"")
     assert evidence is not None
     assert not evidence.proves_equivocation
+
+
+def test_a_collector_certifies_only_equal_votes_of_one_kind_and_view():
+    collector = CertificateCollector(4)
+    for signer, vote in [(0, Prepare(1, 1, A)), (0, Prepare(1, 1, A)), (1, Prepare(2, 1, A)), (1, CommitVote(1, 1, A))]:
+        assert collector.add(signer, vote, 2) is None
+    assert isinstance(collector.add(0, Prepare(1, 1, B), 2), Evidence)
+    assert collector.add(3, Prepare(1, 1, A), 2) == QuorumCertificate.of(
+        Prepare(1, 1, A).statement(), {0: b"", 3: b""}, 4
+    )
+    collector.discard_before(2)
+    assert list(collector.tallies) == [("prepare", 2)]

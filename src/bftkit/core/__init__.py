@@ -20,12 +20,13 @@ from bftkit.core.pipeline import Ticket, WorkerPipeline
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.shard_router import ShardRouter
 from bftkit.core.statement import MemberSignature, SignedMessage, Statement, statement_bytes
-from bftkit.core.votes import Evidence, VoteTally
+from bftkit.core.votes import CertificateCollector, Evidence, VoteTally
 
 __all__ = [
     "BatchRef",
     "Block",
     "BlockTree",
+    "CertificateCollector",
     "Checkpoint",
     "CheckpointCertificate",
     "CommittedBatch",

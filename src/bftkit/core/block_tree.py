@@ -6,12 +6,15 @@
   may exist nowhere else, and nothing on it can be committed without them. The engine must bound its length.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from bftkit.core.batch import BatchRef
-from bftkit.core.block import Block, Header, first_block
+from bftkit.core.block import MAX_LINKS, Block, Header, block_of, first_block, links_of
+from bftkit.core.certificate import QuorumCertificate
+from bftkit.core.log import CommitProof
+from bftkit.core.outputs import Commit
 
 MAX_SIDE_BLOCKS = 1_000
 """Maximum number of uncommitted blocks on side branches.
@@ -177,6 +180,41 @@ class BlockTree:
         """
         self.committed, self.tip = node.height, node.header
         self.decided[node.height] = node.id
+
+    def commit_branch(
+        self, certificate: QuorumCertificate, length: int, rule: Callable[[QuorumCertificate, Sequence[Header]], bool]
+    ) -> list[tuple[BlockNode, Commit]]:
+        """Commit the blocks that a certified branch decides, each with its shortest proof.
+
+        Nothing is committed while a block of the branch is missing.
+
+        Args:
+            certificate: The certificate for the branch's newest block.
+            length: Number of blocks in a chain that the commit rule examines.
+            rule: Returns whether a certificate and its chain, newest block first, commit the chain's oldest block.
+
+        Returns:
+            The committed blocks, oldest first, each with the output that reports it.
+        """
+        branch = list(self.branch(block_of(certificate)))
+        if not branch or not self.is_joined(branch[-1]):
+            return []
+        headers = [node.header for node in branch]
+        certificates = [certificate, *(node.block.justify for node in branch)]
+        commits: list[tuple[BlockNode, Commit]] = []
+        top: int | None = None
+        for first, node in enumerate(branch[length - 1 :]):
+            if rule(certificates[first], headers[first : first + length]):
+                top = first
+            if top is not None:
+                if first + length - top > MAX_LINKS:
+                    return []  # peers could not decode the proof, so this member must fetch the log
+                proof = CommitProof(certificates[top], links_of(headers[top : first + length]))
+                commits.append((node, Commit(node.height, node.block.refs, proof)))
+        commits.reverse()
+        for node, _ in commits:
+            self.commit(node)
+        return commits
 
     def jump(self, height: int, tip: Header | None) -> None:
         """Advance the committed height after catch-up.

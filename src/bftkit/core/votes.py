@@ -1,4 +1,7 @@
-"""Tally votes and detect equivocation."""
+"""Tally votes, collect them into certificates, and detect equivocation."""
+
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -75,6 +78,18 @@ class VoteTally:
         if earlier[0] == statement:
             return None
         return Evidence(signer, earlier[0], earlier[1], statement, signature)
+
+    def take(self, signer: ReplicaIndex, vote: Any) -> Evidence | None:
+        """Count a signed message. A subclass can override this method to collect signature shares.
+
+        Args:
+            signer: The member that voted.
+            vote: A verified `SignedMessage`.
+
+        Returns:
+            Evidence if the vote conflicts with the signer's earlier vote, otherwise None.
+        """
+        return self.add(signer, vote.statement(), vote.signature)
 
     def has(self, signer: ReplicaIndex) -> bool:
         """Check whether a member has voted.
@@ -159,3 +174,47 @@ class VoteTally:
         """
         mask = self._masks.get(content, 0)
         return tuple(index for index in range(self._members) if not mask >> index & 1)
+
+
+class CertificateCollector:
+    """Turns votes into certificates, for an engine whose members cast one vote of each kind per view.
+
+    The caller bounds the memory: it drops votes for views that are far ahead, and calls `discard_before`.
+
+    Args:
+        members: Number of members in the group.
+        make_tally: Creates the tally for one kind and view, given the number of members.
+    """
+
+    __slots__ = ("_make_tally", "_members", "tallies")
+
+    def __init__(self, members: int, make_tally: Callable[[int], VoteTally] = VoteTally) -> None:
+        self._members = members
+        self._make_tally = make_tally
+        self.tallies: dict[tuple[str, int], VoteTally] = {}
+        """The votes so far, by kind and view."""
+
+    def add(self, signer: ReplicaIndex, vote: Any, threshold: int) -> QuorumCertificate | Evidence | None:
+        """Count a vote.
+
+        Args:
+            signer: The member that voted.
+            vote: A verified `SignedMessage`.
+            threshold: The number of equal votes in a certificate.
+
+        Returns:
+            Evidence if the signer has equivocated, a certificate if the vote's value has enough votes, or else None.
+        """
+        statement = vote.statement()
+        tally = self.tallies.get((statement.kind, statement.view))
+        if tally is None:
+            tally = self.tallies[statement.kind, statement.view] = self._make_tally(self._members)
+        return tally.take(signer, vote) or tally.certificate(statement.content, threshold)
+
+    def discard_before(self, view: int) -> None:
+        """Discard the votes of earlier views.
+
+        Args:
+            view: The lowest view to keep.
+        """
+        self.tallies = {key: tally for key, tally in self.tallies.items() if key[1] >= view}

@@ -15,8 +15,8 @@ from bftkit.core.membership import Member, Membership
 from bftkit.core.outputs import Persist
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
+from bftkit.core.votes import VoteTally
 from bftkit_hotstuff import proposing, voting
-from bftkit_hotstuff.certificates import Votes
 from bftkit_hotstuff.config import HotStuffOptions
 from bftkit_hotstuff.messages import GENESIS_QC, Proposal, TimeoutCertificate, TimeoutVote, Vote
 from bftkit_hotstuff.state import initial_state
@@ -79,7 +79,7 @@ def _old_certificates_get_no_vote() -> str | None:
     return "it gets one" if voting.jolteon_allows(block, tc) else None
 
 
-class _Mixed(Votes):
+class _Mixed(VoteTally):
     """Counts all votes of a round together, for any block."""
 
     __slots__ = ()
@@ -155,7 +155,7 @@ def _wherever(original: Any) -> Any:
 
 def _one_correct_vote(original: Any) -> Any:
     def is_redundant(engine: Any, sender: int, message: Any) -> bool:
-        tally = engine.state.votes.get(message.round) if isinstance(message, Vote) else None
+        tally = engine.state.votes.tallies.get(("vote", message.round)) if isinstance(message, Vote) else None
         return tally is not None and tally.count(message.block) >= engine.state.quorum.weak
 
     return is_redundant

@@ -89,9 +89,9 @@ def test_tables_are_bounded():
     state.wanted = {bytes([number]) * 32: Wanted([1]) for number in range(40)}
     assert "asks for 40 blocks" in (watch.stepped(0, replica.engine) or "")
     state.wanted = {}
-    state.votes = dict.fromkeys(range(40), state.options.scheme.votes(4))
+    state.votes.tallies = dict.fromkeys(range(40), state.options.scheme.votes(4))
     assert "votes in 40 rounds" in (watch.stepped(0, replica.engine) or "")
-    state.votes = {}
+    state.votes.tallies = {}
     orphan = state.tree.add(block_on(None, 7))
     state.tree.commit(state.tree.add(block_on(None, 1)))
     assert "conflicts with the committed" in (watch.stepped(0, replica.engine) or "")

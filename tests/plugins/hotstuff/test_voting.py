@@ -187,7 +187,7 @@ def test_votes_of_far_rounds_are_not_kept():
     replica = Lone(own=2)
     for number in range(1, 2_000):
         replica.hear(3, Vote(number, bytes(32)))
-    assert len(replica.state.votes) <= 18
+    assert len(replica.state.votes.tallies) <= 18
 
 
 def test_a_vote_without_effect_is_broadcast():
