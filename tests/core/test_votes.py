@@ -81,6 +81,7 @@ def test_a_collector_certifies_only_equal_votes_of_one_kind_and_view():
     for signer, vote in [(0, Prepare(1, 1, A)), (0, Prepare(1, 1, A)), (1, Prepare(2, 1, A)), (1, CommitVote(1, 1, A))]:
         assert collector.add(signer, vote, 2) is None
     assert isinstance(collector.add(0, Prepare(1, 1, B), 2), Evidence)
+    assert collector.add(0, Prepare(1, 1, B), 2) is None
     assert collector.add(3, Prepare(1, 1, A), 2) == QuorumCertificate.of(
         Prepare(1, 1, A).statement(), {0: b"", 3: b""}, 4
     )

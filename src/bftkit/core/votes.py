@@ -186,11 +186,13 @@ class CertificateCollector:
         make_tally: Creates the tally for one kind and view, given the number of members.
     """
 
-    __slots__ = ("_make_tally", "_members", "tallies")
+    __slots__ = ("_accused", "_make_tally", "_members", "tallies")
 
     def __init__(self, members: int, make_tally: Callable[[int], VoteTally] = VoteTally) -> None:
         self._members = members
         self._make_tally = make_tally
+        self._accused: dict[ReplicaIndex, int] = {}
+        """The latest view for which each member has been reported."""
         self.tallies: dict[tuple[str, int], VoteTally] = {}
         """The votes so far, by kind and view."""
 
@@ -204,12 +206,19 @@ class CertificateCollector:
 
         Returns:
             Evidence if the signer has equivocated, a certificate if the vote's value has enough votes, or else None.
+            A signer is reported again only for a later view.
         """
         statement = vote.statement()
         tally = self.tallies.get((statement.kind, statement.view))
         if tally is None:
             tally = self.tallies[statement.kind, statement.view] = self._make_tally(self._members)
-        return tally.take(signer, vote) or tally.certificate(statement.content, threshold)
+        evidence = tally.take(signer, vote)
+        if evidence is None:
+            return tally.certificate(statement.content, threshold)
+        if statement.view <= self._accused.get(signer, -1):
+            return None
+        self._accused[signer] = statement.view
+        return evidence
 
     def discard_before(self, view: int) -> None:
         """Discard the votes of earlier views.
