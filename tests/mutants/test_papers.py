@@ -46,7 +46,7 @@ def test_late_reports_and_stale_mutants_do_not_count(problem, seconds, counts):
         ("raft: durable vote", "durable-votes", "does not survive a restart"),
         ("raft: durable term", "durable-votes", "restarts in view"),
         ("raft: entries are durable before the reply", "durable-votes", "before it has written"),
-        ("simplex: votes survive log compaction", "durable-votes", "casts it again"),
+        ("simplex: votes survive log compaction", "durable-votes", "records it again"),
     ],
 )
 def test_each_technique_of_the_kit_finds_its_mutant(name, tested, problem):

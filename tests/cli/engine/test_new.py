@@ -77,6 +77,14 @@ def test_a_full_disk_leaves_no_half_package(monkeypatch, capsys):
     assert not Path("lead").exists()
 
 
+def test_the_kit_finds_a_compaction_that_drops_the_open_proposal():
+    write_engine_package("lead", Path("lead"))
+    path = Path("lead/src/bftkit_lead/engine.py")
+    path.write_text(path.read_text().replace("self.proposal, replaces_earlier", "Proposal(0), replaces_earlier"))
+    broken = runpy.run_path(str(path))["bftkit_engine"]()
+    assert examine_engine(broken, properties=["durable-votes"], members=[3]).failures
+
+
 def test_the_engine_is_excused_only_from_what_it_declares(spec):
     promises = ["without-leader", "without-followers"]
     report = examine_engine(spec, properties=promises, members=[3])

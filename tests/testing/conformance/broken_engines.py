@@ -452,6 +452,7 @@ BROKEN: dict[str, EngineSpec] = {
     "explains": broken(PBFT, Secretive),
     "restarts": forgetting(),
     "durable-votes": forgetting("Prepared"),
+    "power-cuts": forgetting("Accepted", "Prepared", "CompactedState"),
     "rebuilt": forgetting("ViewLeft", "ViewEntered", "CompactedState"),
     "proofs": broken(PBFT, commit_problem=anything_is_proved),
     "any-input": altering(PBFT, keeping_records),

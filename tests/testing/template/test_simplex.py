@@ -8,7 +8,7 @@ import pytest
 
 from bftkit.core import Block, CheckpointCertificate, QuorumCertificate, Statement, inputs, outputs
 from bftkit.testing import EngineGroup, run_schedule
-from bftkit.testing.conformance import examine_engine
+from bftkit.testing.conformance import conformance_cases, examine_engine
 from bftkit.testing.conformance.bounded_state import state_size
 from tests.house.sources import Source
 from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_sources, simplex_spec
@@ -16,7 +16,7 @@ from tests.testing.template.simplex import FINALIZE_AFTER_NULLIFY, simplex_sourc
 
 def test_the_template_stays_small_and_its_rules_fit_on_a_page():
     sources = simplex_sources()
-    assert sum(Source(Path(name), text).code_lines for name, text in sources.items()) <= 286
+    assert sum(Source(Path(name), text).code_lines for name, text in sources.items()) <= 287
     assert len(sources["protocol"].splitlines()) <= 70
 
 
@@ -74,7 +74,7 @@ def test_the_kit_fails_the_version_that_forks():
 
 @pytest.mark.slow
 def test_the_kit_passes_the_template():
-    assert not examine_engine(simplex_spec(), members=[4]).failures
+    assert not examine_engine(simplex_spec(), members=[4, 5], seeds=[2]).failures
 
 
 @pytest.mark.slow
@@ -144,3 +144,39 @@ def test_the_signing_guard_forgets_old_views():
     member.guard.stable(member.position)
     assert member.position == 20
     assert len(member.guard) <= 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tested", "edit"),
+    [
+        ("proofs", ('["finalize"]', "PARENT")),
+        ("bounded", (" < block.round < self.view + VIEWS_AHEAD", " < block.round")),
+        ("power-cuts", ("(*blocks, ", "(")),
+        (
+            "certificates",
+            ("certificate, get_args(Kind))", "certificate, get_args(Kind)) if certificate.bitmap else None"),
+        ),
+    ],
+)
+def test_the_kit_finds_a_neglected_duty(tested, edit):
+    assert any(case.first_problem() for case in conformance_cases(simplex_spec(edit), properties=[tested]))
+
+
+@pytest.mark.slow
+def test_the_kit_accepts_messages_that_cannot_be_hashed():
+    spec = simplex_spec(
+        ("tuple[core.Digest, ...]", "list[core.Digest]"),
+        ("self.wanted()[-MAX_WANTED:]", "list(self.wanted()[-MAX_WANTED:])"),
+        ("(block_of(certificate),)", "[block_of(certificate)]"),
+    )
+    assert not examine_engine(spec, members=[4], seeds=[1]).failures
+
+
+def test_a_leader_cannot_slow_the_group_by_leaving_out_the_next_leader():
+    group = EngineGroup(simplex_spec(), 4).start()
+    group.corrupt(1, lambda receiver, message: None if receiver == 2 else message)
+    for number in range(8):
+        group.submit(f"b{number}")
+        group.run(10)
+    assert len(group.instances[0].decided) == 8

@@ -1,6 +1,9 @@
 """Agreement properties: all members decide the same gap-free log, with proofs that others can verify."""
 
 from collections.abc import Iterator
+from itertools import chain
+
+import msgspec
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.inputs import EngineInput
@@ -11,6 +14,7 @@ from bftkit.testing.byzantine.mutation import alterations
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful, repeated, rough
+from bftkit.testing.conformance.recordings import Recording
 from bftkit.testing.engines.group import EngineGroup, Instance
 
 
@@ -61,7 +65,8 @@ def proofs(trial: Trial) -> None:
 
     Check that every member accepts the proof of each decision, and rejects it after any change.
     """
-    group = trial.play()
+    recording = Recording(trial)
+    group = recording.group
     log = max((one.log for one in group.instances), key=len)
     for entry in log:
         for instance in group.instances:
@@ -71,7 +76,7 @@ def proofs(trial: Trial) -> None:
     if trial.spec.fault_model is FaultModel.BYZANTINE:
         # Each entry has many forgeries, so check only a sample of the entries.
         for entry in log[:: max(1, len(log) // 6)]:
-            for other in _forgeries(entry, log):
+            for other in chain(_forgeries(entry, log), _with_earlier_votes(entry, recording)):
                 if _is_proved(trial, group, other):
                     raise Violation(
                         f"unsound commit proof: the proof of {entry} is accepted for the forged entry {other}"
@@ -82,6 +87,22 @@ def _is_proved(trial: Trial, group: EngineGroup, entry: CommitEntry) -> bool:
     if trial.spec.commit_problem(group.instances[0].context, entry) is not None:
         return False
     return all(group.signing.is_signed(claim) for claim in trial.spec.proof_claims(entry))
+
+
+def _with_earlier_votes(entry: CommitEntry, recording: Recording) -> Iterator[CommitEntry]:
+    """Replace a proof's votes with real votes for the same value, of a kind on which no member ever commits."""
+    group, certificate = recording.group, entry.proof.certificate
+    if certificate is None:
+        return
+    proofs = [each.proof.certificate for instance in group.instances for each in instance.log]
+    final = {proof.statement.kind for proof in proofs if proof is not None}
+    claims = [claim for sent in recording.messages for claim in group.spec.claims(*sent)]
+    for kind in group.spec.signing:
+        statement = msgspec.structs.replace(certificate.statement, kind=kind)
+        votes = {claim.signer: claim.signature for claim in claims if claim.statement == statement}
+        if votes and kind not in final:
+            other = QuorumCertificate.of(statement, dict(list(votes.items())[: group.quorum.quorum]), group.members)
+            yield CommitEntry(entry.position, entry.refs, CommitProof(other, entry.proof.links))
 
 
 def _forgeries(entry: CommitEntry, log: list[CommitEntry]) -> Iterator[CommitEntry]:

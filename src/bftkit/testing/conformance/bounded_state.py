@@ -2,17 +2,20 @@
 
 import gc
 import sys
+from random import Random
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
 
 from bftkit.core.quorum import FaultModel
+from bftkit.testing.byzantine.mutation import with_value
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import calm, eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording
+from bftkit.testing.engines.forger import mutable_parts
 
-_FLOOD = 600
+_FLOOD = 300
 _FLOODS = 4
 """Number of additional message floods, after the first, during which the state must not grow."""
 _SLACK = 256
@@ -59,9 +62,11 @@ def flooded(trial: Trial) -> None:
         box = recording.sandbox(number, len(inputs) * 2 // 3)
         own = box.context.own
         faulty = [who for who in range(trial.members) if who != own][-max(1, trial.quorum.faults) :]
-        templates = list(
-            {type(one.message): one.message for one in recording.messages if one.sender in faulty}.values()
-        )
+        by_type: dict[type, list[Any]] = {}
+        for sender, message in recording.messages:
+            if sender in faulty:
+                by_type.setdefault(type(message), []).append(message)
+        templates = list(by_type.values())
         if not templates:
             continue
         _flood(trial, recording, box, templates, faulty, 0)
@@ -75,25 +80,25 @@ def flooded(trial: Trial) -> None:
 
 
 def _flood(
-    trial: Trial, recording: Recording, box: EngineSandbox, templates: list[Any], faulty: list[int], flood: int
+    trial: Trial, recording: Recording, box: EngineSandbox, templates: list[list[Any]], faulty: list[int], flood: int
 ) -> None:
     group, random = recording.group, trial.random
     for step in range(_FLOOD):
         sender = random.choice(faulty)
-        message = _far_away(random.choice(templates), 1 + flood * _FLOOD + step, random.randrange(1, 4))
-        if (accepted := group.accepted(box.context, sender, message)) is not None:
-            box.receive(sender, accepted)
+        # A multiple of the group size keeps the sender the leader of a view.
+        distance = (1 + flood * _FLOOD + step) * random.choice((1, trial.members))
+        for of_one_type in templates:
+            message = _far_away(random.choice(of_one_type), distance, random)
+            if (accepted := group.accepted(box.context, sender, message)) is not None:
+                box.receive(sender, accepted)
 
 
-def _far_away(message: Any, distance: int, which: int) -> Any:
-    """Add `distance` to a message's even-indexed integer fields, odd-indexed integer fields, or both."""
-    numbers = [
-        name
-        for name in message.__struct_fields__
-        if isinstance(getattr(message, name), int) and not isinstance(getattr(message, name), bool)
-    ]
-    chosen = [name for place, name in enumerate(numbers) if which >> (place % 2) & 1]
-    return msgspec.structs.replace(message, **{name: getattr(message, name) + distance for name in chosen})
+def _far_away(message: Any, distance: int, random: Random) -> Any:
+    """Add `distance` to a random subset of a message's integers, except those in certificates and batch references."""
+    for path, value in mutable_parts(message):
+        if type(value) is int and random.random() < 1 / 2:
+            message = with_value(message, path, value + distance)
+    return message
 
 
 @promise("window", "bounds", lambda trial: calm(trial, 24, interval=4), once=True)

@@ -68,7 +68,7 @@ class Property(msgspec.Struct, frozen=True):
     needs_new_leader: bool = False
     """Whether the engine must replace a leader that fails."""
     once: bool = False
-    """Whether to test the property only once, with the smallest group and a single seed."""
+    """Whether to test the property only once, with one seed and the smallest group that tolerates a fault."""
     seeds: int = 3
     """Default number of seeds per group size."""
     deep_seeds: int = 0

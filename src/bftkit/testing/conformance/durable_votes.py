@@ -3,7 +3,8 @@
 A forgotten vote causes a fork only in a rare schedule. This test does not wait for that schedule: it restarts an engine
 at the moment a vote leaves, and compares the engine with a copy that never crashed.
 
-A *vote* is a signed message. In an engine that signs nothing, it is a reply from a step that also writes a record.
+A *vote* is a signed message, or a proposal that directly follows a record. In an engine that signs nothing, a reply
+from a step that writes a record is a vote too.
 """
 
 from collections import Counter
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from bftkit.core.engine import EngineSpec
+from bftkit.core.ids import canonical
 from bftkit.core.inputs import BatchesAvailable, EngineInput, Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
 from bftkit.core.statement import SignedMessage
@@ -22,13 +24,13 @@ from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording
 
 _RESTARTS = 2
-"""Number of restarts per member for each kind of vote, and for log compaction."""
+"""Number of restarts per member for each kind of vote. Every log compaction causes a restart too."""
 
 
 class _Vote(NamedTuple):
     message: Any
     identity: Any
-    """The signed statement, or the message if it is unsigned."""
+    """The signed statement, or the encoded message if it is unsigned."""
     place: int
     """Index of the vote among the outputs of its step."""
     record: Any
@@ -39,13 +41,16 @@ def _votes(spec: EngineSpec, event: EngineInput, outputs: list[EngineOutput]) ->
     records = [output.record for output in outputs if isinstance(output, Persist)]
     record = records[0] if records else None
     for place, output in enumerate(outputs):
+        follows_record = place > 0 and isinstance(outputs[place - 1], Persist)
         match output:
             case Persist():
                 record = output.record
             case Send(_, SignedMessage() as message) | Broadcast(SignedMessage() as message):
                 yield _Vote(message, message.statement(), place, record)
             case Send(to, message, False) if records and not spec.signing and to == getattr(event, "sender", None):
-                yield _Vote(message, message, place, record)
+                yield _Vote(message, canonical(message), place, record)
+            case Broadcast(message, False) if type(message) in spec.proposals and follows_record:
+                yield _Vote(message, canonical(message), place, record)
 
 
 class _Audit:
@@ -78,7 +83,7 @@ class _Audit:
                     if isinstance(event, Received) and not self._spec.signing:
                         self._check_reply(count, durable, event, vote)
             written_at_last_vote = written
-            if any(output.replaces_earlier for output in box.written[len(earlier) :]) and self._is_selected(Persist):
+            if any(output.replaces_earlier for output in box.written[len(earlier) :]):
                 self._check_remembered(count, box.written)
 
     def _is_selected(self, *kind: object) -> bool:
@@ -100,12 +105,15 @@ class _Audit:
         for vote in self._recorded_again(restarted, count):
             # Some engines write the record with every retransmission.
             is_habit = any(type(one.record) is type(vote.record) for one in self._recorded_again(running, count))
-            self._expect(is_habit, vote, "and, after a restart, casts it again as a new vote; persist and restore it")
+            self._expect(is_habit, vote, "and, after a restart, records it again; `build` must restore the vote")
             return
 
     def _recorded_again(self, box: EngineSandbox, count: int) -> Iterator[_Vote]:
         offset_ms = box.now
+        decided = {ref for entry in self._recording.entries[: box.position] for ref in entry.refs}
         for event in self._inputs[:count]:
+            if isinstance(event, BatchesAvailable) and decided.issuperset(event.refs):
+                continue
             if isinstance(event, Received | BatchesAvailable | TimerFired):
                 outputs = box.step(msgspec.structs.replace(event, now=event.now + offset_ms))
                 for vote in _votes(self._spec, event, outputs):
@@ -129,7 +137,16 @@ class _Audit:
                 return
 
 
-@promise("durable-votes", "records", eventful, seeds=2)
+def _busy_then_eventful(trial: Trial) -> list[str]:
+    """Start with a steady load, so that engines compact their records while votes are outstanding."""
+    cluster, *rest = eventful(trial)
+    load = [
+        line for number in range(15) for line in (f"submit a{number} of 0", f"run {1 + (trial.seed + number // 5) % 3}")
+    ]
+    return [cluster, "submit first of 0", f"settle {trial.bound_ms}", *load, *rest]
+
+
+@promise("durable-votes", "records", _busy_then_eventful, seeds=2)
 def durable_votes(trial: Trial) -> None:
     """A vote is durable before it is sent, and the engine restores it after a restart."""
     recording = Recording(trial)

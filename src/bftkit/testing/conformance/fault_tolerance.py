@@ -38,13 +38,13 @@ def changed_messages(trial: Trial) -> None:
 def certificates(trial: Trial) -> None:
     """Where correct members always send the signatures of a quorum, no member acts on fewer.
 
-    Remove a signer from each certificate in a message, and check that the receiver does not proceed as before.
+    Remove signers from each certificate in a message, and check that the receiver does not proceed as before.
     """
     recording = Recording(trial)
     group, quorum = recording.group, trial.quorum.quorum
     fewest: dict[tuple[type, str], int] = {}
     for _, message in recording.messages:
-        for _, kind, signers in _without_one_signer(message):
+        for _, kind, signers in _with_fewer_signers(message):
             fewest[type(message), kind] = min(signers, fewest.get((type(message), kind), signers))
     for number, inputs in recording.inputs.items():
         box = recording.sandbox(number, 0)
@@ -52,31 +52,33 @@ def certificates(trial: Trial) -> None:
             expected = list(map(type, box.step(event)))
             if not isinstance(event, Received) or not {Persist, Commit}.intersection(expected):
                 continue
-            for weaker, kind, signers in _without_one_signer(event.message):
+            for weaker, kind, signers in _with_fewer_signers(event.message):
                 forged = group.accepted(box.context, event.sender, weaker)
                 if forged is not None and signers == fewest[type(weaker), kind] == quorum:
                     outputs = recording.sandbox(number, place).step(Received(event.now, event.sender, forged))
                     expect(
                         list(map(type, outputs)) != expected,
-                        f"a certificate is accepted without a quorum: n{number} acts on {signers - 1} {kind} "
-                        f"signatures in {describe_message(forged, group.names)}",
+                        f"a certificate is accepted without a quorum: `check` passes, and n{number} acts on, "
+                        f"too few {kind} signatures in {describe_message(forged, group.names)}",
                     )
 
 
-def _without_one_signer(message: Any) -> Iterator[tuple[Any, str, int]]:
+def _with_fewer_signers(message: Any) -> Iterator[tuple[Any, str, int]]:
     """Yield copies of a message with one certificate shortened, each with that certificate's kind and original size.
 
     A certificate is a `QuorumCertificate`, or a sequence of structs that each have a `signature` or `signer` field.
     """
     for path, value in leaves(message):
         if isinstance(value, QuorumCertificate) and value.signatures:
-            yield with_value(message, path, without_a_signer(value)), value.statement.kind, len(value.signers)
-        elif (
-            isinstance(value, tuple)
-            and value
-            and all(hasattr(part, "signature") or hasattr(part, "signer") for part in value)
-        ):
-            yield with_value(message, path, value[:-1]), type(value[0]).__name__, len(value)
+            weaker = value
+            while weaker.signatures:
+                weaker = without_a_signer(weaker)
+                yield with_value(message, path, weaker), value.statement.kind, len(value.signers)
+            unsigned = QuorumCertificate(value.statement, b"", ())
+            yield with_value(message, path, unsigned), value.statement.kind, len(value.signers)
+        elif isinstance(value, tuple) and all(hasattr(part, "signature") or hasattr(part, "signer") for part in value):
+            for count in range(len(value)):
+                yield with_value(message, path, value[:count]), type(value[0]).__name__, len(value)
 
 
 @promise("accusations", "faults", eventful, models=_BYZANTINE, once=True)

@@ -6,6 +6,7 @@ from random import Random
 
 from bftkit.testing.conformance.case import Trial
 from bftkit.testing.engines.group import EngineGroup
+from bftkit.testing.faults.adversary import EngineTraits
 
 
 def _random(trial: Trial) -> Random:
@@ -143,3 +144,15 @@ def with_byzantine(trial: Trial, behaviours: list[str]) -> list[str]:
         lines += [f"loss {random.choice([0, 0, 10])}", *_submits(random, members, name, random.randint(1, 4))]
         lines.append(f"run {random.randint(20, 3_000)}")
     return [*lines, f"settle {trial.bound_ms}"]
+
+
+def power_cuts(trial: Trial, traits: EngineTraits) -> Iterator[list[str]]:
+    """Yield scenarios in which all members crash together under load, often just after compacting their records."""
+    random, members = _random(trial), trial.members
+    while True:
+        lines, name = [_cluster(trial, interval=2), "submit first of 0", f"settle {trial.bound_ms}"], names()
+        lines.append(f"delay 1 {random.choice([1, 4])}")
+        for _ in range(random.randint(2, 8)):
+            lines += [*_submits(random, members, name, 1), f"run {random.randint(1, 5)}"]
+        lines += [*(f"crash {member}" for member in range(members)), "run 10", "restart all"]
+        yield [*lines, *_submits(random, members, name, 2), f"settle {trial.bound_ms}"]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineContext
-from bftkit.core.ids import ReplicaIndex
+from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.inputs import BatchesAvailable, CaughtUp, CheckpointStable, EngineInput, Received
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Broadcast, Commit, EngineOutput, Persist, Send, SetTimer
@@ -37,7 +37,8 @@ class Recording:
     def __init__(self, trial: Trial) -> None:
         self.inputs: dict[int, list[EngineInput]] = {}
         """For each instance, the inputs of its engine up to the first crash."""
-        self.messages: dict[SentMessage, None] = {}
+        self._seen: set[bytes] = set()
+        self.messages: list[SentMessage] = []
         """The distinct messages that instances received, in order of first arrival."""
         self.records: list[Any] = []
         self.refs: dict[bytes, BatchRef] = {}
@@ -51,8 +52,9 @@ class Recording:
         if instance.life == 0:
             self.inputs.setdefault(instance.number, []).append(event)
         match event:
-            case Received(_, sender, message):
-                self.messages[SentMessage(sender, message)] = None
+            case Received(_, sender, message) if (key := canonical((sender, message))) not in self._seen:
+                self._seen.add(key)
+                self.messages.append(SentMessage(sender, message))
             case BatchesAvailable(_, refs) | CaughtUp(_, _, refs, _):
                 self.refs.update((ref.digest, ref) for ref in refs)
             case CheckpointStable(_, checkpoint):

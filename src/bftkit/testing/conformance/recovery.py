@@ -1,12 +1,18 @@
 """Recovery properties: an engine can restart from its records without contradicting an earlier statement."""
 
 from bftkit.testing.conformance.case import Trial, expect, promise
-from bftkit.testing.conformance.plans import crashes_at_outputs, rough
+from bftkit.testing.conformance.plans import crashes_at_outputs, power_cuts, rough
 
 
 @promise("restarts", "records", crashes_at_outputs, seeds=8)
 def restarts(trial: Trial) -> None:
     """A member that crashes between any two outputs restarts, contradicts no signed statement, and continues."""
+    trial.play()
+
+
+@promise("power-cuts", "records", search=power_cuts, seeds=1, deep_seeds=5, steps=5_000)
+def all_restart(trial: Trial) -> None:
+    """If all members crash at once, they keep all decisions after the restart, and continue."""
     trial.play()
 
 
@@ -29,4 +35,4 @@ def rebuilt(trial: Trial) -> None:
         expect(view >= signed, f"{instance.name} is in view {view} after a restart, but has signed in view {signed}")
 
 
-PROPERTIES = (restarts, rebuilt)
+PROPERTIES = (restarts, all_restart, rebuilt)

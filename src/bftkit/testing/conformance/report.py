@@ -139,10 +139,12 @@ def conformance_cases(
                 f"unsupported group size: {spec.name} supports {', '.join(map(str, possible))} members, not {size}"
             )
     smallest = next((size for size in possible if Quorum.of(spec.fault_model, size).faults), None)
+    # In a smaller group, there may be no message from a peer to examine.
+    typical = [size for size in sizes if size >= (smallest or 0)][:1] or sizes[-1:]
     return [
         Case(spec, each, size, seed, settings)
         for each in chosen
-        for size in (sizes[:1] if each.once else sizes)
+        for size in (typical if each.once else sizes)
         if each.exemption(spec, size) is None
         for seed in (_default_seeds(each, deep=size == smallest) if given is None else given)
     ]

@@ -54,7 +54,7 @@ def steps(trial: Trial) -> None:
     """
     recording = Recording(trial)
     honest = [one.number for one in recording.group.instances if len(recording.inputs[one.number]) > 1]
-    messages = list(recording.messages)
+    messages = recording.messages
     for _ in range(_SANDBOXES if honest else 0):
         number = trial.random.choice(honest)
         box = recording.sandbox(number, trial.random.randrange(len(recording.inputs[number])))
@@ -85,7 +85,7 @@ def faulty_variant(trial: Trial, recording: Recording, box: EngineSandbox, sent:
     """Return the message or a variant that a faulty sender could produce, or None if a replica would reject it."""
     random, group, (sender, message) = trial.random, recording.group, sent
     if random.random() < 2 / 3:
-        donors = [one for one in _some(trial, list(recording.messages), 20) if type(one.message) is type(message)]
+        donors = [one for one in _some(trial, recording.messages, 20) if type(one.message) is type(message)]
         variants = list(alterations(message))
         for donor in donors[:1]:
             variants += exchanges(message, donor.message)
@@ -101,7 +101,7 @@ def chained(trial: Trial) -> None:
     Give a fresh engine all messages of a run in random order, then in the reverse order.
     """
     recording = Recording(trial)
-    messages = list(recording.messages)
+    messages = recording.messages
     for number in recording.inputs:
         box = recording.sandbox(number, 0)
         mixed = trial.random.sample(messages, len(messages))

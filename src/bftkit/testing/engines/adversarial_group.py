@@ -10,7 +10,7 @@ import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
-from bftkit.core.ids import ReplicaIndex
+from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.inputs import EngineInput, ReadIndexRequest
 from bftkit.core.log import CommitEntry
 from bftkit.core.outputs import Commit, EngineOutput, FetchBatches, ForwardBatches, SetTimer
@@ -43,7 +43,7 @@ class AdversarialGroup(EngineGroup):
         self.adversary = Adversary()
         self._attacking = False
         self._forger = Forger(self)
-        self._forgeries: dict[tuple[Rule, Any], Any] = {}
+        self._forgeries: dict[tuple[Rule, bytes], Any] = {}
         self._echoes: list[Instance] = []
         self._sending = Label(0, "")
         self._receiving: Label | None = None
@@ -52,7 +52,7 @@ class AdversarialGroup(EngineGroup):
         self._deadlines: dict[tuple[int, str], int] = {}
         self._read_token = 0
         self._batches = 0
-        self._inboxes: list[dict[tuple[Instance, Any, Label], None]] = [{} for _ in self.instances]
+        self._inboxes: list[dict[object, tuple[Instance, Any, Label]]] = [{} for _ in self.instances]
         """The distinct messages that were addressed to each instance, whether or not they arrived."""
         self.shortest_timer_ms = 0
         """Timers with a shorter delay fire late, after this delay."""
@@ -199,7 +199,7 @@ class AdversarialGroup(EngineGroup):
 
     def _replay(self, receiver: Instance, rule: Rule) -> None:
         """Deliver recent messages again: all in their original order, or a shuffled sample."""
-        random, old = Random(str(rule)), list(self._inboxes[receiver.number])[-_REPLAYED:]
+        random, old = Random(str(rule)), list(self._inboxes[receiver.number].values())[-_REPLAYED:]
         if self.traced:
             self.add_trace(f"{receiver.name} receives old messages")
         for sender, message, label in random.choice((old, random.sample(old, len(old) // 2))):
@@ -234,10 +234,10 @@ class AdversarialGroup(EngineGroup):
 
     def _forged(self, sender: Instance, message: Any, rule: Rule) -> Any:
         """Return the same forgery for all of a rule's receivers, so that the forgery can gather a quorum."""
-        forged = self._forgeries.get((rule, message))
+        forged = self._forgeries.get(key := (rule, canonical(message)))
         if forged is None:
             # Seeding from the rule keeps the forgery stable while shrinking removes other rules.
-            forged = self._forgeries[rule, message] = self._forger.forge(sender, message, Random(str(rule)))
+            forged = self._forgeries[key] = self._forger.forge(sender, message, Random(str(rule)))
             if forged != message:
                 self.adversary.hits[Action.FORGE] += 1
                 if self.traced:
@@ -251,7 +251,7 @@ class AdversarialGroup(EngineGroup):
         sender, message, label = sent
         if self._attacking:
             if not self.adversary.hides(self.now, sender.number, label):
-                self._inboxes[receiver.number][sent] = None
+                self._inboxes[receiver.number][sender, canonical(message), label] = sent
             delay = self.adversary.delay_ms(self.now, sender.number, receiver.number, label)
             if delay:
                 self.after_any_life(delay, self._arrive, receiver, sent)

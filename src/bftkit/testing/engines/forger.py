@@ -28,12 +28,12 @@ class Forger:
 
     def __init__(self, group: EngineGroup) -> None:
         self._group = group
-        self._history: defaultdict[type, dict[Any, None]] = defaultdict(dict)
+        self._history: defaultdict[type, dict[bytes, Any]] = defaultdict(dict)
 
     def overhear(self, message: Any) -> None:
         """Store a message that any member has sent."""
         recent = self._history[type(message)]
-        recent[message] = None
+        recent[canonical(message)] = message
         if len(recent) > _HISTORY:
             del recent[next(iter(recent))]
 
@@ -48,10 +48,10 @@ class Forger:
     def _make_stale(self, sender: Instance, message: Any, random: Random) -> Any:
         """Take as many fields as possible from an earlier message of the same type."""
         slot = _slot(message)
-        donors = [other for other in self._history[type(message)] if slot is None or _slot(other) != slot]
+        donors = [other for other in self._history[type(message)].values() if slot is None or _slot(other) != slot]
         if not donors:
             return message
-        old = [(path, value) for path, value in _parts(random.choice(donors)) if int not in map(type, path)]
+        old = [(path, value) for path, value in mutable_parts(random.choice(donors)) if int not in map(type, path)]
         forged = self._change_all(sender, message, old)
         # If `check` insists on the original certificates, the other stale fields would only contradict them.
         before, after = (list(self._group.spec.claims(sender.identity, one))[1:] for one in (message, forged))
@@ -60,19 +60,19 @@ class Forger:
     def _omit(self, sender: Instance, message: Any, random: Random) -> Any:
         """Remove as many elements as possible from each sequence."""
         changes: list[tuple[Path, Any]] = []
-        for path, value in _parts(message):
+        for path, value in mutable_parts(message):
             if value and isinstance(value, tuple):
                 changes += [(path, value[1:]), (path, (random.choice(value),)), (path, ())]
         return self._change_all(sender, message, changes)
 
     def _change_all(self, sender: Instance, message: Any, changes: list[tuple[Path, Any]]) -> Any:
         """Apply each change that leaves the message acceptable for its original slot."""
-        slot, parts = _slot(message), dict(_parts(message))
+        slot, parts = _slot(message), dict(mutable_parts(message))
         for path, value in changes:
             if parts.get(path, value) != value:
                 forged = self._accepted(sender, with_value(message, path, value))
                 if forged is not None and _slot(forged) == slot:
-                    message, parts = forged, dict(_parts(forged))
+                    message, parts = forged, dict(mutable_parts(forged))
         return message
 
     def _change_one_field(self, sender: Instance, message: Any, random: Random) -> Any:
@@ -86,7 +86,7 @@ class Forger:
         return self._group.accepted(sender.context, sender.identity, message)
 
     def _mutate(self, sender: Instance, message: Any, random: Random) -> Any:
-        parts = _parts(message)
+        parts = mutable_parts(message)
         if not parts:
             return message
         path, value = random.choice(parts)
@@ -100,8 +100,8 @@ class Forger:
             case QuorumCertificate() if random.random() < 1 / 2:
                 other = self._self_signed(sender, value, random)
             case _:
-                donor = random.choice(list(random.choice(list(self._history.values()))) or [message])
-                other = random.choice([None, *(part for _, part in _parts(donor) if type(part) is type(value))])
+                donor = random.choice(list(random.choice(list(self._history.values())).values()) or [message])
+                other = random.choice([None, *(part for _, part in mutable_parts(donor) if type(part) is type(value))])
         return with_value(message, path, other)
 
     def _self_signed(self, sender: Instance, certificate: QuorumCertificate, random: Random) -> QuorumCertificate:
@@ -116,14 +116,14 @@ _ATOMS = (BatchRef, QuorumCertificate)
 """Types that are useful only as a whole."""
 
 
-def _parts(value: Any, path: Path = ()) -> list[tuple[Path, Any]]:
+def mutable_parts(value: Any, path: Path = ()) -> list[tuple[Path, Any]]:
     """List the nested values of a message with their paths, except signatures and the fields of `_ATOMS`."""
     children: list[tuple[str | int, Any]] = []
     if isinstance(value, tuple):
         children = list(enumerate(value))
     elif isinstance(value, msgspec.Struct) and not isinstance(value, _ATOMS):
         children = [(name, getattr(value, name)) for name in value.__struct_fields__ if name != "signature"]
-    return [part for step, child in children for part in (((*path, step), child), *_parts(child, (*path, step)))]
+    return [part for step, child in children for part in (((*path, step), child), *mutable_parts(child, (*path, step)))]
 
 
 def _slot(message: Any) -> tuple[str, int, int] | None:
@@ -132,7 +132,7 @@ def _slot(message: Any) -> tuple[str, int, int] | None:
 
 def with_other_batch(group: EngineGroup, sender: Instance, message: Any) -> Any:
     """Replace the first batch in a message with a new batch, which receivers can fetch from the sender."""
-    for path, value in _parts(message):
+    for path, value in mutable_parts(message):
         if isinstance(value, BatchRef):
             ref = group.batch(group.names.get(value.digest, "") + "'", sender.identity)
             sender.bodies[ref.digest] = ref

@@ -159,9 +159,7 @@ class EngineGroup:
         self._performers: dict[type, Handler] = self._make_performers()
 
     def make_context(self, number: int, identity: ReplicaIndex) -> EngineContext:
-        """Create an instance's context.
-
-        Subclasses may override this method.
+        """Create an instance's context. Subclasses may override this method.
 
         Args:
             number: Index of the instance.
@@ -376,6 +374,9 @@ class EngineGroup:
             self.step(instance, BatchesAvailable(self.now, waiting))
         if instance.life == life:
             self._exchange(instance)
+            for position, certificate in self._certificates.items():  # the crash may have lost every copy
+                if max(one.stable.position for one in self.instances) < position <= len(instance.log):
+                    self._send_certificate(instance, certificate)
 
     def _build(self, instance: Instance) -> None:
         instance.engine = self.spec.build(instance.context, self.genesis, instance.stable, tuple(instance.records))
@@ -485,9 +486,8 @@ class EngineGroup:
                 return
             message = self.signing.sign(sender.identity, message)
         if self.traced:
-            self.add_trace(
-                f"{sender.name} {describe_message(message, self.names)} -> {'all' if to is None else f'n{to}'}"
-            )
+            target = "all" if to is None else f"n{to}"
+            self.add_trace(f"{sender.name} {describe_message(message, self.names)} -> {target}")
         if self.settings.thorough:
             original, message = message, _reencoded(self._messages, message)
             if message != original:
