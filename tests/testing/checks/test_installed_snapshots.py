@@ -3,6 +3,7 @@
 import pytest
 
 from bftkit.testing.checks.safety import Violation
+from bftkit.testing.faults.profile import profile_of
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish, run_schedule
 
@@ -26,4 +27,5 @@ def test_only_the_height_of_an_unreported_snapshot_is_excused(monkeypatch, then)
 
 @pytest.mark.slow
 def test_a_message_may_overtake_the_report_of_a_snapshot():
-    assert run_schedule(604_806, engine="hotstuff").violations == ()
+    profile = profile_of("all", 604_806, allow_adversary=False)
+    assert run_schedule(604_806, engine="hotstuff", profile=profile).violations == ()

@@ -19,7 +19,7 @@ from bftkit.replication.replica.sync.state_transfer import Download
 from bftkit.testing.checks.liveness import PendingWorkCheck
 from bftkit.testing.checks.memory_bounds import Bounds
 from bftkit.testing.checks.safety import MEMORY_CHECK_STEPS, Violation
-from bftkit.testing.faults.profile import Profile, draw_profile
+from bftkit.testing.faults.profile import Profile, draw_profile, profile_of
 from bftkit.testing.sim.client import MAX_COMMANDS, longest
 from bftkit.testing.sim.workload import LIMITS
 from bftkit.testing.sim.world import World
@@ -236,12 +236,14 @@ def test_what_was_on_disk_at_the_start_is_added_to_the_bounds():
 @pytest.mark.slow
 def test_a_simulated_snapshot_does_not_wait_for_a_whole_replay():
     """A member lags after a full disk, and starts again with about 100 positions in its log."""
-    assert run_schedule(1_204_974, engine="hotstuff").violations == ()
+    profile = profile_of("all", 1_204_974, allow_adversary=False)
+    assert run_schedule(1_204_974, engine="hotstuff", profile=profile).violations == ()
 
 
 @pytest.mark.parametrize("seed", [1_308_056, 1_308_642])
 def test_hotstuff_piles_up_no_commits_behind_a_stalled_disk(seed):
-    assert run_schedule(seed, engine="hotstuff").violations == ()
+    profile = profile_of("all", seed, allow_adversary=False)
+    assert run_schedule(seed, engine="hotstuff", profile=profile).violations == ()
 
 
 def test_limits_follow_the_settings():

@@ -7,6 +7,7 @@ Every rule is a recorded decision that is named after the rule's text. Shrinking
 """
 
 from collections.abc import Callable, Sequence
+from itertools import product
 from typing import Any
 
 from bftkit.core.batch import BatchBody
@@ -120,7 +121,8 @@ class ClusterAdversary:
         delay_ms = schedule.adversary.delay_ms(now, sender, receiver, label)
         if delay_ms != 0:
             self._count(Action.DROP if delay_ms is None else Action.DELAY)
-            return None if delay_ms is None else 1_000 * delay_ms
+            remaining_ms = max(1, self._context.profile.duration_ms - now)  # of the fault phase
+            return None if delay_ms is None else 1_000 * min(delay_ms, remaining_ms)
         node = self._nodes[receiver]
         if node.clock_may_jump and (rule := schedule.adversary.take(Action.TIMEOUT, receiver, label)):
             self._count(Action.TIMEOUT)
@@ -138,6 +140,10 @@ class ClusterAdversary:
                 if node.instance in self._received:
                     schedule, cause = self._received[node.instance]
                     self._observe(schedule, node, Label(cause.view, DECISION), cause)
+        deciders = [node for node in self._nodes if node.alive and node.replica.commits.position == self._position]
+        if len(deciders) > 1:
+            for schedule, node in product(self._schedules.values(), deciders):
+                schedule.adversary.confirm(node.instance)
 
     def _observe(self, schedule: _Schedule, node: SimulatedNode, label: Label, cause: Label | None = None) -> None:
         schedule.draw(label.view)
