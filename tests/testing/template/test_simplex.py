@@ -3,6 +3,7 @@
 import heapq
 import itertools
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
@@ -152,6 +153,10 @@ def test_the_signing_guard_forgets_old_views():
     [
         ("proofs", ('["finalize"]', "PARENT")),
         ("bounded", (" < block.round < self.view + VIEWS_AHEAD", " < block.round")),
+        (
+            "durable-votes",
+            ("outputs.Broadcast(message)]", "outputs.Broadcast(message)][:: -1 if type(message) is Proposal else 1]"),
+        ),
         ("power-cuts", ("(*blocks, ", "(")),
         (
             "certificates",
@@ -180,3 +185,10 @@ def test_a_leader_cannot_slow_the_group_by_leaving_out_the_next_leader():
         group.submit(f"b{number}")
         group.run(10)
     assert len(group.instances[0].decided) == 8
+
+
+def test_a_request_cannot_multiply_its_reply_by_repeating_a_block():
+    group, sync = EngineGroup(simplex_spec(), 4), get_args(simplex_spec().messages)[-1]
+    context = group.instances[0].context
+    assert group.accepted(context, 1, sync(0, (bytes(32),))) is not None
+    assert group.accepted(context, 1, sync(0, (bytes(32),) * 2)) is None

@@ -3,7 +3,7 @@
 A forgotten vote causes a fork only in a rare schedule. This test does not wait for that schedule: it restarts an engine
 at the moment a vote leaves, and compares the engine with a copy that never crashed.
 
-A *vote* is a signed message, or a proposal that directly follows a record. In an engine that signs nothing, a reply
+A *vote* is a signed message, or a proposal whose step records its batches. In an engine that signs nothing, a reply
 from a step that writes a record is a vote too.
 """
 
@@ -13,12 +13,14 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from bftkit.core.engine import EngineSpec
+from bftkit.core.batch import BatchRef
+from bftkit.core.engine import EngineSpec, contained_batches
 from bftkit.core.ids import canonical
 from bftkit.core.inputs import BatchesAvailable, EngineInput, Received, TimerFired
 from bftkit.core.outputs import Broadcast, EngineOutput, Persist, Send
 from bftkit.core.statement import SignedMessage
 from bftkit.testing.byzantine.message_kinds import describe_message
+from bftkit.testing.byzantine.mutation import leaves
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.conformance.recordings import EngineSandbox, Recording
@@ -41,7 +43,6 @@ def _votes(spec: EngineSpec, event: EngineInput, outputs: list[EngineOutput]) ->
     records = [output.record for output in outputs if isinstance(output, Persist)]
     record = records[0] if records else None
     for place, output in enumerate(outputs):
-        follows_record = place > 0 and isinstance(outputs[place - 1], Persist)
         match output:
             case Persist():
                 record = output.record
@@ -49,8 +50,14 @@ def _votes(spec: EngineSpec, event: EngineInput, outputs: list[EngineOutput]) ->
                 yield _Vote(message, message.statement(), place, record)
             case Send(to, message, False) if records and not spec.signing and to == getattr(event, "sender", None):
                 yield _Vote(message, canonical(message), place, record)
-            case Broadcast(message, False) if type(message) in spec.proposals and follows_record:
+            case Broadcast(message, False) if type(message) in spec.proposals and _share_a_batch(message, record):
                 yield _Vote(message, canonical(message), place, record)
+
+
+def _share_a_batch(message: Any, record: Any) -> bool:
+    return not set(contained_batches(message)).isdisjoint(
+        part for _, part in leaves(record, every=True) if isinstance(part, BatchRef)
+    )
 
 
 class _Audit:

@@ -78,7 +78,9 @@ def _with_fewer_signers(message: Any) -> Iterator[tuple[Any, str, int]]:
             yield with_value(message, path, unsigned), value.statement.kind, len(value.signers)
         elif isinstance(value, tuple) and all(hasattr(part, "signature") or hasattr(part, "signer") for part in value):
             for count in range(len(value)):
-                yield with_value(message, path, value[:count]), type(value[0]).__name__, len(value)
+                padding = value[: min(count, 1)] * (len(value) - count)  # a repeated signer must not count twice
+                for fewer in (value[:count], padding + value[:count]):
+                    yield with_value(message, path, fewer), type(value[0]).__name__, len(value)
 
 
 @promise("accusations", "faults", eventful, models=_BYZANTINE, once=True)
