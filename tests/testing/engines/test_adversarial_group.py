@@ -25,7 +25,7 @@ def positions(group):
 
 
 def events(group, name):
-    return [line.split()[2] for line in group.trace if line.split()[1] == name]
+    return [line.split()[2] for line in group.trace if line.split()[1] == name and "triggers" not in line]
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,13 @@ def test_healing_discards_the_rules():
 
 
 @pytest.mark.parametrize(
-    "rule", ["view 0 on commit vanish 1", "view 0 on commit drop 4 for 1", "view 0 on commit drop 1"]
+    "rule",
+    [
+        "view 0 on commit vanish 1",
+        "view 0 on CommitVote restart 1",
+        "view 0 on commit drop 4 for 1",
+        "view 0 on commit drop 1",
+    ],
 )
 def test_an_invalid_rule_is_refused(rule):
     with pytest.raises(ScenarioError, match=rule):

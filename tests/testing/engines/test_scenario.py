@@ -86,7 +86,7 @@ def test_members_can_be_byzantine_crash_and_restart():
         ("submit a of 0 to 9", "out of range"),
         ("cut", "expected cut MEMBER"),
         ("heal 1", "expected heal"),
-        ("lose Prepare of 0 to", "expected lose KIND"),
+        ("lose Prepare of 0 to", "expected lose TYPE"),
         ("lose Ballot of 0 to 1", "unknown message type for pbft: 'Ballot'; expected one of PrePrepare, Prepare"),
         ("lie politely 1", "unknown behaviour 'politely'; available: silence"),
         ("crash seven", "expected crash MEMBER"),

@@ -79,6 +79,8 @@ def describe_message(value: Any, names: Mapping[bytes, str]) -> str:
             return f"{describe_message(value.statement, names)} by {' '.join(f'n{signer}' for signer in value.signers)}"
         case CheckpointCertificate():
             return str(value.position)
+        case bytes():
+            return value[:3].hex()
         case tuple() | list():
             return "{" + ", ".join(describe_message(one, names) for one in value) + "}"
         case msgspec.Struct():

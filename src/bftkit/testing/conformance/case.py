@@ -29,7 +29,9 @@ BOUND_MS = 60_000
 _LONGEST_PROBLEM = 2_000
 _LONG_BYTES = re.compile(r"""b(['"])((?:\\x..|\\[^x]|(?!\1)[^\\]){4})(?:\\.|(?!\1)[^\\]){12,}\1""")
 
-_TRACE_LINES = 60
+_MERGED_LINES = 8
+"""Number of preceding trace lines into which a simultaneous, equal event may be merged."""
+_TRACE_LINES = 80
 """Number of trailing trace lines to include in a failure report."""
 
 _SHRINK_STEPS = 300_000
@@ -306,15 +308,23 @@ class Case(msgspec.Struct, frozen=True):
 
 
 def _condensed(trace: list[str]) -> list[str]:
-    """Omit the timers and retransmissions from a trace that is too long to show."""
+    """Shorten a long trace: omit timers and retransmissions, and list the senders of equal messages on one line."""
     if len(trace) <= _TRACE_LINES:
         return trace
-    first: dict[str, str] = {}
+    rows: list[tuple[int, list[str], str]] = []
+    sent: set[tuple[str, str]] = set()
     for line in trace:
-        _, event = line.split(maxsplit=1)
-        if " timer " not in event:
-            first.setdefault(event.partition(" -> ")[0] if " -> " in event else line, line)
-    return list(first.values())
+        time, member, event = line.split(maxsplit=2)
+        message, arrow, _ = event.partition(" -> ")
+        if event.startswith("timer ") or (arrow and (member, message) in sent):
+            continue
+        sent.add((member, message))
+        same = [row for row in rows[-_MERGED_LINES:] if row[2] == event and row[0] == int(time)]
+        if same:
+            same[0][1].append(member)
+        else:
+            rows.append((int(time), [member], event))
+    return [f"{time:5} {','.join(members)} {event}" for time, members, event in rows]
 
 
 def _shortened(problem: str) -> str:

@@ -52,6 +52,7 @@ class AdversarialGroup(EngineGroup):
         self._deadlines: dict[tuple[int, str], int] = {}
         self._read_token = 0
         self._batches = 0
+        self._first_deciders: dict[int, tuple[str, int]] = {}
         self._inboxes: list[dict[object, tuple[Instance, Any, Label]]] = [{} for _ in self.instances]
         """The distinct messages that were addressed to each instance, whether or not they arrived."""
         self.shortest_timer_ms = 0
@@ -136,6 +137,13 @@ class AdversarialGroup(EngineGroup):
             self._compare(instance, entry)
         return entry
 
+    def _compare(self, instance: Instance, entry: CommitEntry) -> None:
+        first = self._first_deciders.setdefault(entry.position, (instance.name, self.now))
+        if self.traced and self.decided.get(entry.position, entry.refs) != entry.refs:
+            own, other = (describe_batches(refs, self.names) for refs in (entry.refs, self.decided[entry.position]))
+            self.add_trace(f"{instance.name} FORKS {entry.position} {own}: {first[0]} decided {other} at {first[1]} ms")
+        super()._compare(instance, entry)
+
     def _append(self, instance: Instance, entry: CommitEntry) -> None:
         if entry.position == len(self.decided) and any(one.position == entry.position for one in self.instances):
             self.adversary.confirm(instance.number)
@@ -148,8 +156,8 @@ class AdversarialGroup(EngineGroup):
             Action.READ: self._read_and_replay,
         }
         for rule in self.adversary.observe(self.now, instance.number, label, cause):
-            if rule.action is Action.ISOLATE and self.traced:
-                self.add_trace(f"{instance.name} is isolated")
+            if self.traced:
+                self.add_trace(f"{instance.name} triggers: {rule}")
             if rule.action in handlers:
                 for number in rule.members:
                     self._after(0, handlers[rule.action], self.instances[number], rule)

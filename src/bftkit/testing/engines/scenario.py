@@ -9,7 +9,7 @@ replayed, it must give the same trace, so a change of the protocol shows as a ch
     submit BATCH of ORIGIN [to MEMBER ...]        make a batch durable at some members, or at all
     read MEMBER | transfer MEMBER to MEMBER | seal MEMBER at POSITION
     cut MEMBER ...                                partition these members from the others
-    lose KIND [of MEMBER to MEMBER ...]           drop the messages of a type on these links, or on all
+    lose TYPE [of MEMBER to MEMBER ...]           drop the messages of a type on these links, or on all
     loss PERCENT | repeat PERCENT | delay SHORTEST LONGEST
     timers at least MILLISECONDS                  make shorter timers fire late
     heal                                          clear all network and timer faults, and all rules
@@ -40,10 +40,11 @@ import msgspec
 
 from bftkit.core.engine import EngineSpec
 from bftkit.core.inputs import EpochEnded, TransferLeadership
+from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engines.adversarial_group import HOSTED, AdversarialGroup
 from bftkit.testing.engines.group import EngineGroup, GroupSettings, Rewrite
 from bftkit.testing.engines.instance import NEVER, Instance
-from bftkit.testing.faults.adversary import Action, Rule
+from bftkit.testing.faults.adversary import Action, Rule, kinds_of
 
 BEGIN_OF_TRACE = "----"
 
@@ -81,6 +82,7 @@ class Scenario:
         prepare: Callable[[AdversarialGroup], None] = lambda group: None,
     ) -> None:
         self._spec = spec
+        self._kinds = kinds_of(spec)
         self._lies = lies or {}
         self._settings = settings or GroupSettings(traced=True)
         self._prepare = prepare
@@ -197,6 +199,8 @@ class Scenario:
 
     def _rule(self, view: str, kind: str, after: str | None, action: str, members: str, duration: str | None) -> None:
         numbers = tuple(self._instances(members))
+        if kind not in self._kinds:
+            raise ScenarioError(f"unknown kind {kind!r}; expected one of {', '.join(self._kinds)}")
         if duration is None and action not in _INSTANT:
             raise ScenarioError(f"missing duration: {action} needs `for MILLISECONDS`")
         self.group.add_rule(Rule(int(view), kind, Action(action), numbers, int(duration or 0), int(after or 0)))
@@ -305,7 +309,7 @@ _COMMANDS: dict[str, tuple[str, str, Callable[..., None]]] = {
     "transfer": ("transfer MEMBER to MEMBER", f"{_MEMBER} to {_MEMBER}", Scenario._transfer),
     "seal": ("seal MEMBER at POSITION", f"{_MEMBER} at {_NUMBER}", Scenario._seal),
     "cut": ("cut MEMBER ...", _MEMBERS, Scenario._cut),
-    "lose": ("lose KIND [of MEMBER to MEMBER ...]", rf"(\w+)(?: of {_MEMBER} to {_MEMBERS})?", Scenario._lose),
+    "lose": ("lose TYPE [of MEMBER to MEMBER ...]", rf"(\w+)(?: of {_MEMBER} to {_MEMBERS})?", Scenario._lose),
     "view": (
         f"view VIEW on KIND [after N] {'|'.join(Action)} MEMBER ... [for MILLISECONDS]",
         rf"{_NUMBER} on (.+?)(?: after {_NUMBER})? ({'|'.join(Action)}) {_MEMBERS}(?: for {_NUMBER})?",
@@ -338,6 +342,7 @@ def replay_scenario(text: str, spec: EngineSpec, lies: Mapping[str, Lie] | None 
 
     Raises:
         ScenarioError: A line cannot be executed.
+        Violation: The engine breaks a rule. A note on the exception holds the trace.
     """
     scenario = Scenario(spec, lies)
     out: list[str] = []
@@ -351,5 +356,9 @@ def replay_scenario(text: str, spec: EngineSpec, lies: Mapping[str, Lie] | None 
         if in_trace:
             out += scenario.take_trace()
         else:
-            scenario.execute(line)
+            try:
+                scenario.execute(line)
+            except Violation as violation:
+                violation.add_note("\n".join(scenario.take_trace()))
+                raise
     return "\n".join(out) + "\n"

@@ -15,12 +15,14 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 import msgspec
 
+from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
+from bftkit.core.statement import SignedMessage, Statement
 
 ANY = "*"
 """The kind that matches every event in a view."""
@@ -46,10 +48,20 @@ def label_of(spec: EngineSpec, sender: ReplicaIndex, message: Any, sender_view: 
     A message takes the view and kind of its first signed statement, so that a rule for a vote also applies to
     certificates and forwarded copies of that vote. Proposals and unsigned messages are classified by type.
     """
-    for claim in spec.claims(sender, message):
-        is_proposal = type(message) in spec.proposals
-        return Label(claim.statement.view, type(message).__name__ if is_proposal else claim.statement.kind)
-    return Label(sender_view, type(message).__name__)
+    if isinstance(message, SignedMessage):
+        statement: Statement | None = message.statement()
+    else:
+        statement = next((claim.statement for claim in spec.claims(sender, message)), None)
+    if statement is None:
+        return Label(sender_view, type(message).__name__)
+    return Label(statement.view, type(message).__name__ if type(message) in spec.proposals else statement.kind)
+
+
+def kinds_of(spec: EngineSpec) -> list[str]:
+    """List the kinds that a rule for this engine may name."""
+    types = get_args(spec.messages) or (spec.messages,)
+    named = [each.__name__ for each in types if each in spec.proposals or not issubclass(each, SignedMessage)]
+    return [*spec.signing, *named, CHECKPOINT_KIND, DECISION, BODIES, ANY]
 
 
 class Action(StrEnum):
