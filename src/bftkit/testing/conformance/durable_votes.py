@@ -85,7 +85,8 @@ class _Audit:
                 durable = earlier + [output for output in outputs[: vote.place] if isinstance(output, Persist)]
                 written = len(durable)
                 self._expect(written > written_at_last_vote, vote, "before it has written any record for that vote")
-                if self._is_selected(type(vote.message), getattr(vote.identity, "kind", None)):
+                term = None if self._spec.signing else box.engine.view
+                if self._is_selected(type(vote.message), getattr(vote.identity, "kind", None), term):
                     self._check_remembered(count, durable)
                     if isinstance(event, Received) and not self._spec.signing:
                         self._check_reply(count, durable, event, vote)

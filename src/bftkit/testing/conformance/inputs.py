@@ -150,7 +150,7 @@ def reads(trial: Trial) -> None:
     asked: dict[int, tuple[int, int]] = {}
 
     def note(instance: Instance, event: EngineInput, outputs: list[EngineOutput]) -> None:
-        if isinstance(event, ReadIndexRequest) and instance.alive:
+        if isinstance(event, ReadIndexRequest):
             assert trial.group is not None
             asked[event.token] = (instance.number, max(map(len, (one.log for one in trial.group.instances))))
 
