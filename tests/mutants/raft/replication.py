@@ -351,14 +351,14 @@ MUTANTS = (
         "A batch that only a follower has waits for ever.",
         "bftkit_raft.timers:on_relay_timeout",
         lambda original: lambda state, event: [],
-        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", 3, TERMS)),
+        (ConformanceHunt("raft", "catches-up", 3), Schedules("raft", 3, TERMS)),
     ),
     Mutant(
         "raft: a term begins without an entry",
         "What a new leader finds in its log is committed only when a client comes (Raft §6.4).",
         "bftkit_raft.election:record",
         lambda original: lambda state, first, entries, out: state.truncate(first),
-        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", 3, CALM)),
+        (ConformanceHunt("raft", "catches-up", 3), Schedules("raft", 3, CALM)),
     ),
     Mutant(
         "raft: batches beyond the window",

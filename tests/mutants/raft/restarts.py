@@ -57,7 +57,7 @@ MUTANTS = (
         "A restarted member waits for a leader without ever giving up.",
         "bftkit_raft.engine:RaftEngine.start",
         starting_unarmed("election", "heartbeat", "relay", "read"),
-        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", 3, TERMS)),
+        (ConformanceHunt("raft", "power-cuts", 3), Schedules("raft", 3, TERMS)),
     ),
     Mutant(
         "raft: the record of a checkpoint lacks the vote",
@@ -71,14 +71,14 @@ MUTANTS = (
         "The record that replaces all earlier ones takes a restarted member back to the first term.",
         "bftkit_raft.checkpointing:snapshot",
         _without(term=0, vote=None),
-        (ConformanceHunt("raft", "adversary", 3), Schedules("raft", 3, CRASHES)),
+        (ConformanceHunt("raft", "power-cuts", 3), Schedules("raft", 3, CRASHES)),
     ),
     Mutant(
         "raft: the record of a checkpoint lacks entries",
         "The record that replaces all earlier ones forgets what was acknowledged above the checkpoint.",
         "bftkit_raft.checkpointing:snapshot",
         _without(entries=()),
-        (Schedules("raft", 3, CRASHES), ConformanceHunt("raft", "adversary", 3, count=200)),
+        (Schedules("raft", 3, CRASHES), ConformanceHunt("raft", "power-cuts", 3, count=200)),
     ),
     Mutant(
         "raft: term 0 behind a transferred state",
