@@ -23,7 +23,6 @@ from bftkit.testing.checks.reconfig_trace import TracingCheckers
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import Settings
 from bftkit.testing.faults.profile import CALM, Profile
-from bftkit.testing.sim.client import POLICY
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.wall_clock import BEGINNING_MS, SKEW_MS, STEP_MS
 from bftkit.testing.sim.workload import Commands, Queries, Workload, small_numbers
@@ -64,9 +63,6 @@ VIEW_CAP_MS = 8_000
 
 ELECTIONS_TO_HEAL = 10
 """Time limit for an election-based engine to recover, as a multiple of its maximum election timeout."""
-
-CLIENT_BACKOFF_MS = max(LONGEST_RETRY_MS, POLICY.longest_retry_ms)
-"""Maximum delay before a client retransmits a read or a command."""
 
 QUIET_MS = 60_000
 """How long a group may keep sending messages after its work is done."""
@@ -312,6 +308,8 @@ def settle(world: World) -> int:
     views, position = _views(world), _position(world)
     # Only a new request proves progress: older ones may have been executed before.
     probe = world.add_client("probe", 1)
+    # A read that was lost just before healing may not be repeated for longer than several views take.
+    backoff_ms = 0 if all(client.reader.idle for client in world.clients) else LONGEST_RETRY_MS
     bound_ms = liveness_bound_ms(world)
 
     def live() -> bool:
@@ -319,7 +317,7 @@ def settle(world: World) -> int:
             node.executor.height >= probe.height for node in _correct_members(world)
         )
 
-    alive = _advance(world, bound_ms, live)
+    alive = _advance(world, backoff_ms + bound_ms, live)
     if not alive and (present_ms := liveness_bound_ms(world)) > bound_ms:
         # A reconfiguration that was in progress may have started an engine with longer timeouts.
         alive = _advance(world, present_ms, live)
@@ -410,14 +408,13 @@ def _newest_settings(world: World) -> ReplicaSettings:
 def liveness_bound_ms(world: World) -> int:
     """Return the time limit for a healed group to answer a request, in milliseconds.
 
-    The limit allows for a client to retransmit a request that was lost just before healing, and for several views or
-    elections at the maximum timeout.
+    The limit allows for several views or elections at the maximum timeout.
     """
     options = _newest_settings(world).context.options
     if hasattr(options, "election_timeout_ms"):
-        return CLIENT_BACKOFF_MS + int(ELECTIONS_TO_HEAL * 2 * options.election_timeout_ms)
+        return int(ELECTIONS_TO_HEAL * 2 * options.election_timeout_ms)
     cap = getattr(options, "view_timeout_ms", VIEW_CAP_MS) * getattr(options, "timeout_cap_factor", 1)
-    return CLIENT_BACKOFF_MS + int(max_views(world) * cap)
+    return int(max_views(world) * cap)
 
 
 def _advance(world: World, duration_ms: int, stop: Any = None) -> bool:

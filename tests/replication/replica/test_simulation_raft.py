@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from bftkit.client.ordered_reads import LONGEST_RETRY_MS
 from bftkit.plugins import load_engine
 from bftkit.testing.faults.profile import Profile, draw_profile
 from bftkit.testing.sim.world import World
@@ -106,9 +105,9 @@ def test_only_crashes_are_injected_where_only_crashes_are_tolerated():
         assert world.tolerated == 0
 
 
-def test_it_heals_within_ten_elections_of_a_clients_retry():
+def test_it_heals_within_ten_elections():
     world = World(1, Profile(), engine=load_engine("raft"), replicas=3)
-    assert liveness_bound_ms(world) == LONGEST_RETRY_MS + 10 * 2 * 200
+    assert liveness_bound_ms(world) == 10 * 2 * 200
 
 
 @pytest.mark.slow
