@@ -40,7 +40,7 @@ class AdversarialGroup(EngineGroup):
         self, spec: EngineSpec, members: int, seed: int, *, identity: Sequence[ReplicaIndex], settings: GroupSettings
     ) -> None:
         super().__init__(spec, members, seed, identity=identity, settings=settings)
-        self.adversary = Adversary()
+        self.adversary: Adversary = Adversary()
         self._attacking = False
         self._forger = Forger(self)
         self._forgeries: dict[tuple[Rule, bytes], Any] = {}
@@ -55,7 +55,7 @@ class AdversarialGroup(EngineGroup):
         self._first_deciders: dict[int, tuple[str, int]] = {}
         self._inboxes: list[dict[object, tuple[Instance, Any, Label]]] = [{} for _ in self.instances]
         """The distinct messages that were addressed to each instance, whether or not they arrived."""
-        self.shortest_timer_ms = 0
+        self.shortest_timer_ms: int = 0
         """Timers with a shorter delay fire late, after this delay."""
 
     def add_rule(self, rule: Rule) -> None:
