@@ -19,9 +19,9 @@ from bftkit.errors import NotReady
 from bftkit.host.embedding.home import Home
 
 if TYPE_CHECKING:
+    import bftkit
     from bftkit.app.typed.calls import TypedCalls
     from bftkit.client.client import Client
-    from bftkit.client.following.subscriptions import Block
     from bftkit.node.node import Node
 
 P = ParamSpec("P")
@@ -144,7 +144,7 @@ class LoopThread(Generic[T]):
         """
         return self._call(lambda: self._opened.newest_height(timeout=timeout))
 
-    def block_at(self, height: int, *, timeout: float = 5.0) -> "Block":
+    def block_at(self, height: int, *, timeout: float = 5.0) -> "bftkit.Block":
         """Fetch one block.
 
         See `bftkit.Client.block_at` for details and errors.
@@ -158,7 +158,7 @@ class LoopThread(Generic[T]):
         """
         return self._call(lambda: self._opened.block_at(height, timeout=timeout))
 
-    def blocks(self, *, after: int = 0) -> "Iterator[Block]":
+    def blocks(self, *, after: int = 0) -> "Iterator[bftkit.Block]":
         """Follow the chain of blocks.
 
         See `bftkit.Client.blocks` for details and errors.
