@@ -96,6 +96,10 @@ def _write_row_proof(
         )
     field = application.interface.table(table)
     typed_key, groups = key_from_words(get_args(field.annotation)[0], key), cluster.each_group()
+    try:
+        field.row_of(typed_key)
+    except (ValueError, OverflowError) as error:
+        raise click.UsageError(str(error)) from None
     named = "" if cluster.group is None else f" --group {cluster.group}"
     cluster = groups[group_of(typed_key, len(groups))]
     with cluster.with_explain_hint():

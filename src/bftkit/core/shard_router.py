@@ -4,6 +4,9 @@ Neither hash is keyed, so a client can choose keys that all map to one group, an
 IDs that all map to one shard. This only reduces throughput, because all queues are bounded.
 """
 
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
 from functools import lru_cache
 from hashlib import sha256
 from typing import Any
@@ -11,7 +14,7 @@ from uuid import UUID
 
 from bftkit.errors import ConfigurationError
 
-ShardKey = str | bytes | int | UUID | tuple[Any, ...]
+ShardKey = str | bytes | int | UUID | date | Decimal | Enum | tuple[Any, ...]
 
 FNV_OFFSET_BASIS = 0x811C9DC5
 FNV_PRIME = 0x01000193
@@ -47,6 +50,10 @@ def group_of(key: object, groups: int) -> int:
     """
     while isinstance(key, tuple):
         key = key[0] if key else b""
+    if isinstance(key, Enum):
+        key = key.value
+    elif isinstance(key, date | Decimal):
+        key = _canonical_text(key)
     if isinstance(key, str):
         key = key.encode("utf-8", "surrogatepass")
     elif isinstance(key, int) and not isinstance(key, bool):
@@ -55,9 +62,21 @@ def group_of(key: object, groups: int) -> int:
         key = key.bytes
     if not isinstance(key, bytes):
         raise TypeError(
-            f"a key must be str, bytes, int, UUID, or a tuple that starts with such a value, not {type(key).__name__}"
+            "a key must be str, bytes, int, UUID, date, datetime, Decimal, an enum, or a tuple that starts with such "
+            f"a value, not {type(key).__name__}"
         )
     return int.from_bytes(sha256(key).digest()[:8]) % groups
+
+
+def _canonical_text(key: date | Decimal) -> str:
+    """Return a string that is the same for equal keys, whatever their time zones or trailing zeros."""
+    if isinstance(key, datetime):
+        epoch = datetime(1970, 1, 1, tzinfo=None if key.utcoffset() is None else UTC)
+        return str((key - epoch) // timedelta(microseconds=1))
+    if isinstance(key, date) or not key.is_finite():
+        return str(key)
+    digits = "".join(map(str, key.as_tuple().digits)).rstrip("0")
+    return f"{'-' * key.is_signed()}{digits}E{key.adjusted() + 1 - len(digits)}" if digits else "0"
 
 
 class ShardRouter:
@@ -91,6 +110,8 @@ class ShardRouter:
 
         Args:
             key: The shard key. A string is hashed as UTF-8, an integer as decimal digits, and a UUID as its 16 bytes.
+                An enum member is hashed as its value, a date as ``2030-01-31``, a datetime as the integer number of
+                microseconds since 1970, and a decimal without trailing zeros, as ``15E-1`` or ``0``.
                 Only the first item of a tuple is hashed, so that related rows share a group.
 
         Returns:

@@ -175,7 +175,7 @@ class CallRoutes:
         try:
             key = key_from_words(kind, _segments(request, text) if get_origin(kind) is tuple else [text])
             row = field.row_of(key)
-        except (Rejected, OverflowError, TypeError, RecursionError) as error:
+        except (Rejected, OverflowError, TypeError, ValueError, RecursionError) as error:
             raise HttpProblem(ProblemCode.MALFORMED, str(error)) from None
         group = group_for(self._client, request, key)
         try:

@@ -18,6 +18,7 @@ from msgspec import inspect as types
 
 from bftkit.app.execution.shard import current_shard
 from bftkit.app.typed.encoding import dump, require_bounded
+from bftkit.app.typed.keys import is_scalar_key
 from bftkit.app.typed.schema import MethodSchema
 from bftkit.app.typed.transaction import STATE, ObjectState
 from bftkit.app.typed.values import (
@@ -263,7 +264,7 @@ class Procedure:
             require_encodable(annotation, f"{self._title}: {name}")
         if self.shard_by and not _is_key(types.type_info(hints.get(self.shard_by, Any))):
             raise ConfigurationError(
-                f"{self._title}: shard key {self.shard_by} must be str, bytes, int, UUID, or a tuple of them"
+                f"{self._title}: shard key {self.shard_by} must be str, bytes, int, or another key type of a Table"
             )
         self.results: ValueCodec = ValueCodec(self.result, f"{self._title}: its result", is_stored=False)
         # Required fields come first, as only a keyword-only parameter may follow an optional one.
@@ -419,7 +420,7 @@ def _is_key(kind: types.Type) -> bool:
             return all(map(_is_key, kind.item_types))
         case types.VarTupleType():
             return _is_key(kind.item_type)
-    return isinstance(kind, types.StrType | types.BytesType | types.IntType | types.UUIDType)
+    return isinstance(kind, types.StrType | types.BytesType | types.IntType) or is_scalar_key(kind)
 
 
 def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> bytes:

@@ -4,6 +4,7 @@ Verification takes three steps: follow the signed epoch transitions from the fir
 verify their signatures on a checkpoint, and follow the hashes from its state root to the row.
 """
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Generic, Literal, TypeVar, cast
 
@@ -132,6 +133,10 @@ class RowProof(Generic[V]):
         self._evidence = evidence
         self._field = field
         table, key = decode_key(evidence.row)
+        if field is not None and field.keys is not None:
+            with suppress(*_MALFORMED):  # `verify` refuses a key of another type
+                if field.keys.encode(typed := field.keys.decode(evidence.row)) == evidence.row:
+                    key = typed
         self.table: str = table
         """Name of the table that the proof refers to."""
         self.key: Any = key
@@ -295,6 +300,7 @@ def read_row_evidence(path: Path) -> RowEvidence:
 def _decode_evidence(data: bytes) -> RowEvidence:
     evidence = msgspec.json.decode(data, type=RowEvidence)
     # A non-canonical encoding never has a row, so it could be used to prove the absence of any key.
-    if encode_key(*decode_key(evidence.row)) != evidence.row:
+    table, key = decode_key(evidence.row)
+    if key is None or encode_key(table, key) != evidence.row:
         raise ValueError("malformed row key: its encoding is not canonical")
     return evidence
