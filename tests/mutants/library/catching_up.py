@@ -8,7 +8,8 @@ import msgspec
 from bftkit.replication.replica.sync import peers
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import BUSY, CHANGING, CRASHES
-from tests.mutants.runner import Mutant, Schedules, rewriting
+from tests.mutants.runner import Mutant, Schedules, fails, rewriting
+from tests.replication.replica.sync import test_served_log as served
 
 RESTARTING = msgspec.structs.replace(
     CHANGING, power_cuts=8, down_ms=(1, 50), aimed=True, checkpoint_interval=2, snapshot_positions=2
@@ -89,6 +90,13 @@ MUTANTS = (
         "bftkit.replication.replica.sync.commit_log:CommitLog._is_due",
         _by_bytes_only,
         (Schedules("raft", 3, BUSY),),
+    ),
+    Mutant(
+        "recovery: replaced commits are served",
+        "After a restart, peers receive commits that an installed snapshot has replaced.",
+        "bftkit.replication.replica.recovery:_History.restore_served_log",
+        rewriting("earlier.ends_at(end)", "True"),
+        fails(served.test_commits_that_do_not_lead_to_the_snapshot_are_not_served_after_a_restart),
     ),
 )
 """All of them."""

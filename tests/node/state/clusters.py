@@ -22,7 +22,12 @@ PATIENCE_S = 60.0
 ENGINES = ("pbft", "raft", "hotstuff")
 
 TUNING = ReplicaTuning(
-    progress_ms=20, sync_grace_ms=20, fetch_retry_ms=20, snapshot_positions=16, snapshot_chunk_bytes=16_384
+    progress_ms=20,
+    sync_grace_ms=20,
+    fetch_retry_ms=20,
+    snapshot_positions=16,
+    snapshot_chunk_bytes=16_384,
+    served_log_bytes=0,
 )
 NO_SNAPSHOTS = msgspec.structs.replace(TUNING, snapshot_positions=1_000_000)
 

@@ -197,8 +197,7 @@ class Freezer:
 
 def executed_since(base: Checkpoint, replica: Replica) -> Iterator[LoggedBatch]:
     """Yield the batches that follow a checkpoint, in execution order and without their bodies."""
-    batches = ((position, ref) for position, ref in replica.commits.batches() if position > base.position)
-    for height, (position, ref) in enumerate(batches, base.height + 1):
+    for height, (position, ref) in enumerate(replica.commits.batches(base.position), base.height + 1):
         yield LoggedBatch(epoch_at(replica.transitions, position), height, ref, b"")
 
 

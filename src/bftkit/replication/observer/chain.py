@@ -31,6 +31,7 @@ from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.replication.replica.sync.certified_log import CertifiedLog
 from bftkit.replication.replica.sync.checkpoints import PendingSnapshots
 from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog, SnapshotSchedule
+from bftkit.replication.replica.sync.log_budget import served_bytes
 
 MAX_UNMATCHED = 64
 """Maximum number of unmatched local checkpoints, and of unmatched checkpoint certificates."""
@@ -501,12 +502,14 @@ class ObservedChain:
     # -- snapshots --------------------------------------------------------------------------------
 
     def on_saved(self, event: SnapshotSaved) -> None:
-        """Start serving a saved snapshot, and trim the log up to the previous snapshot."""
+        """Start serving a saved snapshot, and trim the log that neither a restart nor a lagging observer needs."""
         self.snapshots = [(event.certificate, event.head), *self.snapshots[:1]]
         self.commits.note_snapshot(event.head.size)
         if len(self.snapshots) == 1 or self.commits.lacks_state:
             return
-        position = min(self.snapshots[1][0].position, event.certificate.position - self.settings.window)
+        newest = event.certificate.position
+        served_from = self.commits.start_of_last(served_bytes(self.settings.tuning, event.head.size), newest)
+        position = min(self.snapshots[1][0].position, newest - self.settings.window, served_from)
         self.commits.trim(position)
         del self._runs[: bisect_right(self._runs, position, key=attrgetter("last"))]
         self._delete([digest for digest, body in self.bodies.items() if body.position <= position])

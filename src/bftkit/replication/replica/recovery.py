@@ -8,7 +8,7 @@ import msgspec
 
 from bftkit.core.batch import BatchBody, BatchRef, parse_body
 from bftkit.core.bounds import Number
-from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import DECODE_ERRORS, ReplicaIndex
 from bftkit.core.log import CommitEntry
@@ -27,6 +27,7 @@ from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.replication.replica.signing_guard import SigningGuard
 from bftkit.replication.replica.sync.checkpoints import Checkpoints
 from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.log_budget import served_bytes
 
 
 class LoggedRecord(msgspec.Struct, frozen=True, gc=False):
@@ -70,7 +71,7 @@ def recover(
             joins.
         snapshot: Certificate and Merkle root of the newest durable snapshot, which the caller restores into the
             executor. A root of None means that the state is lost and must be fetched from a peer.
-        records: The log records after the snapshot, in order.
+        records: The log records, in order.
         next_index: Log index of the next record to be written.
         changes: The pending reconfigurations in the snapshot's state.
         links: The transitions that lead to the snapshot's epoch or, for a new member, to the epoch of `settings`.
@@ -95,6 +96,8 @@ def recover(
     stable = history.stable(settings)
     if snapshot is not None and snapshot[1] is None:
         history.commits.lose_state(stable.position)
+    elif snapshot is not None and snapshot[1] is not None:
+        history.restore_served_log(served_bytes(settings.tuning, snapshot[1].size))
     engine = settings.build_engine(stable, history.engine_records(settings.spec))
     guard = history.guard(settings.spec)
     # The previous run discarded the slots below this checkpoint, so nothing there may be signed again.
@@ -111,7 +114,9 @@ def recover(
         context, incarnations, engine, guard, history.commits, bodies, checkpoints, ChangeStateMachine(changes)
     )
     if snapshot is not None and snapshot[1] is not None:
-        needed = min(history.continued_at or next_index, context.needed_from)
+        needed = min(
+            history.continued_at or next_index, history.commits.oldest_record or next_index, context.needed_from
+        )
         replica.checkpointing.restart_from(snapshot[0], snapshot[1], bodies.note_needed(needed))
     if history.ahead is not None and history.ahead.position > stable.position:
         replica.checkpoints.note_ahead(history.ahead)
@@ -170,6 +175,10 @@ class _History:
         """The current epoch's step records that have not been superseded, by log index."""
         self._stables: list[CheckpointCertificate] = [base] if base.certificate is not None else []
         """Stable checkpoints of the current epoch."""
+        self._covered: dict[int, tuple[CommitEntry, int]] = {}
+        """The commits that the snapshot covers, each with its log index, by position."""
+        self._anchors: list[Checkpoint] = [links[-1].start if links else settings.genesis.start]
+        """Checkpoints in the snapshot's epoch at which the covered commits can start."""
         self._bodies: dict[bytes, tuple[BatchBody, int]] = {}
         """Each batch with the log index of its newest copy.
 
@@ -214,9 +223,12 @@ class _History:
                 entry = _commits.decode(record.payload)
                 if entry.position > self.commits.position:  # the snapshot has the effect of the others
                     self.commits.add(entry, record.index)
+                elif entry.position <= self.base.position:
+                    self._covered[entry.position] = entry, record.index
             case RecordKind.STABLE:
                 stable = _stables.decode(record.payload)
                 self._stables.append(stable)
+                self._anchors.append(stable.checkpoint)
                 if stable.position > self.commits.position:
                     # The replica had installed a snapshot here, which has since been damaged or deleted.
                     self.commits.skip_to_checkpoint(stable.checkpoint)
@@ -271,6 +283,23 @@ class _History:
         self.named.clear()
         self.ahead = None
 
+    def restore_served_log(self, most_bytes: int) -> None:
+        """Restore up to `most_bytes` of the commits before the snapshot, so that lagging peers can still fetch them."""
+        end = self.base.checkpoint
+        oldest = end.position
+        while oldest in self._covered:
+            oldest -= 1
+        start = next((anchor for anchor in self._anchors if oldest <= anchor.position < end.position), None)
+        if start is None or self.commits.lacks_state:
+            return
+        earlier = CommitLog(start, self.commits.interval)
+        for position in range(start.position + 1, end.position + 1):
+            earlier.add(*self._covered[position])
+        # The snapshot may have been installed to replace these commits.
+        if earlier.ends_at(end):
+            earlier.trim(earlier.start_of_last(most_bytes, end.position))
+            self.commits.prepend(earlier)
+
     def stable(self, settings: ReplicaSettings) -> CheckpointCertificate:
         """Return the epoch's newest stable checkpoint within the log, or the epoch's start if there is none."""
         reached = [known for known in self._stables if known.position <= self.commits.position]
@@ -301,7 +330,7 @@ class _History:
         return [ref for ref in refs if ref.epoch == settings.epoch and ref not in self.commits.used]
 
     def bodies(self, settings: ReplicaSettings) -> BodyIndex:
-        """Return an index of the undecided batches and the batches decided after the snapshot."""
+        """Return an index of the undecided batches and the batches in the commit log."""
         bodies, undecided = BodyIndex(settings), set(self.undecided(settings))
         for position, ref in self.commits.batches(with_reads=True):
             bodies.record_commits((ref,), position)

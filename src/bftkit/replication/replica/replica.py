@@ -154,7 +154,16 @@ class Replica:
         gate = CommitGate(context, host, commits, self.confirmations, self.epoch_end, self.decisions)
         self.gate: CommitGate = gate
         self.checkpointing: Checkpointing = Checkpointing(
-            context, host, commits, checkpoints, pending, self.peers, self.serving, self.dissemination, gate
+            context,
+            host,
+            commits,
+            checkpoints,
+            pending,
+            self.peers,
+            self.serving,
+            self.dissemination,
+            gate,
+            self.log_budget,
         )
         self.state_transfer: StateTransfer = StateTransfer(
             context, self.peers, commits, bodies, gate, self.confirmations
@@ -276,11 +285,11 @@ class Replica:
             self.host.close_epoch()
         else:
             self.host.start()
-        newest = self.commits.newest
-        if newest is not None and newest.position >= max(self.checkpoints.stable.position, settings.start + 1):
+        newest, after = self.commits.newest, max(settings.start, self.commits.executed)
+        if newest is not None and newest.position >= max(self.checkpoints.stable.position, after + 1):
             # Do this even if the newest commit is at the checkpoint: the process may have crashed before the engine
             # recorded that position.
-            here = tuple(ref for entry in self.commits if entry.position > settings.start for ref in entry.refs)
+            here = tuple(ref for entry in self.commits if entry.position > after for ref in entry.refs)
             self.host.queue(CaughtUp(now, newest.position, here, newest.proof))
         self.next_epoch.resume()
         if self.commits.lacks_state:

@@ -63,6 +63,11 @@ class ReplicaTuning(msgspec.Struct, frozen=True):
 
     If None, the limit is 512 MiB to 2 GiB depending on free space, or four times the state size if that is larger.
     """
+    served_log_bytes: int | None = None
+    """Size of the log before the newest snapshot that is kept for lagging peers.
+
+    If None, the size follows from the size of the state (see `log_budget.served_bytes`).
+    """
     snapshot_chunk_bytes: int = 262_144
     """Snapshot chunk size, which must be the same on all members.
 

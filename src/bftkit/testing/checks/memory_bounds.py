@@ -44,6 +44,8 @@ READERS_AT_ONCE = 2_048
 CHUNKS_IN_MEMORY = 16
 RESULT_OVERHEAD = 8
 PORTION = 256
+SERVED_BYTES = 16 << 20
+POSITION_BYTES = 2_048
 UNEXECUTED = 256
 """Limit on decided positions that are waiting for execution.
 
@@ -64,8 +66,9 @@ class Bounds:
         self._members = len(settings.membership)
         self._span = settings.window + settings.limits.checkpoint_interval
         """Number of positions for which a member may sign or receive messages."""
-        self._between = settings.tuning.snapshot_positions + self._span + settings.window
-        """Number of decided positions kept between two snapshots, including those kept for the window."""
+        served = SERVED_BYTES if settings.tuning.served_log_bytes is None else settings.tuning.served_log_bytes
+        self._between = settings.tuning.snapshot_positions + self._span + max(settings.window, served // POSITION_BYTES)
+        """Number of decided positions kept between two snapshots, including those kept for lagging peers."""
         self._position_at_start: dict[ReplicaIndex, int] = {}
         self._decided_at_start: dict[ReplicaIndex, int] = {}
         self._records_at_start: dict[ReplicaIndex, int] = {}

@@ -181,6 +181,8 @@ class Profile(msgspec.Struct, frozen=True):
     """
     max_log_bytes: int = 0
     """Overrides `ReplicaTuning.max_log_bytes` if nonzero."""
+    served_log_bytes: int = 0
+    """Size of the log that members keep for lagging peers, if that is more than one window."""
     segment_bytes: int = 16_384
     """Size of a log segment."""
     max_sessions: int = 0
@@ -343,6 +345,7 @@ def draw_profile(name: str, random: Random) -> Profile:
         turn_us=random.choice((0, 300, 1_000)),
         checks_health=random.random() < 0.5,
         attacks=bool(on.get("byzantine")) and random.random() < 0.2,
+        served_log_bytes=random.choice((0, 0, 0, 131_072)),
     )
 
 

@@ -100,5 +100,6 @@ def _tuning(profile: Profile, limits: Limits) -> ReplicaTuning:
         snapshot_positions=profile.snapshot_positions,
         snapshot_spread=profile.snapshot_spread,
         max_log_bytes=profile.max_log_bytes or None,
+        served_log_bytes=profile.served_log_bytes,
         snapshot_chunk_bytes=256,
     )

@@ -97,7 +97,7 @@ class Dissemination:
     def start(self, sign: SignBytes) -> None:
         """Resume dissemination from the recovered log, and fetch any missing bodies of committed batches."""
         self._sign = sign
-        self._fetch([ref for _, ref in self._commits.batches()], ())
+        self._fetch([ref for _, ref in self._commits.batches(self._commits.executed)], ())
         self.has_news = True
 
     def enter_epoch(self) -> None:

@@ -23,6 +23,7 @@ from bftkit.replication.replica.reports import (
 )
 from bftkit.replication.replica.sync.checkpoints import Checkpoints, PendingSnapshots, report_divergence
 from bftkit.replication.replica.sync.commit_log import CommitLog
+from bftkit.replication.replica.sync.log_budget import LogBudget
 from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.sync.serving import SyncServer
 from bftkit.replication.replica.sync.timers import arm_progress
@@ -41,6 +42,7 @@ class Checkpointing:
     _serving: SyncServer
     _dissemination: Dissemination
     _gate: CommitGate
+    _budget: LogBudget
 
     def __post_init__(self) -> None:
         self._snapshot_due: CheckpointCertificate | None = None
@@ -247,10 +249,10 @@ class Checkpointing:
     def trim(self, position: int) -> None:
         """Discard the commits and batch bodies that a durable snapshot at `position` makes obsolete.
 
-        One window of positions stays, so that a member that lags a little needs no snapshot.
+        The most recent positions stay, so that a member that was absent briefly needs no snapshot.
         The log also keeps what the older snapshot needs, in case the newest one is damaged.
         """
-        kept_from = position - self._context.settings.window
+        kept_from = self._budget.kept_from(position)
         self._commits.trim(kept_from)
         self._dissemination.trim(kept_from)
         oldest, needed = self._commits.oldest_record, self._context.needed_from

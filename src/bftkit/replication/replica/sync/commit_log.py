@@ -1,4 +1,4 @@
-"""The committed log since the last snapshot: its entries, heights and root, and which of them are executed.
+"""The retained part of the committed log: its entries, heights and root, and which of them are executed.
 
 A position is one decision of the engine, and holds one or more batches; a height is one batch. Both continue from epoch
 to epoch, so the log can hold entries of several. A reference whose number is used already is *void*: it stays in its
@@ -7,9 +7,9 @@ entry, which a proof covers, but has no height and needs no body. A batch of rea
 
 from collections import deque
 from collections.abc import Iterator
-from itertools import filterfalse
+from itertools import filterfalse, islice
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
@@ -21,6 +21,12 @@ from bftkit.replication.replica.outputs import Execute
 
 POSITION_BYTES = 16_384
 """Fixed cost of replaying one position, expressed as the number of snapshot bytes that load in the same time."""
+
+BATCH_OVERHEAD_BYTES = 512
+"""Estimated size of a batch's header, references and index entries."""
+
+SIGNATURE_BYTES = 64
+"""Estimated size that each signer adds to a commit's proof, and to the header of each batch."""
 
 NO_STATE = "the node is waiting for a certified state"
 """The reason given for refusing requests while `CommitLog.lacks_state` is true."""
@@ -185,12 +191,12 @@ class CommitLog:
             self.certified_height = self.height
         self.used = UsedNumbers()
 
-    def batches(self, *, with_reads: bool = False) -> Iterator[tuple[int, BatchRef]]:
-        """Yield the position and reference of each non-void batch, in log order.
+    def batches(self, after: int = 0, *, with_reads: bool = False) -> Iterator[tuple[int, BatchRef]]:
+        """Yield the position and reference of each non-void batch after position `after`, in log order.
 
         Read batches are included only if `with_reads` is true.
         """
-        for entry in self._entries:
+        for entry in islice(self._entries, max(0, after - self.base), None):
             for ref in self._partial.get(entry.position, entry.refs):
                 if with_reads or not ref.reads:
                     yield entry.position, ref
@@ -367,7 +373,7 @@ class CommitLog:
         if begin is None or begin < self.base or height > checkpoint.height or checkpoint.position > self.position:
             return None
         at, root, _ = self._roots[begin]
-        digests = [ref.digest for position, ref in self.batches() if begin < position <= checkpoint.position]
+        digests = [ref.digest for position, ref in self.batches(begin) if position <= checkpoint.position]
         before = height - at - 1
         for number, digest in enumerate(digests[:before], at + 1):
             root = extend_log_root(root, number, digest)
@@ -386,6 +392,29 @@ class CommitLog:
         return (self.position, self.height, self.log_root) == end and self.hashes.get(
             self.position
         ) == checkpoint.commit_hash
+
+    def start_of_last(self, most_bytes: int, position: int) -> int:
+        """Return the lowest position after which the entries up to `position` fit in `most_bytes`.
+
+        Sizes include the fixed costs of positions and batches, so the limit also bounds memory and restart time.
+        """
+        for entry in islice(reversed(self._entries), max(0, self.position - position), None):
+            certificate, batches = entry.proof.certificate, len(entry.refs)
+            signatures = 0 if certificate is None else len(certificate.signatures) * (1 + batches)
+            bodies = sum([ref.size for ref in self._partial.get(entry.position, entry.refs)])
+            most_bytes -= logged_bytes(1, bodies) + batches * BATCH_OVERHEAD_BYTES + signatures * SIGNATURE_BYTES
+            if most_bytes < 0:
+                return entry.position
+        return min(position, self.base)
+
+    def prepend(self, earlier: Self) -> None:
+        """Add the entries of a log that ends at `base`. They are served to peers, but not executed."""
+        self.base = earlier.base
+        self._entries.extendleft(reversed(earlier))
+        self.hashes = earlier.hashes | self.hashes
+        self._record_index = earlier._record_index | self._record_index
+        self._partial = earlier._partial | self._partial
+        self._roots = earlier._roots | self._roots
 
     def trim(self, position: int) -> None:
         """Discard the entries up to `position`, which a durable snapshot must already cover."""

@@ -1,8 +1,8 @@
-"""Compute and enforce the log's size limit (decision 0061).
+"""Compute and enforce the log's size limit (decisions 0061 and 0111).
 
-The log starts one window before the older of two snapshots, and snapshots are taken only at checkpoints. Two mechanisms
-therefore bound its size: snapshots are scheduled early enough, and members limit the bytes per position so that all
-retained positions fit.
+The log starts at least one window before the older of two snapshots, and snapshots are taken only at checkpoints. Two
+mechanisms therefore bound its size: snapshots are scheduled early enough, and members limit the bytes per position so
+that all retained positions fit. If positions are small, more than a window is kept for lagging peers (`served_bytes`).
 """
 
 from dataclasses import dataclass
@@ -15,6 +15,7 @@ from bftkit.replication.replica.inputs import DiskMeasured
 from bftkit.replication.replica.reports import (
     DiskScarceReport,
 )
+from bftkit.replication.replica.settings import ReplicaTuning
 from bftkit.replication.replica.sync.commit_log import CommitLog, SnapshotSchedule, logged_bytes
 
 DEFAULT_LOG_BYTES = 512 << 20
@@ -24,6 +25,12 @@ ROOMY_LOG_BYTES = 2 << 30
 """Default log size limit if the disk has ample space.
 
 A larger log saves CPU time with large commands at full load.
+"""
+
+SERVED_LOG_BYTES = 16 << 20
+"""Maximum size of the log that is kept for lagging peers, unless one window is larger.
+
+This is about 6,000 positions with one small command each. A restart reads all of them.
 """
 
 SEGMENTS = 32
@@ -51,6 +58,20 @@ More frequent snapshots are not worth the disk syncs.
 def wanted_log_bytes(max_log_bytes: int | None, state_bytes: int) -> int:
     """Return the desired log size limit in bytes: `max_log_bytes` if set, or a default based on the state size."""
     return max_log_bytes or max(DEFAULT_LOG_BYTES, 4 * state_bytes)
+
+
+def served_bytes(tuning: ReplicaTuning, state_bytes: int, limit: int | None = None) -> int:
+    """Return how many bytes of the log before the newest snapshot to keep for lagging peers.
+
+    A peer that has missed more than the size of the state catches up faster by fetching the state.
+
+    Args:
+        tuning: The local settings.
+        state_bytes: The size of the newest snapshot.
+        limit: The current log size limit. Defaults to the limit for a disk with enough space.
+    """
+    wanted = min(SERVED_LOG_BYTES, state_bytes) if tuning.served_log_bytes is None else tuning.served_log_bytes
+    return min(wanted, (limit or wanted_log_bytes(tuning.max_log_bytes, state_bytes)) // 8)
 
 
 def needed_bytes(log_bytes: int, state_bytes: int) -> int:
@@ -99,6 +120,12 @@ class LogBudget:
         if affordable < wanted:
             return min(wanted, max(MIN_LOG_BYTES, own))
         return wanted if self._context.settings.tuning.max_log_bytes else max(wanted, min(ROOMY_LOG_BYTES, own // 2))
+
+    def kept_from(self, snapshot: int) -> int:
+        """Return the position up to which the log can be trimmed once the snapshot at `snapshot` is durable."""
+        settings, commits, limit = self._context.settings, self._commits, self.limit
+        size = 0 if self._is_exceeded(limit) else served_bytes(settings.tuning, commits.state_bytes, limit)
+        return min(snapshot - settings.window, commits.start_of_last(size, snapshot))
 
     def _wanted(self) -> int:
         return wanted_log_bytes(self._context.settings.tuning.max_log_bytes, self._commits.state_bytes)
