@@ -107,7 +107,9 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     state.resume(replica.commits, replica.checkpoints.stable.checkpoint, has_peers=bool(replica.settings.others))
     replica.alarm.recovered(executor.time_ms, executor.next_due_ms)
     replica.governing.agenda = executor.agenda
-    lost = lost_height(replica.settings, replica.commits, replica.bodies, executor.height)
+    if replica.decisions.skip_damaged(executor.height, executor.changes.state):
+        replica.checkpointing.cover_damage(executor.height)
+    lost = lost_height(replica.settings, replica.commits, replica.decisions)
     if lost is not None:
         raise CorruptLog(f"corrupt batch at height {lost}: no other member has a copy; restore a backup")
     return replica
@@ -147,6 +149,7 @@ def recover_observer(
     for digest, body in chain.bodies.items():
         disk.bodies.recovered(digest, body.record)
     disk.state.resume(chain.commits, chain.stable.checkpoint, has_peers=True)
+    chain.skip_damaged(executor.height)
     return chain
 
 

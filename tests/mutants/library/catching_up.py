@@ -9,6 +9,7 @@ from bftkit.replication.replica.sync import peers
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import BUSY, CHANGING, CRASHES
 from tests.mutants.runner import Mutant, Schedules, fails, rewriting
+from tests.node.state import test_damaged_batches as damaged
 from tests.replication.replica.sync import test_served_log as served
 
 RESTARTING = msgspec.structs.replace(
@@ -97,6 +98,13 @@ MUTANTS = (
         "bftkit.replication.replica.recovery:_History.restore_served_log",
         rewriting("earlier.ends_at(end)", "True"),
         fails(served.test_commits_that_do_not_lead_to_the_snapshot_are_not_served_after_a_restart),
+    ),
+    Mutant(
+        "recovery: a damaged control batch is ignored",
+        "A restarted replica forgets a pending change, and runs past the end of the epoch.",
+        "bftkit.replication.replica.epochs.epoch_end:EpochEnd.continue_after",
+        rewriting("self._changes.restart(changes)", "pass"),
+        fails(damaged.test_a_pending_change_survives_the_loss_of_its_batches),
     ),
 )
 """All of them."""

@@ -150,6 +150,13 @@ class ObservedChain:
         if self.halted:
             raise ConfigurationError(self.halted)
 
+    def skip_damaged(self, height: int) -> None:
+        """Stop waiting for the bodies of client batches that the recovered state at `height` contains."""
+        for at, ref in self.commits.unexecuted():
+            if at <= height and not ref.control:
+                self._missing.pop(ref, None)
+        self._advance()
+
     def _replay(self, record: LoggedRecord) -> None:
         match record.kind:
             case RecordKind.RUN:
@@ -432,7 +439,7 @@ class ObservedChain:
             if ref in self._missing:
                 return False
             change = changes.open
-            command = None if settings.skips_batch(height) else self.bodies[ref.digest].command
+            command = self.bodies[ref.digest].command if ref.control and not settings.skips_batch(height) else None
             if changes.take(height, command) and change is not None:
                 self._seal(height)
                 commits.keep_state_at_end(keeps_final_state(settings.genesis.config, change.change.config))

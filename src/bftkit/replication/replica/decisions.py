@@ -4,7 +4,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from bftkit.core.batch import BatchRef
 from bftkit.core.log import CommitEntry
+from bftkit.protocol.reconfig.commands import ChangeState
 from bftkit.protocol.reconfig.epoch_chain import epoch_at
 from bftkit.replication.replica.batching.body_index import BodyIndex
 from bftkit.replication.replica.batching.dissemination import Dissemination
@@ -37,6 +39,33 @@ class Decisions:
 
         These are not answered; waiting clients resend their reads.
         """
+        self._contained: frozenset[BatchRef] = frozenset()
+        """Batches whose bodies were damaged, but whose effects the recovered state contains."""
+
+    def skip_damaged(self, height: int, changes: ChangeState) -> bool:
+        """Stop waiting for the missing bodies of batches that the recovered state contains.
+
+        Args:
+            height: The height of the recovered state.
+            changes: The pending reconfigurations in that state.
+
+        Returns:
+            Whether there are such batches.
+        """
+        commits, epoch = self._commits, self._context.settings.epoch
+        missing = [ref for at, ref in commits.unexecuted() if at <= height and not self._bodies.holds(ref)]
+        if controls := [ref for ref in missing if ref.control and ref.epoch == epoch]:
+            if changes.epoch == epoch and height <= commits.height:
+                self._epoch_end.continue_after(height, changes)
+            else:
+                # The handoff needs the request that ended the epoch, which the state no longer contains.
+                missing = [ref for ref in missing if ref not in controls]
+        self._contained = frozenset(missing)
+        return bool(missing)
+
+    def is_ready(self, ref: BatchRef) -> bool:
+        """Return whether a decided batch can be passed to the application."""
+        return self._bodies.holds(ref) or ref in self._contained
 
     def decide(self, entry: CommitEntry) -> None:
         """Log the next commit and schedule its execution.
@@ -53,7 +82,7 @@ class Decisions:
         commits, settings = self._commits, self._context.settings
         while (refs := commits.next_refs) is not None:
             held = 0
-            while held < len(refs) and self._bodies.holds(refs[held]):
+            while held < len(refs) and self.is_ready(refs[held]):
                 held += 1
             # If the epoch ends within the available batches, the missing batches after them are not needed.
             if held < len(refs) and not self._epoch_end.lies_within(refs[:held]):

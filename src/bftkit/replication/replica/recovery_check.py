@@ -10,8 +10,8 @@ from bftkit.app.execution.executor import Executor
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.protocol.reconfig.epoch_chain import epoch_at
-from bftkit.replication.replica.batching.body_index import BodyIndex
 from bftkit.replication.replica.context import ReplicaContext
+from bftkit.replication.replica.decisions import Decisions
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
@@ -37,15 +37,14 @@ def start_problem(
     )
 
 
-def lost_height(settings: ReplicaSettings, commits: CommitLog, bodies: BodyIndex, executed: int) -> int | None:
-    """Return the first unexecuted height whose batch is permanently lost, or None.
+def lost_height(settings: ReplicaSettings, commits: CommitLog, decisions: Decisions) -> int | None:
+    """Return the first height whose batch is needed but permanently lost, or None.
 
     This only applies to a group of one, which would wait forever. Larger groups fetch the batch from a peer.
     """
     if settings.others:
         return None
-    unexecuted = ((height, ref) for height, ref in commits.unexecuted() if height > executed)
-    return next((height for height, ref in unexecuted if not bodies.holds(ref)), None)
+    return next((height for height, ref in commits.unexecuted() if not decisions.is_ready(ref)), None)
 
 
 def _chain_problem(first: Genesis, context: ReplicaContext) -> str | None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.protocol.reconfig.change import ChangeRequest, keeps_final_state
-from bftkit.protocol.reconfig.commands import AnyControl, ChangeStateMachine, OpenChange
+from bftkit.protocol.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, OpenChange
 from bftkit.replication.replica.batching.body_index import BodyIndex
 from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.engine_io import EngineHost
@@ -40,6 +40,13 @@ class EpochEnd:
         """Last position of this epoch, or None until the log contains its end."""
         self.request: ChangeRequest | None = None
         """The request that ended this epoch, or None while the epoch is open."""
+        self._followed = 0
+        """Height up to which the reconfiguration state was taken from the application instead of the log."""
+
+    def continue_after(self, height: int, changes: ChangeState) -> None:
+        """Adopt the reconfiguration state at `height`, because a control batch up to that height was damaged."""
+        self._changes.restart(changes)
+        self._followed = height
 
     @property
     def takes_commits(self) -> bool:
@@ -82,7 +89,8 @@ class EpochEnd:
         )
 
     def _command(self, height: int, ref: BatchRef) -> AnyControl | None:
-        return None if self._context.settings.skips_batch(height) else self._bodies.commands.get(ref.digest)
+        is_ignored = height <= self._followed or self._context.settings.skips_batch(height)
+        return None if is_ignored else self._bodies.commands.get(ref.digest)
 
     def skip_to(self, checkpoint: Checkpoint) -> None:
         """Skip the log ahead to the start of a later epoch whose state has not been installed yet."""

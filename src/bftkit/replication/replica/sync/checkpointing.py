@@ -52,7 +52,7 @@ class Checkpointing:
         self._needed_from = 0
         """Index of the first log record needed to recover from the second-newest snapshot, or 0 if unknown."""
         self.wanted: int = 0
-        """Position of the checkpoint at which a peer needs a snapshot."""
+        """Position of the checkpoint at which this replica or a peer needs a snapshot."""
         self._requested: dict[str, tuple[int, int]] = {}
         """For each peer: how many snapshots it has triggered, and the earliest time at which it may trigger another."""
 
@@ -184,6 +184,15 @@ class Checkpointing:
             self.wanted = (commits.executing // commits.interval + 1) * commits.interval
             commits.snapshot_every_checkpoint()
 
+    def cover_damage(self, height: int) -> None:
+        """Take a snapshot at or above `height` soon, even in an idle group.
+
+        Until then, neither this replica nor a lagging peer could rebuild the state if a batch is damaged in every log.
+        """
+        commits = self._commits
+        self.wanted = (commits.position // commits.interval + 1) * commits.interval
+        commits.want_snapshot(height)
+
     def _grants_snapshot(self, peer: ReplicaIndex) -> bool:
         context, name = self._context, self._context.settings.membership.name(peer)
         count, allowed_at = self._requested.get(name, (0, context.now))
@@ -193,7 +202,7 @@ class Checkpointing:
         return context.now >= allowed_at
 
     def approach_wanted(self) -> None:
-        """Propose an empty batch to advance an idle log towards the checkpoint at which a peer needs a snapshot."""
+        """Propose an empty batch to advance an idle log towards the checkpoint at which a snapshot is needed."""
         if self._context.settings.has_vote and not self._dissemination.has_own_undecided:
             self._dissemination.order_empty()
 
