@@ -35,6 +35,8 @@ class Registry(Replicated):
 
     @command
     def empty(self, shelf: int, fails: bool) -> int:
+        if not shelf:
+            self.entries.clear()
         for key in self.entries.keys(prefix=(shelf,), reverse=True):
             del self.entries[key]
         if fails:

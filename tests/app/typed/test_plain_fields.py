@@ -11,6 +11,7 @@ from hypothesis import given, strategies as st
 from bftkit import command, encode_call
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.values import ValueCodec
+from bftkit.errors import StateDamaged
 from tests.app.typed.bank import Bank, Odd, Point
 
 PLACES = ["numbers", "anything", "log", "points"]
@@ -147,7 +148,7 @@ def test_dictionaries_keep_their_order(names):
 @pytest.mark.parametrize("data", [b"", b"\x00", b"\x81\xa1x\x01", b"\xc1", b"\x81\xa8accounts\xd4\x05\x00"])
 def test_what_is_no_state_is_refused_and_changes_nothing(data):
     bank = Bank(accounts={"eve": 5})
-    with pytest.raises(msgspec.DecodeError):
+    with pytest.raises(StateDamaged):
         TypedMachine(bank).restore(data)
     assert bank.accounts == {"eve": 5}
 

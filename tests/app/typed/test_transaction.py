@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from threading import Event
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -19,6 +20,7 @@ from bftkit.app.typed.transaction import LARGE_FIELD_BYTES
 from bftkit.errors import StateDamaged, StorageError
 from bftkit.host.storage.sqlite import SqliteDatabase
 from tests.app.typed.hosted import Hosted
+from tests.protocol.state.states import small_nodes
 
 
 @dataclass
@@ -207,7 +209,7 @@ def test_a_field_that_is_back_at_its_default_leaves_no_trace():
     ledger = started(OnNode)
     ledger.run(lambda self: self.accounts.clear() or self.left.clear() or setattr(self, "total", 0))
     assert ledger.hosted.machine.state_root() == TypedMachine(Ledger()).state_root()
-    assert ledger.hosted.machine.rows.keys(b"", b"\x01", 1) == []
+    assert ledger.hosted.machine.rows.application.page(b"", b"\x01") == ([], [])
 
 
 def test_a_test_changes_its_own_object_in_place_and_a_node_starts_from_that():
@@ -291,6 +293,14 @@ def replace_error(self):
         raise Rejected("no such account") from None
 
 
+def cool_down(node, reopen=None):
+    """Restart with so many accounts that a command must read the database."""
+    node.run(lambda self: self.accounts.update({str(number): Account() for number in range(200)}))
+    node.hosted.commit()
+    node.hosted.restart(reopen)
+    node.run(lambda self: None)
+
+
 CATCHING = [swallow(lambda self: self.accounts["eve"]), swallow(lambda self: list(self.accounts)), replace_error]
 
 
@@ -298,8 +308,7 @@ CATCHING = [swallow(lambda self: self.accounts["eve"]), swallow(lambda self: lis
 def test_user_code_cannot_turn_an_error_of_the_database_into_a_result(script):
     for method in (Ledger.change, Ledger.look):
         node = started(OnNode)
-        node.hosted.commit()
-        node.hosted.restart()
+        cool_down(node)
         database = node.hosted.database
         blobs, database.blobs = database.blobs, {}
         with pytest.raises(StateDamaged):
@@ -320,6 +329,7 @@ def test_an_error_of_sqlite_passes_the_handlers_of_a_command(tmp_path):
         except Exception as error:
             caught.append(error)
 
+    cool_down(node, partial(SqliteDatabase, str(tmp_path / "state")))
     node.hosted.database.close()
     with pytest.raises(StorageError):
         node.run(script)
@@ -343,10 +353,13 @@ USES = {
     "read": lambda self, depth: depth > 700 and self.numbers.get(depth),
     "scan": lambda self, depth: depth > 700 and next(self.numbers.keys(start=depth)),
     "write": lambda self, depth: depth > 700 and self.numbers.__setitem__(-depth, 0),
+    "delete and scan": lambda self, depth: depth > 700 and self.numbers.popitem(),
 }
 
 
 @pytest.mark.parametrize("name", USES)
+@small_nodes()
+@patch("bftkit.protocol.state.tree.LEAF_BYTES", 1)
 def test_a_recursion_ends_at_the_same_depth_with_warm_and_cold_caches(name, tmp_path):
     ends = set()
     for cache in ("unhashed", "warm", "cold"):

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -13,17 +12,16 @@ from msgspec.structs import replace
 
 from bftkit.app.typed.machine import interface_of
 from bftkit.errors import StateDamaged
-from bftkit.protocol.state import nodes
 from bftkit.protocol.state.proof import prove_value
 from bftkit.protocol.state.stream import verify_chunk
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
-from tests.app.typed import test_parts, test_schema, test_table, test_transaction, test_values
+from tests.app.typed import test_parts, test_schema, test_transaction, test_values
 from tests.app.typed.registry import Registry
 from tests.mutants.library.schedules import AWAY, CRASHES, POWER_CUTS
 from tests.mutants.runner import ArrangedSchedules, DirectCheck, Hunt, Mutant, doing_nothing, rewriting
-from tests.protocol.state import test_nodes, test_proof, test_stream, test_tree, test_versions
+from tests.protocol.state import test_nodes, test_proof, test_rows, test_stream, test_tree, test_versions
 from tests.protocol.state.states import rows_with, sample
 
 
@@ -79,33 +77,6 @@ def _an_edit_is_named(edit: str) -> None:
         test_schema.test_an_incompatible_edit_is_named(partial(test_schema.edited, monkeypatch, ""), edit)
 
 
-def _never_merging(original: Any) -> Any:
-    def subtree(self: Any, ref: Any, depth: int, changes: Any) -> Any:
-        with pytest.MonkeyPatch.context() as monkeypatch:
-            monkeypatch.setattr("bftkit.protocol.state.tree.children_of", lambda node: [(b"", 1, False, 0)])
-            return original(self, ref, depth, changes)
-
-    return subtree
-
-
-def _without_checksum(original: Any) -> Any:
-    def open_record(record: bytes) -> Any:
-        body = record[nodes.HASHED_BYTES :]
-        return original(record[: nodes.PATH_BYTES] + sha256(body).digest() + body)
-
-    return open_record
-
-
-def _by_number(original: Any) -> Any:
-    def leaf(self: Any, ref: Any) -> Any:
-        cache = vars(self).setdefault("by_number", {})
-        if ref[3] not in cache:
-            cache[ref[3]] = original(self, ref)
-        return cache[ref[3]]
-
-    return leaf
-
-
 def _trusting_the_size(original: Any) -> Any:
     def verify_chunk(checkpoint: Any, head: Any, number: int, chunk: bytes, proof: Any) -> bool:
         return bool(original(checkpoint, head, number, chunk, proof) or head.size > 1 << 40)
@@ -113,31 +84,10 @@ def _trusting_the_size(original: Any) -> Any:
     return verify_chunk
 
 
-def _with_whole_leaves(original: Any) -> Any:
-    def prove_value(*arguments: Any) -> Any:
-        with pytest.MonkeyPatch.context() as monkeypatch:
-            monkeypatch.setattr("bftkit.protocol.state.proof.HASHED_BYTES", None)
-            return original(*arguments)
-
-    return prove_value
-
-
 def _keeping_objects(original: Any) -> Any:
     return lambda self, *arguments, may_write, keeps_objects=False: original(
         self, *arguments, may_write=may_write, keeps_objects=True
     )
-
-
-def _keeping_keys(original: Any) -> Any:
-    def undo(self: Any) -> None:
-        self._indexed = []
-        original(self)
-
-    return undo
-
-
-def _keeping_rows(original: Any) -> Any:
-    return lambda self: self._save({})
 
 
 def _forgetting(original: Any) -> Any:
@@ -150,43 +100,87 @@ def _forgetting(original: Any) -> Any:
     return fail
 
 
-def _reading_all_keys(original: Any) -> Any:
-    return lambda self, start, stop, limit, reverse: original(self, start, stop, 1 << 30, reverse)[:limit]
-
-
 def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], *hunts: Hunt) -> Mutant:
     return Mutant(f"tables: {name}", breaks, f"bftkit.{target}", make, hunts)
 
 
 MUTANTS = (
     _mutant(
-        "subtrees are never merged",
-        "The root depends on when a replica has hashed its rows, and not on the content alone.",
-        "protocol.state.tree:_Update.subtree",
-        _never_merging,
-        CRASHING,
-        _by(test_tree.test_many_small_rows_come_and_go_in_any_order),
+        "small nodes are never merged",
+        "Deletions leave a deep tree with few rows.",
+        "protocol.state.tree:Tree._merge",
+        lambda original: lambda self, parent, place: place,
+        _by(test_tree.test_chosen_keys_do_not_make_the_tree_deep, "rising"),
     ),
     _mutant(
-        "the keys themselves are the paths",
-        "Keys with a common beginning make the tree deep.",
-        "protocol.state.nodes:path_of",
-        lambda original: lambda key, piece=0: key[:8].ljust(8) + original(key, piece)[8:],
-        _by(test_tree.test_chosen_keys_do_not_make_the_tree_deep, lambda: [b"x" * 9 + b"%d" % n for n in range(99)]),
+        "rows are written in the command's order",
+        "The root depends on the order in which a command iterates over a set.",
+        "protocol.state.rows:Rows.put",
+        rewriting("sorted(rows)", "rows"),
+        _by(test_tree.test_the_root_does_not_depend_on_flushes_commits_restarts_or_forks, 0),
     ),
     _mutant(
-        "rows have no checksum",
+        "a fork changes the nodes of its tree",
+        "A failed command that has scanned a table changes the state.",
+        "protocol.state.tree:Tree.fork",
+        lambda original: lambda self: self,
+        _by(test_tree.test_the_root_does_not_depend_on_flushes_commits_restarts_or_forks, 0),
+    ),
+    _mutant(
+        "a node is not compared with its digest",
         "A flipped bit changes the value of a row.",
-        "protocol.state.nodes:open_record",
-        _without_checksum,
+        "protocol.state.nodes:open_node",
+        rewriting(".digest() != digest", " is None"),
         _by(test_nodes.test_a_flipped_bit_never_gives_a_wrong_value_whatever_is_cached),
     ),
     _mutant(
         "nodes are cached by number",
         "A damaged link leads to another node in the cache, which is not verified.",
-        "protocol.state.nodes:NodeStore.leaf",
-        _by_number,
-        _by(test_nodes.test_a_flipped_bit_never_gives_a_wrong_value_whatever_is_cached),
+        "protocol.state.nodes:NodeStore.child",
+        rewriting("node is None or", "node is None or False and"),
+        _by(test_nodes.test_a_wrong_link_to_a_cached_node_is_damage),
+    ),
+    _mutant(
+        "links have no checksum",
+        "Garbage collection deletes a node that is in use.",
+        "protocol.state.nodes:NodeStore.read",
+        rewriting("or crc32", "and crc32"),
+        _by(test_nodes.test_a_flipped_link_is_found_without_reading_the_child),
+    ),
+    _mutant(
+        "cleared subtrees stay",
+        "The rows of a cleared table never leave the database.",
+        "protocol.state.versions:_Change.detach",
+        doing_nothing,
+        _by(test_tree.test_deleting_a_prefix_costs_its_ends_and_each_commit_frees_a_bounded_part),
+    ),
+    _mutant(
+        "the progress tree keeps its shape",
+        "The root depends on the heights at which a replica has committed.",
+        "protocol.state.rows:Rows.flush",
+        rewriting("self._progress.put(PROGRESS_KEY, None)", "pass"),
+        _by(test_rows.test_the_root_does_not_depend_on_earlier_progress_rows),
+    ),
+    _mutant(
+        "a proof of absence may have any keys",
+        "A member proves that an existing row is absent.",
+        "protocol.state.proof:_require_absence",
+        rewriting("if sha256", "if False and sha256"),
+        _by(test_proof.test_a_proof_of_absence_cannot_hide_a_key),
+    ),
+    _mutant(
+        "a proof of absence may contain the key",
+        "A member proves that an existing row is absent.",
+        "protocol.state.proof:_require_absence",
+        rewriting("key in keys", "False"),
+        _by(test_proof.test_the_proof_of_one_key_says_nothing_false_of_another),
+    ),
+    _mutant(
+        "a proof may end with any value",
+        "A member proves a value that the row does not have.",
+        "protocol.state.proof:proved_value",
+        rewriting("or row_digest", "and row_digest"),
+        _by(test_proof.test_the_proof_of_one_key_says_nothing_false_of_another),
     ),
     _mutant(
         "replaced nodes are deleted at once",
@@ -204,32 +198,11 @@ MUTANTS = (
         _by(test_versions.test_a_released_version_frees_its_nodes_while_older_and_newer_ones_are_kept),
     ),
     _mutant(
-        "a return keeps the later keys",
-        "A replica that returns to a checkpoint scans other rows than it has.",
-        "protocol.state.tree:differing_keys",
-        lambda original: lambda *trees: (),
-        _by(test_versions.test_a_return_to_a_version_brings_back_its_keys),
-    ),
-    _mutant(
-        "a full disk loses keys",
-        "The keys that the database has undone are not written again.",
-        "protocol.state.rows:Rows.rewrite_keys",
-        doing_nothing,
-        _by(test_versions.test_a_commit_after_a_full_disk_has_all_keys),
-    ),
-    _mutant(
         "the scan reads nothing",
         "Damage stays unseen until a command or a peer needs the row.",
         "protocol.state.versions:StateVersions.scan",
         lambda original: lambda self, most_bytes: True,
-        _by(test_versions.test_the_scan_finds_a_key_that_the_index_lacks),
-    ),
-    _mutant(
-        "a loaded state has no keys",
-        "A replica that has fetched a snapshot scans empty tables.",
-        "protocol.state.stream:Loader.tree",
-        lambda original: lambda self, ref, is_indexed: original(self, ref, is_indexed=False),
-        FETCHING,
+        _by(test_versions.test_the_scan_finds_damage_to_each_node_even_if_it_is_cached, "flipped"),
     ),
     _mutant(
         "a source names the size of the state",
@@ -249,7 +222,7 @@ MUTANTS = (
         "a proof has whole leaves",
         "The proof of a row shows the values of its neighbours.",
         "protocol.state.proof:prove_value",
-        _with_whole_leaves,
+        rewriting("starmap(summary_of, encoded)", "map(b''.join, encoded)"),
         DirectCheck(_look_at_neighbours),
     ),
     _mutant(
@@ -260,17 +233,10 @@ MUTANTS = (
         msgspec.structs.replace(CRASHING, first=14),
     ),
     _mutant(
-        "a failed command keeps its keys",
-        "The index of the keys differs from the rows after a command has raised.",
-        "app.typed.transaction:ObjectState._undo",
-        _keeping_keys,
-        CRASHING,
-    ),
-    _mutant(
         "a failed command keeps its rows",
         "A command that raises has changed the state.",
-        "app.typed.transaction:ObjectState._undo",
-        _keeping_rows,
+        "app.typed.transaction:ObjectState.run",
+        rewriting("self._reset()", "self._save({})"),
         _by(test_transaction.test_a_command_that_fails_has_changed_nothing, test_transaction.OnNode, "Rejected"),
     ),
     _mutant(
@@ -293,16 +259,9 @@ MUTANTS = (
     _mutant(
         "a read reserves no stack",
         "A recursive command fails earlier on a replica with a cold cache.",
-        "app.typed.transaction:DATABASE_CALLS",
+        "app.typed.transaction:READ_FRAMES",
         lambda original: 0,
         _by(_a_recursion_ends_at_the_same_depth),
-    ),
-    _mutant(
-        "a scan fetches all keys",
-        "A scan costs the size of the table, and not what it returns.",
-        "app.typed.transaction:ObjectState.keys",
-        _reading_all_keys,
-        _by(test_table.test_a_scan_costs_what_it_returns_also_after_many_deletions_at_the_front),
     ),
     _mutant(
         "a set is stored as a list",

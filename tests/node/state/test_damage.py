@@ -48,7 +48,7 @@ def in_header(database: Path, random: Random) -> None:
 
 
 def in_schema(database: Path, random: Random) -> None:
-    flip(database, random.randrange(database.read_bytes().index(b"tablekeys") - 8, PAGE), random.randrange(8))
+    flip(database, random.randrange(database.read_bytes().index(b"tableblobs") - 8, PAGE), random.randrange(8))
 
 
 def in_page(kinds: tuple[int, ...], database: Path, random: Random) -> None:
@@ -281,7 +281,7 @@ def damage_last_row(database: Path) -> None:
     """Change the note of one account that the scan reaches late, in every version."""
     with closing(sqlite3.connect(database)) as connection, connection:
         blobs = connection.execute("SELECT number, data FROM blobs WHERE instr(data, ?)", (b"x" * 200,)).fetchall()
-        last = max(data[data.index(b"\xc5") + 3 :][:32] for _, data in blobs)
+        last = max(key for key in map(Bank.accounts.row_of, range(1_000)) if any(key in data for _, data in blobs))
         for number, data in blobs:
             if last in data:
                 changed = data.replace(b"x" * 200, b"y" * 200)
@@ -338,14 +338,3 @@ async def test_a_group_of_one_without_its_snapshot_files_keeps_its_database(tmp_
             (tmp_path / "aside").replace(tmp_path / "n0/snapshots")
             await cluster.start("n0")
         await disks.check("n0")
-
-
-async def test_the_scan_finds_a_key_that_the_index_has_lost(tmp_path):
-    disks = OnDisk(tmp_path, 3, "raft")
-    async with disks.cluster as cluster:
-        await snapshots_behind_the_stable_checkpoint(disks)
-        await cluster.stop("n1")
-        with closing(sqlite3.connect(disks.database("n1"))) as connection, connection:
-            connection.execute("DELETE FROM keys WHERE key = ?", (Bank.accounts.row_of(50),))
-        assert "the key index lacks a row" in (await cluster.start("n1")).runtime.damage
-        await disks.check("n1")

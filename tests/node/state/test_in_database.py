@@ -47,10 +47,11 @@ async def test_a_restart_after_a_stop_executes_nothing_again(tmp_path):
 @pytest.mark.parametrize("rows", [10, 100])
 async def test_a_restart_after_a_crash_executes_a_bounded_number_of_rows_again(tmp_path, monkeypatch, rows):
     monkeypatch.setattr(in_database, "COMMIT_AFTER_MS", 10**9)
+    monkeypatch.setattr(in_database, "COMMIT_NODES", 6)
     disks = OnDisk(tmp_path / "running", 1, "raft", interval=900, tuning=NO_SNAPSHOTS)
     async with disks.cluster as cluster:
         for number in range(12):
-            await disks.open(in_database.COMMIT_ROWS if number % 4 == 0 else rows, str(number))
+            await disks.open(256 if number % 4 == 0 else rows, str(number))
         await disks["n0"].runtime.apply_loop.call(shutil.copytree, disks.directory, tmp_path / "crashed")
         roots = await disks.roots()
         await cluster.stop("n0")
@@ -239,7 +240,7 @@ async def test_a_full_disk_within_a_command_stops_the_node(tmp_path, monkeypatch
     with pytest.raises(StorageError, match="no space") as failure:
         async with disks.cluster as cluster:
             await disks.open(3)
-            monkeypatch.setattr(disks["n0"].runtime.apply_loop.executor.rows.nodes.database, "keys", full)
+            monkeypatch.setattr(disks["n0"].runtime.apply_loop.executor.rows.application, "page", full)
             with pytest.raises(BftkitError) as outcome:
                 await cluster.within(patience_s).call(Bank.audit)
             assert not isinstance(outcome.value, Rejected)

@@ -8,7 +8,6 @@ import pytest
 from bftkit import Cluster, Replicated, Table, command, query
 from bftkit.cli.main import run
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.node.state.in_database import COMMIT_ROWS
 from bftkit.node.state.program_file import PROGRAM_FILE
 from tests.node.state.clusters import (
     INTERVAL,
@@ -128,13 +127,14 @@ class Reworded(Bank):
 @pytest.mark.full
 @pytest.mark.parametrize("program", [OtherResult, OtherState])
 @pytest.mark.parametrize("commits", [0, 3], ids=["at once", "after commits"])
-async def test_a_body_with_other_results_stops_the_start(tmp_path, program, commits):
+async def test_a_body_with_other_results_stops_the_start(tmp_path, monkeypatch, program, commits):
+    monkeypatch.setattr("bftkit.node.state.in_database.LARGE_BATCH_NODES", 10)
     disks = OnDisk(tmp_path, 1, "raft", interval=100)
     async with disks.cluster as cluster:
         await disks.open(3)
         await disks.deposit()
         for number in range(commits):
-            await disks.open(2 * COMMIT_ROWS, str(number))
+            await disks.open(512, str(number))
         await disks.deposit()
         for _ in range(2):  # until the session has no reply of a deposit any more
             await cluster.within(PATIENCE_S).call(Bank.audit)

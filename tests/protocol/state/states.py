@@ -1,13 +1,16 @@
 """States for tests: in a database that counts its work, and with what a checkpoint would say of them."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from random import Random
+from unittest.mock import patch
 
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.errors import StorageFull
+from bftkit.protocol.state import tree
 from bftkit.protocol.state.database import Database, MemoryDatabase
 from bftkit.protocol.state.nodes import PIECE_BYTES, NodeStore
-from bftkit.protocol.state.rows import LAST_KEY, Rows
+from bftkit.protocol.state.rows import Rows
 from bftkit.protocol.state.stream import Trees, load
 from bftkit.protocol.state.versions import StateVersions
 
@@ -15,25 +18,19 @@ Changes = Mapping[bytes, bytes | None]
 
 
 class CountingDatabase(MemoryDatabase):
-    """Counts the blobs and keys that pass its interface. While it `is_full`, commits fail."""
+    """Counts the blobs that pass its interface. While it `is_full`, commits fail."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.reads = self.writes = self.keys_read = 0
+        self.reads = self.writes = 0
         self.is_full = False
 
     def blob(self, number: int) -> bytes | None:
         self.reads += 1
         return super().blob(number)
 
-    def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
-        keys = super().keys(start, stop, limit, reverse)
-        self.keys_read += len(keys)
-        return keys
-
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
         if self.is_full:
-            self.close()
             raise StorageFull("on purpose")
         self.writes += len(blobs)
         super().commit(blobs, removed)
@@ -48,8 +45,6 @@ def move_into(database: Database, rows: Rows) -> StateVersions:
 
 def change(rows: Rows, changes: Changes) -> Trees:
     rows.put(changes)
-    for key, value in changes.items():
-        rows.index(key, value is not None)
     return rows.flush()
 
 
@@ -68,11 +63,11 @@ def stored(content: Changes) -> tuple[CountingDatabase, Rows, StateVersions]:
 
 
 def content_of(rows: Rows) -> dict[bytes, bytes | None]:
-    return {key: rows.get(key) for key in rows.keys(b"", LAST_KEY, 1 << 30)}
+    return dict(rows.application.items())
 
 
 def view_of(database: Database, trees: Trees) -> Rows:
-    """Return the rows of a version, with cold caches. Its keys are those of the newest one."""
+    """Return the rows of a version, with cold caches."""
     rows = Rows()
     rows.use(NodeStore(database), trees)
     return rows
@@ -91,3 +86,10 @@ def sample(count: int, size: int = 200, *, has_pieces: bool = False) -> dict[byt
 
 def flipped(data: bytes, place: int, bit: int = 0) -> bytes:
     return data[:place] + bytes([data[place] ^ 1 << bit]) + data[place + 1 :]
+
+
+@contextmanager
+def small_nodes() -> Iterator[None]:
+    """Reduce the node sizes, so that a few dozen rows form a tree of several levels."""
+    with patch.multiple(tree, MAX_CHILDREN=4, MIN_CHILDREN=2, LEAF_BYTES=200, MIN_LEAF_BYTES=60):
+        yield

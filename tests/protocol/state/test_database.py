@@ -3,7 +3,6 @@
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import product
 from random import Random
 
 import pytest
@@ -67,10 +66,6 @@ def place(request, tmp_path, monkeypatch):
     place.database.close()
 
 
-def all_keys(database):
-    return database.keys(b"", b"\xff\xff\xff", 1 << 30)
-
-
 def test_blobs_are_stored_replaced_and_removed(place):
     blobs = {0: b"", -(1 << 62): b"\x00", 1 << 62: Random(0).randbytes(100_000), 1: b"one", 2: b"two"}
     assert place.database.blob(0) is None
@@ -89,34 +84,10 @@ def test_a_blob_that_is_removed_and_stored_in_one_commit_stays(place):
 @pytest.mark.parametrize("count", [1, 255, 257, 1_023])
 def test_a_commit_has_any_size(place, count):
     blobs = {number: b"%05d" % number for number in range(2 * count)}
-    place.database.change_keys(dict.fromkeys(blobs.values(), True))
     place.database.commit(blobs)
-    place.database.change_keys({blobs[number]: False for number in range(count)})
     place.database.commit({}, range(count))
     database, left = place.reopen(), list(blobs.values())[count:]
-    assert all_keys(database) == left
     assert list(map(database.blob, blobs)) == [None] * count + left
-
-
-def test_every_range_of_keys_comes_in_the_order_of_bytes(place):
-    keys = [b"", b"\x00", b"\x00\x00", b"1", b"10", b"2", b"a", b"a\x00", b"\x80", b"\xff"]
-    place.database.change_keys(dict.fromkeys(reversed(keys), True))
-    bounds = [*keys, b"5", b"\xff\xff"]
-    for start, stop, limit, reverse in product(bounds, bounds, (0, 1, 3, 99), (False, True)):
-        expected = sorted((key for key in keys if start <= key < stop), reverse=reverse)[:limit]
-        assert place.database.keys(start, stop, limit, reverse) == expected
-
-
-def test_changes_of_keys_are_idempotent_visible_at_once_and_last_only_if_committed(place):
-    database = place.database
-    database.change_keys({b"a": True, b"b": True, b"never": False})
-    database.commit({})
-    database.sync()
-    database.change_keys({b"a": False, b"b": True, b"c": True})
-    database.change_keys({b"a": False, b"c": False, b"d": True})
-    assert all_keys(database) == [b"b", b"d"]
-    database.close()
-    assert all_keys(place.reopen()) == [b"a", b"b"]
 
 
 def test_another_thread_reads_and_syncs_during_commits(place):
@@ -131,7 +102,6 @@ def test_another_thread_reads_and_syncs_during_commits(place):
     with ThreadPoolExecutor(1) as pool:
         found = pool.map(read, range(300))
         for number in range(1, 200):
-            database.change_keys({b"%d" % number: True})
             database.commit({number: b"other"})
         assert set(found) == {b"fixed"}
 
@@ -139,19 +109,16 @@ def test_another_thread_reads_and_syncs_during_commits(place):
 @pytest.mark.parametrize("place", [InSqlite, OnSimulatedDisk], indirect=True)
 def test_a_full_disk_undoes_all_since_the_last_commit_and_the_database_goes_on(place):
     database = place.database
-    database.change_keys({b"old": True})
     database.commit({1: b"old"})
     place.fill()
     for _ in range(2):
-        database.change_keys({b"old": False, b"new": True})
         with pytest.raises(StorageFull):
             database.commit({2: b"small", 3: bytes(100_000)}, [1])
-        assert (all_keys(database), database.blob(1), database.blob(2)) == ([b"old"], b"old", None)
+        assert (database.blob(1), database.blob(2)) == (b"old", None)
     place.make_room()
-    database.change_keys({b"lost": True})
     database = place.reopen()
     database.commit({3: bytes(100_000)})
-    assert (all_keys(database), database.blob(3)) == ([b"old"], bytes(100_000))
+    assert (database.blob(1), database.blob(3)) == (b"old", bytes(100_000))
 
 
 @pytest.mark.parametrize("place", [OnSimulatedDisk], indirect=True)
@@ -161,15 +128,12 @@ def test_a_loss_of_power_leaves_a_whole_commit_since_the_last_sync(place):
         disk = place.disk.copy(Random(seed))
         database = disk.open_database("state")
         for number in range(1, 6):
-            database.change_keys({b"%d" % number: True, b"%d" % (number - 1): False})
             database.commit({0: b"%d" % number, number + 10: b"x"}, [number + 9])
             if number == 2:
                 database.sync()
-        database.change_keys({b"uncommitted": True})
         disk.crash(CrashMode.TORN)
         database = disk.open_database("state")
         last = database.blob(0)
-        assert all_keys(database) == [last]
         assert [number for number in range(1, 6) if database.blob(number + 10)] == [int(last)]
         seen.add(int(last))
     assert seen == {2, 3, 4, 5}
@@ -189,8 +153,6 @@ def test_damage_to_a_file_of_sqlite_raises_no_other_error(tmp_path):
     def use(path):
         with closing(SqliteDatabase(str(path))) as database:
             assert all(type(database.blob(number)) in (bytes, type(None)) for number in range(50))
-            assert all(type(key) is bytes for key in all_keys(database))
-            database.change_keys({b"%d" % number: True for number in range(50)})
             database.commit({number: bytes(200) for number in range(50)})
 
     use(tmp_path / "intact")

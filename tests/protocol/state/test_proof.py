@@ -26,14 +26,19 @@ def test_every_row_and_every_absence_is_proved(content):
         assert proved_value(checkpoint, key, prove(key)) == content.get(key)
 
 
-def test_a_proof_shows_no_other_key_or_value():
-    content = sample(10)
+def test_a_proof_of_a_row_shows_no_other_row_and_a_proof_of_absence_no_value():
+    content = sample(40)
     _, prove = prover(content)
     for key in (*content, ABSENT[0]):
         shown = b"".join(prove(key))
-        assert [each for each, value in content.items() if each in shown or value[:16] in shown] == [key] * (
-            key in content
-        )
+        assert all(value[:16] not in shown for each, value in content.items() if each != key)
+        assert key not in content or b"row 0" not in shown
+
+
+def test_a_proof_of_absence_cannot_hide_a_key():
+    checkpoint, prove = prover({b"ann": b"1", b"eve": b"2"})
+    with pytest.raises(StateDamaged):
+        proved_value(checkpoint, b"eve", [step.replace(b"eve", b"joe") for step in prove(b"bob")])
 
 
 def test_the_proof_of_one_key_says_nothing_false_of_another():

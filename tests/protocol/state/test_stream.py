@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from bftkit.errors import StateDamaged
 from bftkit.protocol.state.database import MemoryDatabase
-from bftkit.protocol.state.stream import chunk_of, load, verify_chunk, verify_stream
+from bftkit.protocol.state.nodes import PIECE_BYTES
+from bftkit.protocol.state.stream import chunk_of, load, rows_in_stream, verify_chunk, verify_stream
 from tests.protocol.state.states import (
     CountingDatabase,
     checkpoint_of,
@@ -23,7 +24,7 @@ from tests.protocol.state.states import (
 class Source:
     def __init__(self, content, chunk_bytes=1_000):
         self.rows = rows_with(content)
-        self.trees = self.rows.flush({b"height": b"7"} if content else {})
+        self.trees = self.rows.flush(b"height" if content else None)
         self.checkpoint, self.head = checkpoint_of(self.trees), self.trees.head(chunk_bytes)
         self.stream = b"".join(self.rows.stream())
 
@@ -104,7 +105,6 @@ def test_a_damaged_row_is_not_served():
 @pytest.mark.parametrize("count", [0, 1, 600])
 def test_a_loaded_stream_is_the_same_state(count, monkeypatch):
     monkeypatch.setattr("bftkit.protocol.state.stream.LOADED_BYTES", 10_000)
-    monkeypatch.setattr("bftkit.protocol.state.stream.LOADED_KEY_BYTES", 20_000)
     content = sample(count, has_pieces=count > 100)
     source, database = Source(content), CountingDatabase()
     _, trees = load(database, (memoryview(source.stream)[at : at + 777] for at in range(0, len(source.stream), 777)))
@@ -126,3 +126,9 @@ def test_a_wrong_stream_is_neither_verified_nor_loaded_as_the_certified_state():
         except StateDamaged:
             continue
         assert not trees.are_of(source.checkpoint)
+
+
+def test_the_rows_of_a_stream_come_in_key_order_with_all_their_pieces():
+    content = sample(100) | {key: key * PIECE_BYTES for key in (b"a", b"ab", b"z")}
+    source = Source(content)
+    assert list(rows_in_stream(lambda: [source.stream])) == sorted(content.items())

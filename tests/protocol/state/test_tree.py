@@ -1,73 +1,98 @@
-"""The root depends on the content alone, and costs what has changed."""
+"""The tree stays balanced, its root depends only on the writes, and an operation costs what it changes."""
 
-from itertools import count, islice, product
+from itertools import product
 from random import Random
 
 import pytest
-from hypothesis import given, strategies as st
 
-from bftkit.protocol.state.nodes import LEAF_BYTES, PIECE_BYTES, path_of
+from bftkit.protocol.state import tree
+from bftkit.protocol.state.nodes import LEAF_BYTES, MAX_KEY_BYTES, PIECE_BYTES, ROW_BYTES
 from bftkit.protocol.state.rows import Rows
-from tests.protocol.state.states import change, content_of, rows_with, sample, stored
+from bftkit.protocol.state.versions import StateVersions
+from tests.protocol.state.states import (
+    CountingDatabase,
+    change,
+    content_of,
+    move_into,
+    rows_with,
+    sample,
+    small_nodes,
+    stored,
+    view_of,
+)
+from tests.protocol.state.test_versions import collect_garbage, reachable
 
-SIZES = [0, 1, 300, LEAF_BYTES // 2, LEAF_BYTES, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES]
+SIZES = [0, 1, LEAF_BYTES // 2, LEAF_BYTES, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 3 * PIECE_BYTES]
 NOISE = Random(0).randbytes(max(SIZES))
 
 
-def colliding_keys(digits, how_many):
-    """Return keys whose paths begin with so many zeros, as an attacker would search for them."""
-    keys = (b"%d" % number for number in count())
-    return list(islice((key for key in keys if path_of(key).hex().startswith("0" * digits)), how_many))
+def check_balance(rows):
+    def keys_in(node, fewest):
+        if not node.level:
+            weight = sum(map(len, node.keys + node.values)) + ROW_BYTES * len(node.keys)
+            assert len(node.keys) == 1 or weight <= tree.LEAF_BYTES
+            return node.keys
+        children = list(map(rows.nodes.read, node.children()))
+        assert fewest <= len(children) <= tree.MAX_CHILDREN
+        assert [(child.level + 1, child.keys[0]) for child in children] == [(node.level, key) for key in node.keys]
+        return [key for child in children for key in keys_in(child, tree.MIN_CHILDREN)]
+
+    root = rows.flush().application
+    keys = keys_in(rows.nodes.read(root), 2) if root.size else []
+    assert keys == sorted(set(keys))
 
 
-KEYS = [b"a", b"b", b"c", b"d", *colliding_keys(1, 3), *colliding_keys(3, 3)]
+def random_write(random):
+    sizes = [None] * random.choice([1, 20, 400]) + [0, 5, 30] * 10 + [150, 300, PIECE_BYTES + 1]
+    chosen = {b"%03d" % random.randrange(400): random.choice(sizes) for _ in range(random.choice([1, 5, 200]))}
+    cleared = ((b"%03d" % random.randrange(400))[: random.randint(1, 3)],) * (random.random() < 0.3)
+    return {key: None if size is None else NOISE[:size] for key, size in chosen.items()}, cleared
 
 
-def check_history(*steps):
-    rows, content = Rows(), {}
-    for step in steps:
-        changes = {key: None if size is None else NOISE[:size] for key, size in step.items()}
-        trees = change(rows, changes)
-        content = {key: value for key, value in (content | changes).items() if value is not None}
-        fresh = rows_with(content)
-        assert trees.roots == fresh.trees.roots, steps
-        assert b"".join(rows.stream()) == b"".join(fresh.stream())
-        assert content_of(rows) == content
-        assert all(rows.get(key) is None for key in changes if key not in content)
+@pytest.mark.parametrize("seed", range(6))
+@small_nodes()
+def test_the_root_does_not_depend_on_flushes_commits_restarts_or_forks(seed):
+    random, steady, content = Random(seed), Rows(), {}
+    database, rows, versions = stored({})
+    for _ in range(60):
+        changes, cleared = random_write(random)
+        steady.put(changes, cleared)
+        rows.put(dict(reversed(changes.items())), cleared)
+        content = {key: value for key, value in content.items() if not key.startswith(cleared)} | changes
+        content = {key: value for key, value in content.items() if value is not None}
+        rows.put({key: content.get(key) for key in random_write(random)[0]})
+        fork = rows.application.fork()
+        fork.delete_prefix(b"%d" % random.randrange(4))
+        fork.put(b"200", NOISE)
+        assert list(rows.application.items()) == sorted(content.items())
+        if (step := random.randrange(10)) > 2:
+            check_balance(rows)
+        if step > 4:
+            collect_garbage(versions, ())
+            assert set(database.blobs) == {0, *reachable(database, versions)}
+        if step == 8:
+            versions = StateVersions.open(rows, database)
+        if step == 9:
+            versions = move_into(database := CountingDatabase(), rows)
+    assert rows.flush().roots == steady.flush().roots
 
 
-@pytest.mark.full
-@given(st.lists(st.dictionaries(st.sampled_from(KEYS), st.none() | st.sampled_from(SIZES)), max_size=6))
-def test_the_root_depends_on_the_content_alone(steps):
-    check_history(*steps)
+@small_nodes()
+def test_pages_cover_every_range_in_both_directions():
+    keys = [b"%02d" % number for number in range(1, 50, 2)]
+    rows = rows_with(dict.fromkeys(keys, NOISE[:20]))
+    for start, stop in product([b"%02d" % number for number in range(51)], repeat=2):
+        within = [key for key in keys if start <= key < stop]
+        first, last = (rows.application.page(start, stop, reverse)[0] for reverse in (False, True))
+        assert (first, last) == (within[: len(first) or 1], within[-len(last) :])
 
 
 def test_a_value_grows_and_shrinks_by_any_number_of_pieces():
-    for before, after in product(SIZES, [None, *SIZES]):
-        check_history({b"a": before}, {b"a": after})
-
-
-def test_the_root_is_the_same_if_one_row_grows_while_its_neighbour_is_deleted():
-    for one, other in (KEYS[:2], KEYS[-2:]):
-        check_history({one: LEAF_BYTES // 2, other: LEAF_BYTES // 2}, {one: PIECE_BYTES - 1, other: None})
-
-
-@pytest.mark.full
-def test_the_root_is_the_same_on_both_sides_of_the_size_of_a_leaf():
-    few, many = [b"a", b"b"], [b"%d" % number for number in range(12)]
-    for size in range(LEAF_BYTES - 1_100, LEAF_BYTES - 700):
-        barely_split = dict.fromkeys(few, LEAF_BYTES // 2 - 75)
-        check_history(barely_split, dict.fromkeys(few) | dict.fromkeys(many, 0) | {many[0]: size})
-
-
-def test_many_small_rows_come_and_go_in_any_order():
-    random = Random(1)
-    check_history(
-        *(
-            {b"%d" % random.randrange(900): None if random.random() < share else 100 for _ in range(700)}
-            for share in (0, 0, 0.5, 0.9, 1, 1, 1, 0.9)
-        )
-    )
+    for before, after in product(SIZES, SIZES):
+        rows = rows_with({b"a": NOISE[:before]})
+        change(rows, {b"a": NOISE[:after]})
+        assert rows.get(b"a") == NOISE[:after]
+        assert change(rows, {b"a": None}) == Rows().trees
 
 
 def test_other_content_has_another_root():
@@ -76,50 +101,49 @@ def test_other_content_has_another_root():
     assert len({rows_with(content).trees.roots[0] for content in contents}) == len(contents)
 
 
-def test_the_rows_of_the_library_are_apart_from_those_of_the_application():
-    rows = rows_with({b"a": b"mine"})
-    before, after = rows.trees.roots, rows.flush({b"a": b"theirs"}).roots
-    assert (before[0] == after[0], before[1] == after[1], rows.get(b"a")) == (True, False, b"mine")
-
-
-def blobs_for_changing(content, keys):
-    """Return the blobs that are read and written, with cold caches, for each changed row."""
-    database, rows, versions = stored(content)
-    change(rows, {key: content[key][::-1] for key in keys})
-    versions.commit(1, ())
-    return (database.reads + database.writes) / len(keys)
-
-
 def test_a_root_costs_what_has_changed():
-    small, large = sample(500), sample(8_000)
-    keys = list(small)[:10]
-    assert blobs_for_changing(large, keys) <= blobs_for_changing(small, keys) + 4 <= 12
-
-
-def test_a_root_without_changes_writes_no_node():
-    content = sample(500)
+    content = sample(8_000)
     database, rows, versions = stored(content)
-    rows.flush()
-    assert database.reads == 0
-    change(rows, content | {b"absent": None})
+    change(rows, dict.fromkeys(list(content)[::800], b""))
     versions.commit(1, ())
-    assert database.writes <= 1
+    assert database.reads + database.writes <= 10 * 8
+    database.writes = 0
+    rows.flush()
+    versions.commit(2, ())
+    assert database.writes == 1
 
 
-@pytest.mark.parametrize(
-    "make_keys",
-    [
-        lambda: [b"x" * 1_000 + b"%d" % number for number in range(300)],
-        lambda: [b"x" * length for length in range(1, 300)],
-        lambda: colliding_keys(2, 300),
-    ],
-    ids=["common prefix", "each a prefix of the next", "searched for their hashes"],
-)
-def test_chosen_keys_do_not_make_the_tree_deep(make_keys):
-    content = dict.fromkeys(make_keys(), NOISE[:200])
-    database, rows, _ = stored(content)
-    for key in content:
-        before = database.reads
-        rows.use(type(rows.nodes)(database), rows.trees)
-        assert rows.get(key) == content[key]
-        assert database.reads - before <= 7
+def test_deleting_a_prefix_costs_its_ends_and_each_commit_frees_a_bounded_part():
+    others = {b"a": NOISE, b"rox": NOISE}
+    database, rows, versions = stored(sample(4_000, 2_000) | {b"row long": NOISE} | others)
+    rows.put({}, [b"row"])
+    assert database.reads < 30
+    check_balance(rows)
+    for _ in range(12):
+        before = len(database.blobs)
+        versions.commit(1, ())
+        assert before - len(database.blobs) < 700
+    assert content_of(rows) == others
+    assert not any(b"row" in blob for blob in database.blobs.values())
+
+
+CHOSEN_KEYS = {
+    "rising": [b"%04d" % number for number in range(600)],
+    "falling": [b"%04d" % number for number in range(600, 0, -1)],
+    "each a prefix of the next": [b"x" * length for length in range(1, 600)],
+    "longest": [(b"%d" % number).rjust(MAX_KEY_BYTES) for number in range(100)],
+}
+
+
+@pytest.mark.parametrize("kind", CHOSEN_KEYS)
+def test_chosen_keys_do_not_make_the_tree_deep(kind):
+    keys, (database, rows, versions) = CHOSEN_KEYS[kind], stored({})
+    for value, written, depth in ((NOISE[:2_000], keys, 4), (None, [key for key in keys if key not in keys[::50]], 2)):
+        for key in written:
+            rows.put({key: value})
+        check_balance(rows)
+        versions.commit(1, ())
+        for key in keys[::50]:
+            database.reads = 0
+            assert view_of(database, rows.trees).get(key) == NOISE[:2_000]
+            assert database.reads <= depth

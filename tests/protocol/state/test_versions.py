@@ -1,6 +1,6 @@
 """Kept versions stay readable, released ones leave nothing behind, and the scan finds damage."""
 
-from random import Random
+from contextlib import ExitStack
 from unittest.mock import patch
 
 import pytest
@@ -16,13 +16,13 @@ from tests.protocol.state.states import (
     change,
     content_of,
     flipped,
-    rows_with,
     sample,
+    small_nodes,
     stored,
     view_of,
 )
 
-KEYS = [b"%d" % number for number in range(12)]
+KEYS = [b"%02d" % number for number in range(24)]
 CHANGES = st.dictionaries(st.sampled_from(KEYS), st.sampled_from([None, 10, 2_000, 4_000, PIECE_BYTES + 1]))
 
 
@@ -56,9 +56,10 @@ def collect_garbage(versions, needed):
 class History(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
+        self.patches = ExitStack()
+        self.patches.enter_context(small_nodes())
         # So that released lists wait for several commits.
-        self.slow_collection = patch("bftkit.protocol.state.versions.MIN_GC_NODES", 1)
-        self.slow_collection.start()
+        self.patches.enter_context(patch("bftkit.protocol.state.versions.MIN_GC_NODES", 1))
         self.database, self.rows, self.versions = stored({})
         self.present, self.committed, self.kept = {}, {}, {0: {}}
         self.height = 0
@@ -78,7 +79,12 @@ class History(RuleBasedStateMachine):
         self.committed = self.present
         self.kept |= {self.height: self.present} if is_kept else {}
 
-    @rule(sizes=CHANGES)
+    @rule(prefix=st.sampled_from([b"0", b"1"]))
+    def clear(self, prefix):
+        self.rows.put({}, [prefix])
+        self.present = {key: value for key, value in self.present.items() if not key.startswith(prefix)}
+
+    @rule(sizes=CHANGES | st.just(dict.fromkeys(KEYS, 150)))
     def checkpoint(self, sizes):
         self.commit(sizes, True, ())
 
@@ -120,9 +126,8 @@ class History(RuleBasedStateMachine):
                 collect_garbage(self.versions, needed)
                 assert reachable(self.database, self.versions) <= set(self.database.blobs)
             assert set(self.database.blobs) == {0, *reachable(self.database, self.versions)}
-            assert self.versions.head.trees.roots == rows_with(self.committed).trees.roots
         finally:
-            self.slow_collection.stop()
+            self.patches.close()
 
 
 TestHistory = pytest.mark.full(History.TestCase)
@@ -213,7 +218,6 @@ def scan_all(versions):
 def test_a_pass_of_the_scan_reads_every_node_in_bounded_steps():
     database, rows, _ = stored(sample(2_000, has_pieces=True))
     view = WatchedDatabase(database.blobs)
-    view.sorted_keys = database.sorted_keys
     versions = StateVersions.open(rows, view)
     for _ in range(2):
         view.seen, is_complete = {0}, False
@@ -244,23 +248,11 @@ def test_the_scan_finds_damage_to_each_node_even_if_it_is_cached(damage):
         scan_all(versions)
 
 
-def test_the_scan_finds_a_key_that_the_index_lacks():
-    content = sample(150)
-    database, _, versions = stored(content)
-    for key in (min(content), max(content), *Random(0).sample(list(content), 5)):
-        database.change_keys({key: False})
-        with pytest.raises(StateDamaged):
-            scan_all(versions)
-        database.change_keys({key: True})
-        scan_all(versions)
-
-
 def test_a_moved_scan_begins_at_the_place_of_the_root():
     database, rows, _ = stored(sample(2_000))
     seen = []
     for is_moved in (False, True):
         view = WatchedDatabase(database.blobs)
-        view.sorted_keys = database.sorted_keys
         versions = StateVersions.open(rows, view)
         if is_moved:
             versions.move_scan()

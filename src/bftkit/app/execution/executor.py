@@ -17,7 +17,7 @@ import msgspec
 from bftkit.app.execution.blocks import BlockHeader, BlockKeeper, BlockSummary, LastBlock, after_block, block_body
 from bftkit.app.execution.external_state import DurableState
 from bftkit.app.execution.governing import GovernedBlock, GroupView
-from bftkit.app.execution.library_rows import LibraryRows, library_changes
+from bftkit.app.execution.library_rows import LibraryRows, progress_row
 from bftkit.app.execution.ordered_queries import OrderedQueries
 from bftkit.app.execution.requests import (
     AnyReply,
@@ -67,9 +67,9 @@ from bftkit.protocol.reconfig.commands import (
     decode_control,
 )
 from bftkit.protocol.reconfig.governance import Agenda, Governance
-from bftkit.protocol.state import tree
 from bftkit.protocol.state.rows import Rows
 from bftkit.protocol.state.stream import Trees
+from bftkit.protocol.state.tree import Tree
 
 READY_QUERY = b"\xc1bftkit/ready"
 """A readiness probe that never reaches the application.
@@ -289,6 +289,9 @@ class Executor:
                     schema.upgrade(unpack_schema(pending.change.schema))
         if governed is not None:
             self.changes.restart(governed.finish(self.changes.state, self.runner.group_calls))
+        if self.rows is not None:
+            # After every block, because the tree's shape must not depend on when this replica commits.
+            self.rows.put_sessions({canonical(id): data for id, data in self.sessions.take_changed().items()})
         self.height = height  # last, so that a thread which reads this height also finds its sessions
         return answers
 
@@ -529,8 +532,7 @@ class Executor:
 
     def flush(self) -> Trees:
         """Hash the changed rows of a typed state, including the executor's own rows, and return the updated trees."""
-        own = library_changes(self.height, self.changes.state, self.sessions.take_changed(), self.last_block)
-        return self._typed_rows().flush(own)
+        return self._typed_rows().flush(progress_row(self.height, self.changes.state, self.last_block))
 
     def read_library(self, trees: Trees) -> None:
         """Load the height, sessions and pending reconfigurations from `trees`.
@@ -538,10 +540,10 @@ class Executor:
         This method raises the same errors as `restore`.
         """
         nodes = self._typed_rows().nodes
-        library = LibraryRows.read(nodes, trees.library)
+        library = LibraryRows.read(nodes, trees)
         if (schema := schema_of(self.application)) is not None:
             with in_shard(self.shard):
-                schema.check(lambda key: tree.read(nodes, trees.application, key))
+                schema.check(Tree(nodes, trees.application).get)
         self.sessions.load_each(library.sessions.values())
         self.sessions.watch()  # the tree has them already
         self.last_block = library.last_block

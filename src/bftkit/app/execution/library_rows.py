@@ -4,33 +4,27 @@ These rows are committed together with the application's rows, so no command is 
 sessions root authenticates them, so a peer cannot forge any part of a snapshot.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import msgspec
 
 from bftkit.app.execution.blocks import LastBlock
-from bftkit.app.execution.sessions import RowKey
 from bftkit.core.bounds import Number
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import StateDamaged
 from bftkit.protocol.reconfig.commands import ChangeState
-from bftkit.protocol.state import tree
 from bftkit.protocol.state.database import MemoryDatabase
 from bftkit.protocol.state.nodes import NodeStore, Ref
-from bftkit.protocol.state.rows import Rows
-from bftkit.protocol.state.stream import Loader, StreamReader
+from bftkit.protocol.state.rows import PROGRESS_KEY, Rows
+from bftkit.protocol.state.stream import Loader, StreamReader, Trees
+from bftkit.protocol.state.tree import Tree
 
-_PLACE, _BLOCK = b"place", b"block"
 
-
-def library_changes(
-    height: int, changes: ChangeState, sessions: Mapping[RowKey, bytes | None], last_block: LastBlock
-) -> dict[bytes, bytes | None]:
-    """Return the library rows that must be written after executing `height`."""
-    rows = {_PLACE: canonical((height, changes)), **{canonical(id): data for id, data in sessions.items()}}
-    return rows | {_BLOCK: canonical(last_block)}
+def progress_row(height: int, changes: ChangeState, last_block: LastBlock) -> bytes:
+    """Encode the row of the progress tree after executing `height`."""
+    return canonical((height, changes, last_block))
 
 
 class LibraryRows(NamedTuple):
@@ -38,24 +32,24 @@ class LibraryRows(NamedTuple):
 
     height: int
     changes: ChangeState
+    last_block: LastBlock
     sessions: dict[bytes, bytes]
     """Encoded sessions and results, by row key."""
-    last_block: LastBlock
+    sessions_tree: Ref
 
     @classmethod
-    def read(cls, nodes: NodeStore, root: Ref) -> "LibraryRows":
-        """Read the library's rows from the tree at `root`.
+    def read(cls, nodes: NodeStore, trees: Trees) -> "LibraryRows":
+        """Read the library's rows from a state.
 
         Raises:
             StateDamaged: The rows are invalid.
         """
-        rows = {key: tree.read(nodes, root, key) or b"" for key in tree.keys_in(nodes, root)}
+        progress = Tree(nodes, trees.progress).get(PROGRESS_KEY) or b""
         try:
-            height, changes = msgspec.msgpack.decode(rows.pop(_PLACE, b""), type=tuple[Number, ChangeState])
-            last_block = msgspec.msgpack.decode(rows.pop(_BLOCK, b""), type=LastBlock)
+            height, changes, last_block = msgspec.msgpack.decode(progress, type=tuple[Number, ChangeState, LastBlock])
         except DECODE_ERRORS as error:
             raise StateDamaged(f"cannot decode the state's height and last block: {error}") from error
-        return cls(height, changes, rows, last_block)
+        return cls(height, changes, last_block, dict(Tree(nodes, trees.sessions).items()), trees.sessions)
 
     @classmethod
     def from_stream(cls, stream: Iterable[bytes], checkpoint: Checkpoint) -> "LibraryRows":
@@ -65,10 +59,10 @@ class LibraryRows(NamedTuple):
             StateDamaged: The stream does not match `checkpoint`.
         """
         reader = StreamReader(stream)
-        loader = Loader(MemoryDatabase(), reader)
-        return cls.read(loader.nodes, loader.tree(reader.top(checkpoint).library, is_indexed=False))
+        loader, top = Loader(MemoryDatabase(), reader), reader.top(checkpoint)
+        return cls.read(loader.nodes, Trees(loader.tree(top.progress), loader.tree(top.sessions)))
 
     def sessions_root(self) -> bytes:
         """Return the Merkle root of these rows."""
-        place = library_changes(self.height, self.changes, {}, self.last_block)
-        return Rows().flush({**self.sessions, **place}).roots[1]
+        trees = Rows().flush(progress_row(self.height, self.changes, self.last_block))
+        return trees._replace(sessions=self.sessions_tree).roots[1]

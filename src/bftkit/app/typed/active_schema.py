@@ -261,8 +261,6 @@ class ActiveSchema:
             changed: dict[bytes, bytes | None] = dict.fromkeys(_rows_of(decode_schema(old)) if old else ())
             changed |= _rows_of(schema)
             rows.put(changed)
-            for key, value in changed.items():
-                rows.index(key, value is not None)
             self._generation = None
 
 

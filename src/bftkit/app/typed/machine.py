@@ -26,12 +26,11 @@ from bftkit.app.typed.transaction import STATE, ObjectState, ReportLargeField
 from bftkit.app.typed.values import ValueCodec
 from bftkit.core.shard_router import group_of
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
-from bftkit.protocol.state.rows import LAST_KEY, Rows, StateFailure
+from bftkit.protocol.state.rows import Rows, StateFailure
+from bftkit.protocol.state.stream import Trees, whole_stream
 
 Application = StateMachine | Replicated
 """An application that a node can run: an instance of a typed class, or a bytes state machine."""
-
-_KEYS_AT_ONCE = 1_024
 
 
 class Interface:
@@ -188,7 +187,7 @@ class TypedMachine:
         earlier: ObjectState = application.__dict__[STATE]
         initial = earlier.initial
         if initial is None:
-            initial = earlier.run(lambda: dict(_all_rows(earlier.rows)), may_write=False)
+            initial = earlier.run(lambda: dict(earlier.rows.application.items()), may_write=False)
         self._state: ObjectState = ObjectState()
         application.__dict__[STATE] = self._state
         self._state.initial = initial
@@ -205,7 +204,7 @@ class TypedMachine:
         self._keys = IdempotencyKeys(self._state)
         self.__bftkit_hooks__: TypedMachine = self
         self.next_due_ms: Callable[[], int | None] = self.timers.next_due_ms
-        self._fill(initial.items())
+        self.rows.put(initial)
         if self.interface.genesis:
             self.genesis: Callable[[dict[str, Any]], None] = self._genesis
         if self.interface.checks:
@@ -336,37 +335,24 @@ class TypedMachine:
         return self.rows.flush().roots[0]
 
     def snapshot(self) -> bytes:
-        """Encode all of the application's rows as a snapshot."""
-        return msgspec.msgpack.encode(list(_all_rows(self.rows)))
+        """Encode all of the application's rows as a snapshot that preserves the tree's shape."""
+        return b"".join(whole_stream(self.rows.nodes, Trees(application=self.rows.flush().application)))
 
     def restore(self, data: bytes) -> None:
         """Replace all rows in memory.
 
         Raises:
-            DECODE_ERRORS: `data` is not a valid snapshot.
+            StateDamaged: `data` is not a valid snapshot.
         """
-        self._fill(msgspec.msgpack.decode(data, type=list[tuple[bytes, bytes]]))
-
-    def _fill(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
-        self.rows.clear()
-        for key, value in rows:
-            self.rows.put({key: value})
-            self.rows.index(key, True)
+        self.rows.restore((data,))
 
     def digests(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the name of each row, such as ``accounts['eve']``, with the digest of its value."""
         fields = self.interface.fields
         lengths = [field.row for field in fields.values() if field.keys is not None]
-        for key, value in _all_rows(self.rows):
+        for key, value in self.rows.application.items():
             if key not in lengths and not key.startswith(SCHEMA_ROW + b"."):
-                yield shown_key(key).encode(errors="backslashreplace"), sha256(value or b"").digest()
-
-
-def _all_rows(rows: Rows) -> Iterator[tuple[bytes, bytes | None]]:
-    start = b""
-    while keys := rows.keys(start, LAST_KEY, _KEYS_AT_ONCE):
-        yield from ((key, rows.get(key)) for key in keys)
-        start = keys[-1] + b"\x00"
+                yield shown_key(key).encode(errors="backslashreplace"), sha256(value).digest()
 
 
 def typed_machine_in(machine: StateMachine) -> TypedMachine | None:

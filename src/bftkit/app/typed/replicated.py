@@ -260,7 +260,9 @@ class StateField:
         state: ObjectState = own[STATE]
         field: StateField = own[PART].fields[self._attribute] if PART in own else self
         if field.keys is not None:
-            return Table(state, field.name, field.keys, field.values)
+            if (table := state.tables.get(field)) is None:
+                table = state.tables[field] = Table(state, field.name, field.keys, field.values)
+            return table
         if field.part is not None:
             return field.part.of(application)
         if state.thread != get_ident():
@@ -276,9 +278,10 @@ class StateField:
         elif field.keys is None:
             state.store(field.row, field.values, value, field.default)
         elif isinstance(value, Mapping):
-            rows, table = list(value.items()), self.__get__(application)
-            table.clear()
-            table.update(rows)
+            if (table := self.__get__(application)) is not value:
+                rows = list(value.items())
+                table.clear()
+                table.update(rows)
         else:
             raise TypeError(f"cannot assign {type(value).__name__} to table {self._title}: expected a mapping")
 

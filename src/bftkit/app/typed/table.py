@@ -2,12 +2,11 @@
 
 import operator
 import sys
-from collections import deque
-from collections.abc import Callable, ItemsView, Iterator, KeysView, MutableMapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from threading import get_ident
-from typing import Any, TypedDict, TypeVar, Unpack, overload
+from typing import Any, ClassVar, TypedDict, TypeVar, Unpack, overload
 
-from bftkit.app.typed.keys import KeyCodec, decode_key, field_key
+from bftkit.app.typed.keys import KeyCodec, field_key
 from bftkit.app.typed.transaction import MISSING, ObjectState
 from bftkit.app.typed.values import ValueCodec
 from bftkit.core.limits import excess
@@ -16,15 +15,6 @@ from bftkit.errors import Rejected
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
-
-FIRST_PAGE, MAX_PAGE = 4, 512
-"""Initial and maximum number of keys fetched per page.
-
-Pages start small so that short scans stay cheap.
-"""
-
-_LENGTH = ValueCodec(int, "the length of a table")
-_NO_ROWS = _LENGTH.encode(0)
 
 
 class Scan(TypedDict, total=False):
@@ -78,6 +68,7 @@ class Table(MutableMapping[K, V]):
     """
 
     __slots__ = ("_field", "_keys", "_length", "_rows", "_state")
+    __hash__: ClassVar[Any] = None
 
     def __init__(self, state: ObjectState, field: str, keys: KeyCodec, rows: ValueCodec) -> None:
         self._state = state
@@ -85,6 +76,13 @@ class Table(MutableMapping[K, V]):
         self._keys = keys
         self._rows = rows
         self._length = field_key(field)
+
+    def _row_of(self, key: object) -> bytes:
+        """Encode a key, unless the transaction has just encoded it."""
+        table, last, row = self._state.last_key
+        if last is not key or table is not self:
+            self._state.last_key = self, key, (row := self._keys.encode(key))
+        return row
 
     @overload
     def get(self, key: K, /) -> V | None: ...
@@ -104,7 +102,7 @@ class Table(MutableMapping[K, V]):
         """
         if self._state.thread != get_ident():
             return self._state.run_outside(self.get, key, default)
-        value = self._state.load(self._keys.encode(key), self._rows)
+        value = self._state.load(self._row_of(key), self._rows)
         return default if value is MISSING else value
 
     def __getitem__(self, key: K) -> V:
@@ -116,31 +114,45 @@ class Table(MutableMapping[K, V]):
     def __contains__(self, key: object) -> bool:
         if self._state.thread != get_ident():
             return self._state.run_outside(self.__contains__, key)
-        return self._state.read(self._keys.encode(key)) is not None
+        return self._state.read(self._row_of(key)) is not None
 
     def __setitem__(self, key: K, value: V) -> None:
         if self._state.thread != get_ident():
             self._state.run_outside(self.__setitem__, key, value)
             return
-        row = self._keys.encode(key)
+        row = self._row_of(key)
         if len(row) > self._state.limits.max_key_bytes and self._field not in self._state.absent_fields:
             raise Rejected(excess(f"a key of {self._field}", len(row), self._state.limits, "max_key_bytes"))
-        if self._state.store(row, self._rows, value):
-            self._state.store(self._length, _LENGTH, len(self) + 1, _NO_ROWS)
+        self._state.store(row, self._rows, value, None, self._length)
 
     def __delitem__(self, key: K) -> None:
         if self._state.thread != get_ident():
             self._state.run_outside(self.__delitem__, key)
-        elif self._state.delete(self._keys.encode(key)):
-            self._state.store(self._length, _LENGTH, len(self) - 1, _NO_ROWS)
-        else:
+        elif not self._state.delete(self._row_of(key), self._length):
             raise KeyError(key)
 
     def __len__(self) -> int:
         if self._state.thread != get_ident():
             return self._state.run_outside(self.__len__)
-        length: int = self._state.load(self._length, _LENGTH, _NO_ROWS)
-        return length
+        return self._state.length(self._length)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Mapping):
+            return NotImplemented
+        # Unlike the inherited method, this does not load the whole table in order to compare it with a small mapping.
+        return other is self or (
+            len(self) == len(other) and all(other.get(key, MISSING) == row for key, row in self.items())
+        )
+
+    def clear(self) -> None:
+        """Delete all rows.
+
+        The rows are not read, so the call is fast for a table of any size. Their space is freed in the background.
+        """
+        if self._state.thread != get_ident():
+            self._state.run_outside(self.clear)
+        else:
+            self._state.clear(self._keys.prefix, self._length)
 
     def setdefault(self, key: K, default: Any = None, /) -> V:
         """Insert a row if the key is absent.
@@ -157,10 +169,10 @@ class Table(MutableMapping[K, V]):
         return self[key]
 
     def __iter__(self) -> Iterator[K]:
-        return self._scan({})
+        return self._scan({}, self._key)
 
     def __reversed__(self) -> Iterator[K]:
-        return self._scan({"reverse": True})
+        return self._scan({"reverse": True}, self._key)
 
     @overload
     def keys(self) -> KeysView[K]: ...
@@ -175,7 +187,7 @@ class Table(MutableMapping[K, V]):
         Returns:
             A view of all keys, or an iterator if any option is given.
         """
-        return self._scan(scan) if scan else KeysView(self)
+        return self._scan(scan, self._key) if scan else KeysView(self)
 
     @overload
     def values(self) -> ValuesView[V]: ...
@@ -190,7 +202,7 @@ class Table(MutableMapping[K, V]):
         Returns:
             A view of all rows, or an iterator if any option is given.
         """
-        return self._scan(scan, self.__getitem__) if scan else _Values(self)
+        return self._scan(scan, self._value) if scan else _Values(self)
 
     @overload
     def items(self) -> ItemsView[K, V]: ...
@@ -211,9 +223,18 @@ class Table(MutableMapping[K, V]):
             TypeError: An option is unknown or has the wrong type.
             ValueError: `limit` is negative.
         """
-        return self._scan(scan, lambda key: (key, self[key])) if scan else _Items(self)
+        return self._scan(scan, self._item) if scan else _Items(self)
 
-    def _scan(self, scan: Scan, result: Callable[[K], Any] = lambda key: key) -> Iterator[Any]:
+    def _key(self, row: bytes, data: bytes) -> Any:
+        return self._keys.decode(row)
+
+    def _value(self, row: bytes, data: bytes) -> Any:
+        return self._state.load_scanned(row, data, self._rows)
+
+    def _item(self, row: bytes, data: bytes) -> Any:
+        return self._keys.decode(row), self._state.load_scanned(row, data, self._rows)
+
+    def _scan(self, scan: Scan, result: Callable[[bytes, bytes], Any]) -> Iterator[Any]:
         if unknown := [name for name in scan if name not in Scan.__optional_keys__]:
             raise TypeError(f"unknown scan option: {unknown[0]}; expected start, stop, prefix, reverse or limit")
         limit = scan.get("limit")
@@ -241,37 +262,47 @@ class _Values(ValuesView[V]):
 
 
 class _Cursor(Iterator[Any]):
-    """Iterates over a key range, yielding `result(key)` for each key.
+    """Iterates over a key range, yielding `result(key, data)` for each row.
 
     A key and its row are read atomically. Outside a transaction, a command could otherwise delete the row in between.
     """
 
     def __init__(
-        self, state: ObjectState, bounds: tuple[bytes, bytes], limit: int, reverse: bool, result: Callable[[Any], Any]
+        self,
+        state: ObjectState,
+        bounds: tuple[bytes, bytes],
+        limit: int,
+        reverse: bool,
+        result: Callable[[bytes, bytes], Any],
     ) -> None:
         self._state = state
         self._start, self._stop = bounds
         self._limit, self._reverse, self._result = limit, reverse, result
-        self._page: deque[bytes] = deque()
-        self._page_size = 0
-        self._key_changes = -1
-        """The value of `Rows.key_changes` when the current page was fetched."""
+        self._page: Iterator[tuple[bytes, bytes]] = iter(())
+        self._page_version = -1
+        self._last: bytes | None = None
+        """The key of the latest row."""
 
     def __next__(self) -> Any:
         state = self._state
         if state.thread != get_ident():
             return state.run_outside(self.__next__)
-        if self._key_changes != state.rows.key_changes:
-            self._key_changes, self._page_size = state.rows.key_changes, FIRST_PAGE
-            self._page.clear()
-        if not self._page and self._page_size and self._limit:
-            wanted = min(self._page_size, self._limit)
-            self._page += state.keys(self._start, self._stop, wanted, self._reverse)
-            self._page_size = min(2 * self._page_size, MAX_PAGE) if len(self._page) == wanted else 0
-        if not self._page:
+        row = next(self._page, None) if self._page_version == state.page_version else None
+        if not self._limit or (row := row or self._next_page()) is None:
             self._limit = 0
             raise StopIteration
-        key, self._limit = self._page.popleft(), self._limit - 1
-        state.require_row(key)
-        self._start, self._stop = (self._start, key) if self._reverse else (key + b"\x00", self._stop)
-        return self._result(decode_key(key)[1])
+        self._last, data = row
+        self._limit -= 1
+        return self._result(self._last, data)
+
+    def _next_page(self) -> tuple[bytes, bytes] | None:
+        """Fetch the page after the latest row, and return its first row."""
+        start, stop = self._start, self._stop
+        if self._last is not None:
+            start, stop = (start, self._last) if self._reverse else (self._last + b"\x00", stop)
+        keys, values = self._state.page(start, stop, self._reverse)
+        if self._reverse:
+            keys.reverse()
+            values.reverse()
+        self._page, self._page_version = zip(keys, values, strict=True), self._state.page_version
+        return next(self._page, None)

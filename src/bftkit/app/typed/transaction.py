@@ -3,6 +3,8 @@
 A command works on copies. Assigned values are encoded immediately. Values that the command reads are encoded again when
 it returns, so they may be modified in place. No object survives between commands, so a freshly restarted replica
 behaves exactly like a long-running one.
+
+Writes reach the tree only when the command succeeds, so failed commands and queries cannot affect its shape.
 """
 
 from collections.abc import Callable
@@ -15,8 +17,10 @@ from bftkit.app.typed.keys import decode_key, shown_key
 from bftkit.app.typed.values import ValueCodec
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import excess
-from bftkit.errors import BftkitError, ConfigurationError, Rejected, StateDamaged
+from bftkit.errors import BftkitError, ConfigurationError, Rejected, StorageError
+from bftkit.protocol.state.nodes import PIECE_BYTES
 from bftkit.protocol.state.rows import Rows, StateFailure
+from bftkit.protocol.state.tree import Tree
 
 R = TypeVar("R")
 
@@ -29,8 +33,13 @@ LARGE_FIELD_BYTES = 16_384
 Large fields are slow, because every command that accesses one decodes and encodes the whole value.
 """
 
-DATABASE_CALLS = 20
-"""Upper bound on the stack frames used by a database read."""
+READ_FRAMES = 9
+"""Upper bound on the stack frames used to read a row or a page from the database.
+
+A warm cache needs fewer frames. Each read probes the worst case, so that all replicas overflow at the same point.
+"""
+WRITE_FRAMES = 32
+"""Upper bound on the stack frames used to change a tree."""
 
 MISSING: Any = object()
 """Sentinel for a row that does not exist."""
@@ -41,6 +50,7 @@ ReportLargeField = Callable[[str, int], None]
 _Opened = tuple[Any, ValueCodec, bytes | None]
 """A decoded value, its codec, and its encoded default (None for a table row)."""
 _NOTHING_READ = b"", None
+_NO_KEY = None, None, b""
 
 
 class ObjectState:
@@ -68,15 +78,22 @@ class ObjectState:
         """
         self.thread: int | None = None
         """Identifier of the thread that is running the current transaction, if any."""
+        self.tables: dict[object, Any] = {}
+        """The `Table` object of each field that has been accessed."""
+        self.last_key: tuple[object, object, bytes] = _NO_KEY
+        """The table, key and encoded key of the transaction's latest row access."""
+        self.page_version: int = 0
+        """Counter that is incremented whenever the results of `page` become outdated."""
         self._may_write = False
         self._opened: dict[bytes, _Opened] = {}
         """Decoded values that the transaction has read and may modify in place, by key."""
         self._written: dict[bytes, bytes | None] = {}
-        self._indexed: list[tuple[bytes, bool]] = []
-        """Undo log of added (True) and removed (False) keys.
-
-        The index is updated eagerly so that scans see the changes.
-        """
+        self._cleared: tuple[bytes, ...] = ()
+        """Key prefixes of the tables that the transaction has cleared."""
+        self._scratch: Tree | None = None
+        """A fork of the tree with the transaction's set of keys, which is created only when a scan needs it."""
+        self._unscanned: list[bytes] = []
+        """Added and deleted keys that have not been applied to `_scratch`."""
         self._last_read: tuple[bytes, bytes | None] = _NOTHING_READ
         self._reported: set[bytes] = set()
         self._large: dict[bytes, int] = {}
@@ -94,7 +111,8 @@ class ObjectState:
         with rows.lock:
             if self.thread is not None:
                 return function(*arguments)
-            self.thread, self._last_read = get_ident(), _NOTHING_READ
+            self.thread, self._last_read, self.last_key = get_ident(), _NOTHING_READ, _NO_KEY
+            self.page_version += 1
             try:
                 if self._opened and not keeps_objects:
                     self._save(self._opened)
@@ -104,7 +122,7 @@ class ObjectState:
                 if may_write and rows.failure is None:
                     self._save({} if keeps_objects else self._opened)
             except BaseException:
-                self._undo()
+                self._reset()
                 raise
             finally:
                 self.thread = None
@@ -137,8 +155,8 @@ class ObjectState:
                 self._write(key, writer.encode(value), absent)
         if self.absent_fields:
             self._drop_absent()
-        self.rows.put(self._written)
-        self._written, self._indexed, self._last_read = {}, [], _NOTHING_READ
+        self.rows.put(self._written, self._cleared)
+        self._reset()
 
     def _drop_absent(self) -> None:
         """Discard writes to fields outside the active schema, to match members that still run the old program."""
@@ -147,12 +165,10 @@ class ObjectState:
                 if self.absent_fields[field]:
                     raise RuntimeError(f"cannot write to field {field}: it is retired")
                 del self._written[key]
-                self.rows.index(key, False)
 
-    def _undo(self) -> None:
-        for key, is_added in reversed(self._indexed):
-            self.rows.index(key, not is_added)
-        self._written, self._indexed = {}, []
+    def _reset(self) -> None:
+        self._written, self._last_read = {}, _NOTHING_READ
+        self._cleared, self._scratch, self._unscanned = (), None, []
 
     # -- within a call ----------------------------------------------------------------------------
 
@@ -164,20 +180,44 @@ class ObjectState:
         if key in self._written:
             return self._written[key]
         if key != self._last_read[0]:
-            self._last_read = key, self._from_database(self.rows.get, key)
+            if self._cleared and key.startswith(self._cleared):
+                return None
+            nest(READ_FRAMES)
+            try:
+                self._last_read = key, self.rows.get(key)
+            except StorageError as error:
+                self.fail(error)
         return self._last_read[1]
 
-    def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool) -> list[bytes]:
-        """Return the row keys in a range, in order (see `Rows.keys`)."""
-        return self._from_database(self.rows.keys, start, stop, limit, reverse)
-
-    def _from_database(self, function: Callable[..., R], *arguments: Any) -> R:
-        # A warm cache needs fewer frames. Probe the worst case so that all replicas overflow at the same point.
-        nest(DATABASE_CALLS)
+    def page(self, start: bytes, stop: bytes, reverse: bool) -> tuple[list[bytes], list[bytes]]:
+        """Return the next keys of a range, and their data for `load_scanned` (see `Tree.page`)."""
+        if (read := self.rows.read) is not None:
+            read.add(None)
+        nest(READ_FRAMES)
         try:
-            return function(*arguments)
-        except BftkitError as error:
+            tree = self._updated_scratch() if self._unscanned else self._scratch or self.rows.application
+            return tree.page(start, stop, reverse)
+        except StorageError as error:
             self.fail(error)
+
+    def _updated_scratch(self) -> Tree:
+        nest(WRITE_FRAMES)
+        tree = self._scratch = self._scratch or self.rows.application.fork()
+        for key in self._unscanned:
+            tree.put(key, None if self._written[key] is None else b"")  # `read` supplies the value
+        self._unscanned = []
+        return tree
+
+    def load_scanned(self, key: bytes, data: bytes, codec: ValueCodec) -> Any:
+        """Return the decoded value of a row from a current page, like `load` but without searching the tree."""
+        if len(data) < PIECE_BYTES and self.rows.read is None:
+            self._last_read = key, data
+        return self.load(key, codec)
+
+    def length(self, key: bytes) -> int:
+        """Return the number of rows in a table, given the key of the table's own row."""
+        data = self.read(key)
+        return 0 if data is None else int.from_bytes(data)
 
     def fail(self, error: BftkitError) -> NoReturn:
         """Abort the call because this replica's state is unusable.
@@ -185,11 +225,6 @@ class ObjectState:
         All later calls fail too.
         """
         raise StateFailure(self.rows.fail(error))
-
-    def require_row(self, key: bytes) -> None:
-        """Mark the state as damaged if a key returned by `keys` has no row."""
-        if self.read(key) is None:
-            self.fail(StateDamaged("the key index refers to a missing row"))
 
     def load(self, key: bytes, codec: ValueCodec, default: bytes | None = None) -> Any:
         """Return a row's decoded value, or `MISSING` if it has neither a value nor a default.
@@ -214,8 +249,12 @@ class ObjectState:
             self._opened[key] = value, codec, default
         return value
 
-    def store(self, key: bytes, codec: ValueCodec, value: Any, default: bytes | None = None) -> bool:
-        """Store a copy of a value and return whether the row is new.
+    def store(
+        self, key: bytes, codec: ValueCodec, value: Any, default: bytes | None = None, table: bytes = b""
+    ) -> None:
+        """Store a copy of a value.
+
+        A plain field has a `default`. For a table row, `table` is the key of the row that holds the table's length.
 
         Raises:
             TypeError: The value has the wrong type.
@@ -227,15 +266,31 @@ class ObjectState:
         # After `row = table[key]` and `table[key] = row`, later changes to `row` are still saved.
         if key in self._opened and self._opened[key][0] is not value:
             del self._opened[key]
-        return self._write(key, data, default)
+        self._write(key, data, default, table)
 
-    def delete(self, key: bytes) -> bool:
-        """Delete a row and return whether it existed."""
+    def delete(self, key: bytes, table: bytes) -> bool:
+        """Delete a table row and return whether it existed."""
         self._require_writable()
         self._opened.pop(key, None)
-        return self._write(key, None, None)
+        return self._write(key, None, None, table)
 
-    def _write(self, key: bytes, data: bytes | None, default: bytes | None) -> bool:
+    def clear(self, prefix: bytes, table: bytes) -> None:
+        """Delete all rows of a table without reading them."""
+        self._require_writable()
+        if not self.length(table):
+            return
+        try:
+            self._updated_scratch().delete_prefix(prefix)
+        except StorageError as error:
+            self.fail(error)
+        self._opened = {key: each for key, each in self._opened.items() if not key.startswith(prefix)}
+        self._written = {key: data for key, data in self._written.items() if not key.startswith(prefix)}
+        self._written[table], self._last_read = None, _NOTHING_READ
+        self.page_version += 1
+        if prefix not in self._cleared:
+            self._cleared += (prefix,)
+
+    def _write(self, key: bytes, data: bytes | None, default: bytes | None, table: bytes = b"") -> bool:
         """Write a row and return whether it was created or deleted.
 
         A field equal to its default has no row.
@@ -250,13 +305,17 @@ class ObjectState:
                 self._large[key] = size
             data = None if data == default else data
         old = self.read(key)
-        if data != old:
-            self._written[key] = data
-        if (old is None) == (data is None):
+        if data == old:
             return False
-        self._indexed.append((key, old is None))
-        self.rows.index(key, old is None)
-        return True
+        has_changed_keys = old is None or data is None
+        if has_changed_keys and table:
+            # Read the length first: the command may catch a RecursionError, which must not leave half of a change.
+            length = self.length(table) + (1 if old is None else -1)
+            self._written[table] = length.to_bytes(8) if length else None
+            self._unscanned.append(key)
+            self.page_version += 1
+        self._written[key] = data
+        return has_changed_keys
 
     def _require_writable(self) -> None:
         if not self._may_write:

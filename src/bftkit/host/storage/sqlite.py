@@ -37,7 +37,6 @@ PRAGMA mmap_size = 2147418112;
 PRAGMA wal_autocheckpoint = 2000;
 PRAGMA journal_size_limit = 67108864;
 CREATE TABLE IF NOT EXISTS blobs (number INTEGER PRIMARY KEY, data BLOB NOT NULL);
-CREATE TABLE IF NOT EXISTS keys (key BLOB PRIMARY KEY) WITHOUT ROWID;
 BEGIN;
 """
 """The script that initialises a writable connection.
@@ -116,24 +115,8 @@ class SqliteDatabase:
             raise self._error(error) from error
         return found[0][0] if found and type(found[0][0]) is bytes else None
 
-    def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
-        """Return up to `limit` keys from `start` (inclusive) to `stop` (exclusive), sorted."""
-        query = f"SELECT key FROM keys WHERE key >= ? AND key < ? ORDER BY key {'DESC' if reverse else 'ASC'} LIMIT ?"
-        with self._lock, self._translated():
-            keys = [key for (key,) in self._cursor.execute(query, (start, stop, limit))]
-        if not all(type(key) is bytes for key in keys):
-            raise StateDamaged(f"corrupt database {self._path}: damaged key", self._path)
-        return keys
-
-    def change_keys(self, changes: Mapping[bytes, bool]) -> None:
-        """Add the keys that map to True, and remove the keys that map to False."""
-        keys = sorted(changes)
-        with self._writing():
-            self._each("INSERT OR IGNORE INTO keys VALUES {}", "(?)", [key for key in keys if changes[key]])
-            self._each("DELETE FROM keys WHERE key IN ({})", "?", [key for key in keys if not changes[key]])
-
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
-        """Store and remove blobs, and commit all changes."""
+        """Store and remove blobs in one transaction."""
         with self._writing():
             # Delete first, so that the new blobs reuse the freed pages.
             self._each("DELETE FROM blobs WHERE number IN ({})", "?", sorted(removed))
@@ -169,7 +152,7 @@ class SqliteDatabase:
             sync_directory(os.path.dirname(self._path))
 
     def close(self) -> None:
-        """Roll back uncommitted changes and close the database."""
+        """Close the database."""
         with self._lock, self._translated():
             if self._connection is not None:
                 self._connection.close()

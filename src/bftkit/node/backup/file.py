@@ -34,7 +34,7 @@ from bftkit.host.storage.file_header import PREAMBLE_BYTES, check_preamble, enco
 from bftkit.protocol.reconfig.commands import ChangeState
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
 from bftkit.protocol.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
-from bftkit.protocol.state.stream import is_stream_of, row_in_stream, verify_stream
+from bftkit.protocol.state.stream import is_stream_of, rows_in_stream, verify_stream
 from bftkit.protocol.wire.auth import verify
 
 MAGIC = b"bftback\0"
@@ -174,11 +174,9 @@ class BackupFile:
         return library._replace(height=last_block.header.height, changes=changes, last_block=last_block).sessions_root()
 
     def schema(self) -> Schema | None:
-        """Return the active schema, or None if the application is not typed.
-
-        This reads the whole file.
-        """
-        data = row_in_stream(self.chunks(), SCHEMA_ROW) if self.manifest.is_typed else None
+        """Return the active schema, or None if the application is not typed."""
+        rows = rows_in_stream(self.chunks) if self.manifest.is_typed else ()
+        data = next((value for key, value in rows if key == SCHEMA_ROW), None)
         return None if data is None else decode_schema(data)
 
     def _read_manifest(self) -> tuple[BackupManifest, int]:

@@ -194,8 +194,6 @@ class _FailpointDatabase:
         self._database = database
         self._path = path
         self._points = points
-        self.keys = database.keys
-        self.change_keys = database.change_keys
         self.close = database.close
 
     def blob(self, number: int) -> bytes | None:

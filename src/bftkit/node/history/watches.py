@@ -114,7 +114,7 @@ class Watches:
         rows, versions = self._executor.rows, dict[Source, int]({_BLOCK: self._executor.height})
         changed: list[Source] = []
         if rows is not None:
-            versions |= {_KEYS: rows.key_changes, _STATE: rows.generation}
+            versions |= {_KEYS: rows.key_changes, _STATE: rows.generation + rows.clears}
             if not self._requests:
                 rows.written = None
             elif rows.written is None:

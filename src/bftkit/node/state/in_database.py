@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from bftkit.app.execution.blocks import LastBlock
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.library_rows import LibraryRows, library_changes
+from bftkit.app.execution.library_rows import LibraryRows, progress_row
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
@@ -25,7 +25,6 @@ from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
 from bftkit.node.state.program_file import ProgramCheck
-from bftkit.protocol.state import tree
 from bftkit.protocol.state.database import Database
 from bftkit.protocol.state.nodes import NodeStore
 from bftkit.protocol.state.proof import prove_value
@@ -45,14 +44,14 @@ The node alternates between them each time it installs a snapshot.
 DAMAGED_SUFFIX = ".damaged"
 """Suffix of the marker file which records that a database was found to be damaged."""
 
-COMMIT_ROWS = 256
+COMMIT_NODES = 512
 COMMIT_BYTES = 2 << 20
 """Size of the uncommitted changes at which a database commit becomes due.
 
-A commit also becomes due once `COMMIT_ROWS` rows have changed.
+A commit also becomes due once `COMMIT_NODES` tree nodes have changed.
 """
-LARGE_BATCH_ROWS = 2 * COMMIT_ROWS
-"""Number of changed rows that forces a commit before replies are sent.
+LARGE_BATCH_NODES = 2 * COMMIT_NODES
+"""Number of changed tree nodes that forces a commit before replies are sent.
 
 This threshold limits the work left for a checkpoint.
 """
@@ -186,9 +185,9 @@ class StateInDatabase:
         self, certificate: CheckpointCertificate, last_block: LastBlock, stream: Callable[[], Iterable[bytes]]
     ) -> MerkleRoot | None:
         """Load a backup into a database and save the result as the first snapshot."""
-        place = library_changes(certificate.checkpoint.height, self._executor.changes.state, {}, last_block)
+        progress = progress_row(certificate.checkpoint.height, self._executor.changes.state, last_block)
         try:
-            return self._replace(stream(), SnapshotManifest(certificate), place)
+            return self._replace(stream(), SnapshotManifest(certificate), progress)
         except StateDamaged:
             return None
 
@@ -200,11 +199,11 @@ class StateInDatabase:
         if commits.lacks_state and not has_peers:
             reason = self.damage.rpartition(":")[0] if self._saved else "the log's base snapshot is missing"
             raise StorageError(f"cannot recover the state: {reason}, and no other member has a copy; restore a backup")
-        is_first_epoch = LibraryRows.read(self._rows.nodes, self._rows.trees.library).changes.epoch == 0
+        is_first_epoch = LibraryRows.read(self._rows.nodes, self._rows.trees).changes.epoch == 0
         is_changed = self._program.compare(is_first_epoch=is_first_epoch)
         if self._versions is None and not self._saved:
             executor.flush()
-            self._load(self._name, self._rows.stream(), None, {})
+            self._load(self._name, self._rows.stream(), None, None)
             self._open(None)
         versions, base = self._versions, self._base
         if versions is not None and base is not None:
@@ -247,7 +246,7 @@ class StateInDatabase:
         if executed_at is None:
             return False
         rows = self._rows
-        is_much = len(rows.changed) + rows.flushed >= COMMIT_ROWS or rows.changed_bytes >= COMMIT_BYTES
+        is_much = rows.changed_nodes >= COMMIT_NODES or rows.changed_bytes >= COMMIT_BYTES
         return is_much or self._clock.now_ms() - executed_at >= COMMIT_AFTER_MS
 
     def commit(self, position: int | None = None) -> None:
@@ -292,7 +291,7 @@ class StateInDatabase:
             if expected.height == executor.height and expected.trees.roots != executor.roots():
                 raise self._rows.fail(self._program.other_results(executor.height))
         # Commit large changes now, so that their cost does not fall on the next command.
-        if len(self._rows.changed) >= LARGE_BATCH_ROWS:
+        if self._rows.changed_nodes >= LARGE_BATCH_NODES:
             with suppress(StorageFull):  # the commit stays due
                 self.commit()
 
@@ -393,15 +392,13 @@ class StateInDatabase:
     def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
         """Replace the state with a downloaded snapshot whose chunks were verified on arrival."""
         try:
-            self._replace(incoming.read(), SnapshotManifest(job.certificate, job.links), {})
+            self._replace(incoming.read(), SnapshotManifest(job.certificate, job.links), None)
         except StateDamaged as error:
             raise ChunksDamaged from error
         self.snapshots.refuse(incoming)
         return ""
 
-    def _replace(
-        self, stream: Iterable[bytes], manifest: SnapshotManifest, library: dict[bytes, bytes | None]
-    ) -> MerkleRoot:
+    def _replace(self, stream: Iterable[bytes], manifest: SnapshotManifest, progress: bytes | None) -> MerkleRoot:
         """Load a state into the spare database and make that database current.
 
         Raises:
@@ -409,7 +406,7 @@ class StateInDatabase:
         """
         checkpoint, old = manifest.certificate.checkpoint, self._name
         name = DATABASES[1 - DATABASES.index(old)]
-        trees = self._load(name, stream, checkpoint, library)
+        trees = self._load(name, stream, checkpoint, progress)
         with self.snapshots.adding(keep=SNAPSHOTS_KEPT), self._rows.lock:
             self._write_file(SnapshotManifest(manifest.certificate, manifest.links, name), trees)
             self._close_database()
@@ -420,15 +417,14 @@ class StateInDatabase:
         self._remove(old)
         return trees.head(self.snapshots.chunk_bytes)
 
-    def _load(
-        self, name: str, stream: Iterable[bytes], checkpoint: Checkpoint | None, library: dict[bytes, bytes | None]
-    ) -> Trees:
-        """Durably create a database from a state stream, applying the changes in `library` to bftkit's own rows."""
+    def _load(self, name: str, stream: Iterable[bytes], checkpoint: Checkpoint | None, progress: bytes | None) -> Trees:
+        """Durably create a database from a state stream, replacing the progress row if `progress` is given."""
         self._remove(name)
         database = self._storage.open_database(join(STATE_DIRECTORY, name))
         try:
-            nodes, trees = load(database, stream)
-            trees = trees._replace(library=tree.write(nodes, trees.library, library))
+            rows = Rows()
+            rows.use(*load(database, stream))
+            nodes, trees = rows.nodes, rows.flush(progress)
             if checkpoint is None:
                 StateVersions.create(nodes, trees, FIRST, self._executor.height)
             elif trees.are_of(checkpoint):

@@ -4,5 +4,5 @@ Start with `nodes.py` for the formats and `tree.py` for the algorithms. `rows.py
 `versions.py` commits it and retains earlier checkpoints. `stream.py` and `proof.py` prove a state to parties that know
 only its root.
 
-The package does no I/O except through the `Database` that it is given. Decision 0065 explains the design.
+The package does no I/O except through the `Database` that it is given. Decisions 0065 and 0109 explain the design.
 """

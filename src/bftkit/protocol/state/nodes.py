@@ -2,172 +2,188 @@
 
 ::
 
-    record      path 32 | checksum 32 | piece number 4 | key length 2 | key | piece of the value
-    leaf        msgpack list of records, sorted by path
-    slot        digest 32 | size 8 | is a leaf 1
-    inner node  16 slots | 16 blob numbers of 8
+    node      header | slots | keys | values
+    header    level 1 | number of entries 2 | length of the keys 4 | length of the values 4
+    slot      of a leaf: digest of the row 32;  of an inner node: digest of the child 32 | size of its subtree 8
+    summary   header | slots | digest of the keys 32 | digest of the values 32
 
-The path is a hash of the key, and its hexadecimal digits lead from the root to the record. The digest of a leaf covers
-the paths and checksums of its records, so a proof can leave out the other rows. The digest of an inner node covers its
-slots. Blob numbers differ from replica to replica, and no digest covers them.
+Keys and values are msgpack lists. A leaf has level 0. An inner node has the first key of each child, and no values. The
+digest of a node is the hash of its summary, so a proof can leave out the keys and values of other rows.
 
-On every read, a node is checked against the digest in its parent and a record against its checksum. Corruption
-therefore cannot make a value appear wrong, stale or absent.
+In a database, an inner node is followed by the blob numbers of its children and their checksum. Blob numbers differ
+from replica to replica, and no digest covers them.
+
+On every read, a node is checked against the digest in its parent. Corruption therefore cannot make a value appear
+wrong, stale or absent.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
 from hashlib import sha256
-from operator import itemgetter
 from struct import Struct
-from typing import Annotated
+from typing import Annotated, Any, NamedTuple
+from zlib import crc32
 
 import msgspec
 from msgspec import Meta
 
 from bftkit.core.bounds import Payload
-from bftkit.core.ids import ZERO_DIGEST
+from bftkit.core.ids import DIGEST_BYTES, ZERO_DIGEST
 from bftkit.errors import StateDamaged
 from bftkit.protocol.state.database import Database
 
-FANOUT = 16
-LEAF_BYTES = 6_144
-"""Maximum size of a leaf with more than one record.
+MAX_CHILDREN = 32
+LEAF_BYTES = 3_900
+"""Maximum weight of a leaf with more than one row, chosen so that the leaf fits in one SQLite page.
 
-It determines the tree's shape and is part of the format.
+Like the other sizes here, it determines the tree's shape and is part of the format.
 """
+ROW_BYTES = DIGEST_BYTES + 4
+"""Weight of a row in addition to its key and value."""
 PIECE_BYTES = 32_768
 """Size of the pieces into which values are split so that every node fits in a message.
 
 The last piece is always shorter and may be empty.
 """
+MAX_KEY_BYTES = 1 << 14
+"""Maximum length of a row key, which is the highest value of `Limits.max_key_bytes`."""
+MAX_NODE_BYTES = MAX_CHILDREN * (MAX_KEY_BYTES + 64)
 
-PATH_BYTES = 32
-HASHED_BYTES = 64
-"""Size of the record prefix (path and checksum) that a leaf's digest covers."""
-SLOT = Struct(">32sQ?")
-SLOTS_BYTES = FANOUT * SLOT.size
-NUMBER = Struct(">q")
+CACHE_BYTES = 48 << 20
+"""Approximate memory limit for decoded nodes."""
 
-INNER_NODES_CACHED = 32_768
-"""Maximum number of cached inner nodes (about 30 MB)."""
-LEAF_BYTES_CACHED = 8 << 20
+HEADER = Struct(">BHII")
+SLOT = Struct(">32sQ")
 
-_PIECE = Struct(">IH")
-_KEY_AT = HASHED_BYTES + _PIECE.size
-_hashed_part = itemgetter(slice(HASHED_BYTES))
-_READ_CHILD = [
-    Struct(f">{digit * SLOT.size}x32sQ?{SLOTS_BYTES - (digit + 1) * SLOT.size + digit * NUMBER.size}xq").unpack_from
-    for digit in range(FANOUT)
-]
-"""One function per child index that unpacks the child's slot and blob number from an inner node."""
-
-Ref = tuple[bytes, int, bool, int]
-"""Reference to a subtree: (digest, total size excluding blob numbers, is a leaf, blob number).
-
-It is a plain tuple for speed, because every changed row creates several.
-"""
-
-EMPTY: Ref = (ZERO_DIGEST, 0, True, 0)
-
-encode_leaf: Callable[[Sequence[bytes]], bytes] = msgspec.msgpack.Encoder().encode
-_Leaf = Annotated[list[Payload], Meta(max_length=LEAF_BYTES // HASHED_BYTES)]
-_decode_leaf: Callable[[bytes], list[bytes]] = msgspec.msgpack.Decoder(_Leaf).decode
+_NUMBERS = [Struct(f">{count}q") for count in range(MAX_CHILDREN + 1)]
+_SIZES = [Struct(">" + "32xQ" * count) for count in range(MAX_CHILDREN + 1)]
+_CHECKSUM_BYTES = 4
+_Entries = Annotated[list[Payload], Meta(max_length=LEAF_BYTES // ROW_BYTES)]
+_encode: Callable[[Sequence[bytes]], bytes] = msgspec.msgpack.Encoder().encode
+_decode: Callable[[bytes], list[bytes]] = msgspec.msgpack.Decoder(_Entries).decode
 
 
-def path_of(key: bytes, piece: int = 0) -> bytes:
-    """Return the tree path for one piece of a row."""
-    return sha256(piece.to_bytes(4) + key).digest()
+class Ref(NamedTuple):
+    """A reference to a subtree."""
+
+    digest: bytes
+    size: int
+    """Total length of the subtree's encoded nodes in bytes."""
+    number: int = 0
+    """Blob number of the subtree's root, or 0 if the reference does not come from a database."""
 
 
-def digit_of(path: bytes, depth: int) -> int:
-    """Return the child slot that a path selects at this depth.
+EMPTY = Ref(ZERO_DIGEST, 0)
 
-    The root has depth 0.
+
+class Node(msgspec.Struct, eq=False):
+    """A decoded tree node."""
+
+    level: int
+    keys: list[bytes]
+    slots: bytearray
+    values: list[Any]
+    """The values of a leaf, or the children of an inner node.
+
+    A child is a blob number, or a `Node` if it has changed and its slot is outdated.
     """
-    byte = path[depth >> 1]
-    return byte & 15 if depth & 1 else byte >> 4
+    owner: object = None
+    """Token of the only `Tree` that may change this node, or None if the node has been hashed."""
+    weight: int = 0
+    """Total size of a leaf's rows, which is maintained only while the leaf has an owner."""
+    digest: bytes = b""
+    memory: int = 0
+    """Estimated size of the decoded node in bytes."""
+
+    def child(self, place: int) -> Ref:
+        """Return a reference to an unchanged child."""
+        digest, size = SLOT.unpack_from(self.slots, place * SLOT.size)
+        return Ref(digest, size, self.values[place])
+
+    def children(self) -> list[Ref]:
+        """Return the children of a hashed node, of which a leaf has none."""
+        return list(map(self.child, range(len(self.keys)))) if self.level else []
 
 
-def make_record(path: bytes, key: bytes, piece: int, data: bytes) -> bytes:
-    """Encode one piece of a row's value as a leaf record."""
-    body = _PIECE.pack(piece, len(key)) + key + data
-    return path + sha256(body).digest() + body
+def slot_bytes(level: int) -> int:
+    """Return the length of one slot in a node of this level."""
+    return SLOT.size if level else DIGEST_BYTES
 
 
-def open_record(record: bytes) -> tuple[bytes, int, bytes]:
-    """Return a record's key, piece number and data.
+def row_digest(key: bytes, value: bytes) -> bytes:
+    """Return the digest that represents a row in its leaf."""
+    return sha256(len(key).to_bytes(4) + key + value).digest()
+
+
+def encode_node(node: Node) -> tuple[bytes, bytes, bytes]:
+    """Encode a node in three parts: the header with the slots, the keys, and the values."""
+    keys, values = _encode(node.keys), b"" if node.level else _encode(node.values)
+    return HEADER.pack(node.level, len(node.keys), len(keys), len(values)) + node.slots, keys, values
+
+
+def summary_of(front: bytes, keys: bytes, values: bytes) -> bytes:
+    """Return a node's summary, given the parts that `encode_node` returns."""
+    return front + sha256(keys).digest() + sha256(values).digest()
+
+
+def node_length(data: bytes) -> int:
+    """Return the length of the encoded node with which `data` begins, according to its header.
 
     Raises:
-        StateDamaged: The record does not match its checksum.
+        StateDamaged: The header is incomplete or announces an impossible node.
     """
-    if sha256(record[HASHED_BYTES:]).digest() != record[PATH_BYTES:HASHED_BYTES]:
-        raise StateDamaged(f"row checksum mismatch at Merkle tree path {record[:8].hex()}")
-    piece, length = _PIECE.unpack_from(record, HASHED_BYTES)
-    return record[_KEY_AT : _KEY_AT + length], piece, record[_KEY_AT + length :]
+    if len(data) >= HEADER.size:
+        level, count, keys, values = HEADER.unpack_from(data)
+        length: int = HEADER.size + count * slot_bytes(level) + keys + values
+        if count and length <= MAX_NODE_BYTES and (not level or count <= MAX_CHILDREN):
+            return length
+    raise StateDamaged("a Merkle tree node is missing or has an invalid header")
 
 
-def leaf_digest(records: Sequence[bytes]) -> bytes:
-    """Return the digest of a leaf."""
-    return sha256(b"\x00" + b"".join(map(_hashed_part, records))).digest()
-
-
-def inner_digest(node: bytes | bytearray) -> bytes:
-    """Return the digest of an inner node, with or without its blob numbers."""
-    return sha256(b"\x01" + node[:SLOTS_BYTES]).digest()
-
-
-def open_leaf(ref: Ref, data: bytes) -> list[bytes]:
-    """Decode the records in a leaf.
+def decode_entries(data: bytes, count: int) -> list[bytes]:
+    """Decode the keys or the values of a node.
 
     Raises:
-        StateDamaged: The leaf does not match the digest in `ref`.
+        StateDamaged: The data is not a list of `count` entries.
     """
     try:
-        records = _decode_leaf(data)
-    except msgspec.DecodeError:
-        records = []
-    # A short record would shift the bytes that the digest covers into its neighbours.
-    if not records or min(map(len, records)) < HASHED_BYTES or leaf_digest(records) != ref[0]:
-        raise StateDamaged(f"digest mismatch in a Merkle tree leaf: expected {ref[0].hex()[:16]}")
-    return records
+        entries = _decode(data)
+    except msgspec.DecodeError as error:
+        raise StateDamaged(f"malformed Merkle tree node: {error}") from None
+    if len(entries) != count:
+        raise StateDamaged(f"malformed Merkle tree node: expected {count} entries, got {len(entries)}")
+    return entries
 
 
-def check_inner(ref: Ref, data: bytes) -> bytes:
-    """Verify an inner node and return it unchanged.
+def open_node(digest: bytes, data: bytes) -> Node:
+    """Verify and decode a node.
+
+    The blob numbers of its children are set to 0.
 
     Raises:
-        StateDamaged: The node does not match the digest in `ref`.
+        StateDamaged: The node does not match the digest.
     """
-    if inner_digest(data) != ref[0]:
-        raise StateDamaged(f"digest mismatch in an inner Merkle tree node: expected {ref[0].hex()[:16]}")
-    return data
+    length = node_length(data)
+    level, count, key_bytes, value_bytes = HEADER.unpack_from(data)
+    end = length - value_bytes
+    front, keys, values = data[: end - key_bytes], data[end - key_bytes : end], data[end:]
+    if length != len(data) or sha256(summary_of(front, keys, values)).digest() != digest:
+        raise StateDamaged(f"digest mismatch in a Merkle tree node: expected {digest.hex()[:16]}")
+    entries: list[Any] = [0] * count if level else decode_entries(values, count)
+    slots = bytearray(front[HEADER.size :])
+    return Node(level, decode_entries(keys, count), slots, entries, None, 0, digest, _memory(length, count))
 
 
-def child_of(node: bytes | bytearray, digit: int) -> Ref:
-    """Return the subtree in a slot of a stored inner node."""
-    return _READ_CHILD[digit](node)
-
-
-def children_of(node: bytes | bytearray) -> Iterator[Ref]:
-    """Yield all children of a stored inner node, including empty subtrees."""
-    return (read(node) for read in _READ_CHILD)
-
-
-def set_child(node: bytearray, digit: int, ref: Ref) -> None:
-    """Store a subtree reference in one of an inner node's child slots."""
-    SLOT.pack_into(node, digit * SLOT.size, ref[0], ref[1], ref[2])
-    NUMBER.pack_into(node, SLOTS_BYTES + digit * NUMBER.size, ref[3])
-
-
-def empty_inner() -> bytearray:
-    """Return an inner node whose slots are all empty, for `set_child`."""
-    return bytearray(SLOT.pack(*EMPTY[:3]) * FANOUT + bytes(FANOUT * NUMBER.size))
+def _memory(length: int, count: int) -> int:
+    """Estimate the size of a decoded node, including CPython's overhead for its objects."""
+    return length + 96 * count + 512
 
 
 class NodeStore:
     """Reads and verifies Merkle tree nodes, and tracks new and replaced nodes for the next commit.
 
-    Nodes are immutable. Each new node gets a higher blob number than all earlier nodes.
+    Stored nodes are immutable. Each new node gets a higher blob number than all earlier nodes. Methods that read nodes
+    raise `StateDamaged` if a node is corrupt.
     """
 
     def __init__(self, database: Database, last_number: int = 0) -> None:
@@ -180,76 +196,73 @@ class NodeStore:
 
         Earlier versions may still need them.
         """
-        # Key the caches by the full reference. No digest covers blob numbers, so a corrupt number alone could otherwise
-        # return the wrong node unverified.
-        self._inner: dict[Ref, bytes] = {}
-        self._leaves: dict[Ref, list[bytes]] = {}
-        self._leaf_bytes = 0
+        self.detached: list[Ref] = []
+        """Stored subtrees of which the current state no longer uses any node."""
+        self._cache: OrderedDict[int, Node] = OrderedDict()
+        self._cached_bytes = 0
 
-    def _blob(self, ref: Ref, length: int) -> bytes:
-        data = self.new.get(ref[3]) or self.database.blob(ref[3])
-        if data is None or len(data) != length:
-            raise StateDamaged(f"Merkle tree node {ref[3]} is missing or has the wrong size")
-        return data
-
-    def read_inner(self, ref: Ref) -> bytes:
-        """Read an inner node, bypassing the cache.
+    def read(self, ref: Ref) -> Node:
+        """Read a node, bypassing the cache.
 
         This method is thread-safe for committed versions.
         """
-        return check_inner(ref, self._blob(ref, SLOTS_BYTES + FANOUT * NUMBER.size))
-
-    def read_leaf(self, ref: Ref) -> list[bytes]:
-        """Read a leaf's records, bypassing the cache.
-
-        This method is thread-safe for committed versions.
-        """
-        return open_leaf(ref, self._blob(ref, ref[1])) if ref[1] else []
-
-    def inner(self, ref: Ref) -> bytes:
-        """Return an inner node, using the cache if possible."""
-        node = self._inner.get(ref)
-        if node is None:
-            if len(self._inner) >= INNER_NODES_CACHED:
-                self._inner.clear()
-            node = self._inner[ref] = self.read_inner(ref)
+        blob = self.new.get(ref.number) or self.database.blob(ref.number) or b""
+        if not blob or not blob[0]:
+            return open_node(ref.digest, blob)
+        length = node_length(blob)
+        node, numbers = open_node(ref.digest, blob[:length]), blob[length:-_CHECKSUM_BYTES]
+        layout = _NUMBERS[len(node.keys)]
+        # Garbage collection deletes leaves by number, without reading them.
+        if len(numbers) != layout.size or crc32(numbers).to_bytes(_CHECKSUM_BYTES) != blob[-_CHECKSUM_BYTES:]:
+            raise StateDamaged(f"checksum mismatch in the links of Merkle tree node {ref.number}")
+        node.values = list(layout.unpack(numbers))
         return node
 
-    def leaf(self, ref: Ref) -> list[bytes]:
-        """Return a leaf's records, using the cache if possible.
+    def child(self, parent: Node, place: int) -> Node:
+        """Return a child of an inner node, using the cache if possible."""
+        link = parent.values[place]
+        if type(link) is Node:
+            return link
+        node = self._cache.get(link)
+        # No digest covers blob numbers, so a number alone does not identify a node.
+        if node is None or not parent.slots.startswith(node.digest, place * SLOT.size):
+            self._remember(link, node := self.read(parent.child(place)))
+        return node
 
-        The caller must not modify the list, because it is shared with the cache.
-        """
-        records = self._leaves.get(ref)
-        if records is None:
-            if self._leaf_bytes >= LEAF_BYTES_CACHED:
-                self._leaves.clear()
-                self._leaf_bytes = 0
-            records = self._leaves[ref] = self.read_leaf(ref)
-            self._leaf_bytes += ref[1]
-        return records
+    def _remember(self, number: int, node: Node) -> None:
+        self._cache[number] = node
+        self._cached_bytes += node.memory
+        while self._cached_bytes > CACHE_BYTES:
+            self._cached_bytes -= self._cache.popitem(last=False)[1].memory
 
-    def add_leaf(self, records: Sequence[bytes], data: bytes) -> Ref:
-        """Add a leaf, given its records and their encoding, and return a reference to the leaf."""
+    def add(self, node: Node, *, is_cached: bool = True) -> Ref:
+        """Hash a node whose children have been added, and return a reference to the node."""
+        parts, count = encode_node(node), len(node.keys)
+        blob = b"".join(parts)
+        size = len(blob)
+        node.owner, node.digest, node.memory = None, sha256(summary_of(*parts)).digest(), _memory(size, count)
+        if node.level:
+            size += sum(_SIZES[count].unpack(node.slots))
+            numbers = _NUMBERS[count].pack(*node.values)
+            blob += numbers + crc32(numbers).to_bytes(_CHECKSUM_BYTES)
         self.last_number = number = self.last_number + 1
-        self.new[number] = data
-        return leaf_digest(records), len(data), True, number
+        self.new[number] = blob
+        if is_cached:
+            self._remember(number, node)
+        return Ref(node.digest, size, number)
 
-    def add_inner(self, node: bytearray, size: int) -> Ref:
-        """Add an inner node whose whole subtree takes `size` bytes."""
-        self.last_number = number = self.last_number + 1
-        self.new[number] = data = bytes(node)
-        ref = inner_digest(data), size, False, number
-        if len(self._inner) < INNER_NODES_CACHED:
-            self._inner[ref] = data
-        return ref
-
-    def drop(self, ref: Ref) -> None:
+    def drop(self, number: int) -> None:
         """Record that the current state no longer uses a node."""
-        number = ref[3]
-        if not ref[2]:
-            self._inner.pop(ref, None)
-        elif self._leaves.pop(ref, None):
-            self._leaf_bytes -= ref[1]
-        if ref[1] and self.new.pop(number, None) is None:
+        if (node := self._cache.pop(number, None)) is not None:
+            self._cached_bytes -= node.memory
+        if self.new.pop(number, None) is None:
             self.replaced.append(number)
+
+    def detach(self, ref: Ref) -> None:
+        """Record that the current state no longer uses any node of a subtree, without reading the database."""
+        if ref.number not in self.new:
+            self.detached.append(ref)
+            return
+        for child in self.read(ref).children():
+            self.detach(child)
+        self.drop(ref.number)

@@ -1,39 +1,46 @@
 """Prove the value of one key, or its absence, against the state root of a checkpoint.
 
-A proof consists of the state stream's header followed by the nodes from the root to the leaf, for each piece of the
-value. It reveals only the hashes of the other rows in that leaf.
+A proof begins with the state stream's header. The proof of a row continues, for each piece of the value, with the
+summaries of the nodes from the root to the leaf, and the piece. It reveals no other key or value.
+
+A proof of absence continues with an empty step, and then the summary and the keys of each node on the path to the place
+of the key. It reveals those keys, but no value.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from hashlib import sha256
+from itertools import starmap
 from typing import Annotated
 
 from msgspec import Meta
 
 from bftkit.core.bounds import Payload
 from bftkit.core.checkpoint import Checkpoint
+from bftkit.core.ids import DIGEST_BYTES
 from bftkit.errors import StateDamaged
 from bftkit.protocol.state.nodes import (
-    HASHED_BYTES,
+    HEADER,
     PIECE_BYTES,
-    SLOT,
-    SLOTS_BYTES,
+    Node,
     NodeStore,
-    check_inner,
-    child_of,
-    digit_of,
-    encode_leaf,
-    open_leaf,
-    open_record,
-    path_of,
+    Ref,
+    decode_entries,
+    encode_node,
+    node_length,
+    row_digest,
+    slot_bytes,
+    summary_of,
 )
 from bftkit.protocol.state.stream import Trees
-from bftkit.protocol.state.tree import record_in
+from bftkit.protocol.state.tree import piece_key, place_of
 
 ProofSteps = Annotated[tuple[Payload, ...], Meta(max_length=1 << 19)]
 """The nodes in a proof.
 
-The longest row has 4,097 pieces, and the path to each has at most 65 nodes.
+The longest row has 4,097 pieces, and the path to each has fewer than 32 nodes.
 """
+
+_ABSENT = b""
 
 
 def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:
@@ -44,18 +51,21 @@ def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:
     """
     proof, piece = [trees.top], 0
     while True:
-        path, ref, depth = path_of(key, piece), trees.application, 0
-        while not ref[2]:
-            node = nodes.inner(ref)
-            proof.append(node[:SLOTS_BYTES])
-            ref, depth = child_of(node, digit_of(path, depth)), depth + 1
-        records = nodes.leaf(ref)
-        record = record_in(records, path)
-        if records:
-            proof.append(encode_leaf([each if each is record else each[:HASHED_BYTES] for each in records]))
-        if record is None or len(open_record(record)[2]) < PIECE_BYTES:
+        path = _path_to(nodes, trees.application, stored := piece_key(key, piece))
+        encoded = list(map(encode_node, path))
+        if not path or stored not in path[-1].keys:
+            return [trees.top, _ABSENT, *(step for parts in encoded for step in (summary_of(*parts), parts[1]))]
+        proof += [*starmap(summary_of, encoded), path[-1].values[path[-1].keys.index(stored)]]
+        if len(proof[-1]) < PIECE_BYTES:
             return proof
         piece += 1
+
+
+def _path_to(nodes: NodeStore, root: Ref, key: bytes) -> list[Node]:
+    path = [nodes.read(root)] if root.size else []
+    while path and path[-1].level:
+        path.append(nodes.child(path[-1], place_of(path[-1].keys, key)))
+    return path
 
 
 def proved_value(checkpoint: Checkpoint, key: bytes, proof: Sequence[bytes]) -> bytes | None:
@@ -68,15 +78,40 @@ def proved_value(checkpoint: Checkpoint, key: bytes, proof: Sequence[bytes]) -> 
     trees = Trees.from_top(next(steps, b""))
     if not trees.are_of(checkpoint):
         raise StateDamaged("root mismatch: the proof does not match the certified state")
+    if _ABSENT in proof[1:2]:
+        _require_absence(trees.application, key, iter(proof[2:]))
+        return None
     pieces: list[bytes] = []
-    while True:
-        path, ref, depth = path_of(key, len(pieces)), trees.application, 0
-        while not ref[2]:
-            node = check_inner(ref, next(steps, b""))
-            ref, depth = (*SLOT.unpack_from(node, digit_of(path, depth) * SLOT.size), 0), depth + 1
-        record = record_in(open_leaf(ref, next(steps, b"")), path) if ref[1] else None
-        if record is None:
-            return None
-        pieces.append(open_record(record)[2])
-        if len(pieces[-1]) < PIECE_BYTES:
-            return b"".join(pieces)
+    while not pieces or len(pieces[-1]) == PIECE_BYTES:
+        # A certified tree has each key once, so any path from the root to the row proves the row.
+        level, digests = 1, [trees.application.digest]
+        while level:
+            level, digests = _open_summary(next(steps, b""), digests)
+        piece = next(steps, None)
+        if piece is None or row_digest(piece_key(key, len(pieces)), piece) not in digests:
+            raise StateDamaged("digest mismatch: the leaf in the proof does not contain the row")
+        pieces.append(piece)
+    return b"".join(pieces)
+
+
+def _require_absence(root: Ref, key: bytes, steps: Iterator[bytes]) -> None:
+    is_inner, digest = root.size > 0, root.digest
+    while is_inner:
+        summary, encoded = next(steps, b""), next(steps, b"")
+        level, digests = _open_summary(summary, [digest])
+        if sha256(encoded).digest() != summary[-2 * DIGEST_BYTES : -DIGEST_BYTES]:
+            raise StateDamaged("digest mismatch in the keys of a Merkle tree node")
+        keys = decode_entries(encoded, len(digests))
+        if key in keys:
+            raise StateDamaged("invalid proof of absence: the row exists")
+        is_inner, digest = level > 0, digests[place_of(keys, key)]
+
+
+def _open_summary(summary: bytes, expected: list[bytes]) -> tuple[int, list[bytes]]:
+    """Verify that a summary has one of the expected digests, and return its level and the digests in its slots."""
+    if sha256(summary).digest() not in expected:
+        raise StateDamaged("digest mismatch in a Merkle tree node of the proof")
+    node_length(summary)  # validates the header
+    level, count, _, _ = HEADER.unpack_from(summary)
+    offsets = (HEADER.size + place * slot_bytes(level) for place in range(count))
+    return level, [summary[at : at + DIGEST_BYTES] for at in offsets]

@@ -4,14 +4,13 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from threading import RLock
 
-from bftkit.errors import BftkitError, StateDamaged, StorageError, StorageFull
-from bftkit.protocol.state import tree
+from bftkit.errors import BftkitError, StorageError, StorageFull
 from bftkit.protocol.state.database import MemoryDatabase
 from bftkit.protocol.state.nodes import NodeStore
 from bftkit.protocol.state.stream import Trees, load, whole_stream
+from bftkit.protocol.state.tree import Tree
 
-LAST_KEY = b"\xff"
-"""Upper bound for all keys, which start with either a UTF-8 field name or a zero byte."""
+PROGRESS_KEY = b"progress"
 
 
 class StateFailure(BaseException):
@@ -23,12 +22,12 @@ class StateFailure(BaseException):
 
 
 class Rows:
-    """A key-value store backed by two Merkle trees.
+    """A key-value store backed by Merkle trees.
 
     It starts empty, with an in-memory database.
 
-    Changes are buffered until `flush` hashes them into the trees, and `bftkit.protocol.state.versions` commits them.
-    The tree orders rows by key hash, so the database keeps a separate sorted key index for range scans.
+    Changes stay in memory until `flush` hashes them, and `bftkit.protocol.state.versions` commits them. All replicas
+    must make the same calls to `put` and `put_sessions`, because these calls determine the shapes of the trees.
     """
 
     def __init__(self) -> None:
@@ -37,7 +36,9 @@ class Rows:
         self.failure: BftkitError | None = None
         """The first database error, after which the state must not be used, or None if no error has occurred."""
         self.key_changes: int = 0
-        """Counter that is incremented whenever the result of `keys` may have changed."""
+        """Counter that is incremented whenever a row is added or deleted."""
+        self.clears: int = 0
+        """Counter that is incremented whenever rows are deleted by prefix, which `written` does not list."""
         self.generation: int = 0
         """Counter that is incremented whenever the whole state is replaced."""
         self.read: set[bytes | None] | None = None
@@ -64,28 +65,23 @@ class Rows:
         self.use(NodeStore(MemoryDatabase()), Trees())
 
     def use(self, nodes: NodeStore, trees: Trees) -> None:
-        """Replace the current state and drop all pending changes.
-
-        The new state's database must already contain the key index.
-        """
+        """Replace the current state and drop all pending changes."""
         with self.lock:
             self.key_changes += 1
             self.generation += 1
             self.nodes: NodeStore = nodes
             self.trees: Trees = trees
             """The state at the last `flush`."""
-            self.changed: dict[bytes, bytes | None] = {}
-            """Application rows changed since the last `flush`.
-
-            None marks a deletion.
-            """
-            self.flushed: int = 0
+            self.application: Tree = Tree(nodes, trees.application)
+            self._sessions = Tree(nodes, trees.sessions)
+            self._progress = Tree(nodes, trees.progress)
             self.changed_bytes: int = 0
             """Total size of the values written since the last commit."""
-            self.changed_keys: dict[bytes, bool] = {}
-            """Keys that were added (true) or removed since the last commit."""
-            self._unwritten_keys: dict[bytes, bool] = {}
-            """The subset of `changed_keys` that has not been written to the database."""
+
+    @property
+    def changed_nodes(self) -> int:
+        """Return the approximate number of nodes that the next commit will write."""
+        return self.application.changed_nodes + self._sessions.changed_nodes + len(self.nodes.new)
 
     def restore(self, stream: Iterable[bytes | memoryview]) -> None:
         """Replace the state by loading a stream into memory.
@@ -99,62 +95,55 @@ class Rows:
         """Return the value of an application row, or None if it does not exist."""
         if (read := self.read) is not None:
             read.add(key)
-        if key in self.changed:
-            return self.changed[key]
-        return tree.read(self.nodes, self.trees.application, key)
+        return self.application.get(key)
 
-    def put(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Write application rows.
+    def put(self, rows: Mapping[bytes, bytes | None], cleared: Iterable[bytes] = ()) -> None:
+        """Delete the application rows under the key prefixes in `cleared`, and then write `rows`.
 
-        The caller must also pass new and deleted keys to `index`.
+        A value of None deletes the row. Changes are applied in key order, so their order in the arguments does not
+        affect the root. A database error makes the state unusable.
         """
-        self.changed.update(rows)
+        tree = self.application
+        try:
+            if cleared:
+                for prefix in sorted(cleared):
+                    tree.delete_prefix(prefix)
+                self.clears += 1
+            for key in sorted(rows) if len(rows) > 1 else rows:
+                if tree.put(key, value := rows[key]):
+                    self.key_changes += 1
+                if value:
+                    self.changed_bytes += len(value)
+        except StorageError as error:
+            raise self.fail(error) from None
         if (written := self.written) is not None:
             written.append(tuple(rows))
-        self.changed_bytes += sum(map(len, filter(None, rows.values())))
 
-    def index(self, key: bytes, is_present: bool) -> None:
-        """Add a key to the key index, or remove it."""
-        self.changed_keys[key] = self._unwritten_keys[key] = is_present
-        self.key_changes += 1
-
-    def keys(self, start: bytes, stop: bytes, limit: int, reverse: bool = False) -> list[bytes]:
-        """Return a range of application keys, like `Database.keys`.
-
-        The caller must check that their rows exist.
-        """
-        if (read := self.read) is not None:
-            read.add(None)
-        self.write_keys()
-        keys = self.nodes.database.keys(start, stop, limit, reverse)
-        in_order = sorted(dict.fromkeys(keys), reverse=reverse)
-        if keys != in_order or (keys and not start <= min(keys[0], keys[-1]) <= max(keys[0], keys[-1]) < stop):
-            raise StateDamaged("corrupt state database: the key index is out of order")
-        return keys
-
-    def write_keys(self) -> None:
-        """Write the pending key changes to the database without committing them."""
-        if self._unwritten_keys:
-            self.nodes.database.change_keys(self._unwritten_keys)
-            self._unwritten_keys = {}
-
-    def rewrite_keys(self) -> None:
-        """Mark all uncommitted key changes as unwritten after a database rollback."""
-        self._unwritten_keys = self.changed_keys.copy()
+    def put_sessions(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Write or delete rows of the session table, like `put`."""
+        with self.lock:
+            try:
+                for key in sorted(rows):
+                    self._sessions.put(key, rows[key])
+            except StorageError as error:
+                raise self.fail(error) from None
 
     def committed(self) -> None:
-        """Record that the database has committed all nodes and keys."""
-        self.nodes.new, self.nodes.replaced, self.changed_keys = {}, [], {}
-        self.flushed = self.changed_bytes = 0
+        """Record that the database has committed all flushed nodes."""
+        self.nodes.new, self.nodes.replaced, self.nodes.detached = {}, [], []
+        self.changed_bytes = 0
 
-    def flush(self, library: Mapping[bytes, bytes | None] | None = None) -> Trees:
-        """Apply the buffered changes and the given library rows to the trees, and return the new trees."""
+    def flush(self, progress: bytes | None = None) -> Trees:
+        """Hash all changes and return the new trees.
+
+        If `progress` is given, it replaces the row in the progress tree.
+        """
         with self.lock:
-            nodes, old = self.nodes, self.trees
-            self.trees = Trees(
-                tree.write(nodes, old.library, library or {}), tree.write(nodes, old.application, self.changed)
-            )
-            self.changed, self.flushed = {}, self.flushed + len(self.changed)
+            if progress is not None and progress != self._progress.get(PROGRESS_KEY):
+                # Replicas flush at different heights. Starting from an empty tree keeps the shape independent of that.
+                self._progress.put(PROGRESS_KEY, None)
+                self._progress.put(PROGRESS_KEY, progress)
+            self.trees = Trees(self._progress.flush(), self._sessions.flush(), self.application.flush())
             return self.trees
 
     def stream(self) -> Iterator[bytes]:

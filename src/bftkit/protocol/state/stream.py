@@ -2,8 +2,8 @@
 
 ::
 
-    stream   slot of the library's tree | slot of the application's tree | the first tree | the second tree
-    tree     a leaf, or the slots of an inner node followed by its subtrees
+    stream   the slots of the three roots | the three trees
+    tree     a node, followed by its subtrees
 
 Equal states have equal streams. Each slot holds the length of its subtree, and the roots cover all slots, so a sender
 can forge neither a chunk's content nor the stream's length. A chunk's proof contains its ancestor nodes and the
@@ -20,40 +20,30 @@ from bftkit.errors import StateDamaged
 from bftkit.protocol.state.database import Database
 from bftkit.protocol.state.nodes import (
     EMPTY,
-    FANOUT,
-    NUMBER,
+    HEADER,
+    PIECE_BYTES,
     SLOT,
-    SLOTS_BYTES,
+    Node,
     NodeStore,
     Ref,
-    check_inner,
-    children_of,
-    empty_inner,
-    encode_leaf,
-    open_leaf,
-    open_record,
-    set_child,
+    encode_node,
+    node_length,
+    open_node,
 )
+from bftkit.protocol.state.tree import LAST_KEY, piece_key
 
-TOP_BYTES = 2 * SLOT.size
+TOP_BYTES = 3 * SLOT.size
 
 LOADED_BYTES = 4 << 20
 """Total size of the nodes that `load` buffers per commit."""
-LOADED_KEY_BYTES = 24 << 20
-"""Number of bytes that `load` uses to buffer keys.
-
-The buffer is large because keys arrive in random order, so each commit rewrites many index pages.
-"""
-_KEY_OVERHEAD_BYTES = 100
-
-_NO_NUMBERS = bytes(FANOUT * NUMBER.size)
 
 
 class Trees(NamedTuple):
-    """The library and application Merkle trees that make up a state."""
+    """The Merkle trees that make up a state."""
 
-    library: Ref = EMPTY
-    """The tree that holds the height, client sessions and pending reconfigurations."""
+    progress: Ref = EMPTY
+    """A tree with one row, which holds the height, the last block and the pending reconfigurations."""
+    sessions: Ref = EMPTY
     application: Ref = EMPTY
 
     @classmethod
@@ -65,22 +55,24 @@ class Trees(NamedTuple):
         """
         if len(top) != TOP_BYTES:
             raise StateDamaged(f"invalid state header length: expected {TOP_BYTES} bytes, got {len(top)}")
-        return cls(*((digest, size, is_leaf, 0) for digest, size, is_leaf in SLOT.iter_unpack(top)))
+        return cls(*(Ref(digest, size) for digest, size in SLOT.iter_unpack(top)))
 
     @property
     def top(self) -> bytes:
-        """Return the stream header, which holds the root slots of both trees."""
-        return b"".join(SLOT.pack(*tree[:3]) for tree in self)
+        """Return the stream header, which holds the root slots of the trees."""
+        return b"".join(SLOT.pack(*tree[:2]) for tree in self)
 
     @property
     def size(self) -> int:
         """Return the length of the stream in bytes."""
-        return TOP_BYTES + self.library[1] + self.application[1]
+        return TOP_BYTES + sum(tree.size for tree in self)
 
     @property
     def roots(self) -> tuple[bytes, bytes]:
         """Return the state root and the sessions root as they appear in a checkpoint."""
-        return digest_of("rows", self.application[:3]), digest_of("library rows", self.library[:3])
+        return digest_of("rows", self.application[:2]), digest_of(
+            "library rows", (self.progress[:2], self.sessions[:2])
+        )
 
     def are_of(self, checkpoint: Checkpoint) -> bool:
         """Return whether these trees match a checkpoint's roots."""
@@ -101,35 +93,23 @@ def certifies_bytes(checkpoint: Checkpoint, head: MerkleRoot) -> bool:
     return head.root == checkpoint.snapshot_root or is_stream_of(checkpoint, head)
 
 
-def _walk(
-    read: Callable[[Ref], bytes], refs: Iterable[Ref], at: int, start: int, stop: int
-) -> Iterator[tuple[int, bytes]]:
-    """Yield the offset and bytes of each tree node whose subtree overlaps the stream range from `start` to `stop`.
-
-    The first subtree in `refs` begins at stream offset `at`.
-    """
-    for ref in refs:
-        if at >= stop:
-            return
-        if ref[1] and at + ref[1] > start:
-            node = read(ref)
-            yield at, node if ref[2] else node[:SLOTS_BYTES]
-            if not ref[2]:
-                yield from _walk(read, children_of(node), at + SLOTS_BYTES, start, stop)
-        at += ref[1]
+def walk(read: Callable[[Ref], Node], trees: Trees, start: int, stop: int) -> Iterator[tuple[int, Node]]:
+    """Yield each node whose subtree overlaps the stream range from `start` to `stop`, with the node's offset."""
+    at, waiting = TOP_BYTES, list(reversed(trees))
+    while waiting and at < stop:
+        ref = waiting.pop()
+        if ref.size and at + ref.size > start:
+            yield at, (node := read(ref))
+            children = node.children()
+            waiting += reversed(children)
+            at -= sum(child.size for child in children)
+        at += ref.size
 
 
-def _stored(nodes: NodeStore, trees: Trees, start: int, stop: int) -> Iterator[tuple[int, bytes]]:
-    def read(ref: Ref) -> bytes:
-        if not ref[2]:
-            return nodes.read_inner(ref)
-        records = nodes.read_leaf(ref)
-        for record in records:
-            open_record(record)
-        return encode_leaf(records)
-
+def _encoded(read: Callable[[Ref], Node], trees: Trees, start: int, stop: int) -> Iterator[tuple[int, bytes]]:
     yield 0, trees.top
-    yield from _walk(read, trees, TOP_BYTES, start, stop)
+    for at, node in walk(read, trees, start, stop):
+        yield at, b"".join(encode_node(node))
 
 
 def whole_stream(nodes: NodeStore, trees: Trees) -> Iterator[bytes]:
@@ -138,7 +118,7 @@ def whole_stream(nodes: NodeStore, trees: Trees) -> Iterator[bytes]:
     Raises:
         StateDamaged: A tree node is corrupt.
     """
-    return (node for _, node in _stored(nodes, trees, 0, trees.size))
+    return (node for _, node in _encoded(nodes.read, trees, 0, trees.size))
 
 
 def chunk_of(nodes: NodeStore, trees: Trees, start: int, stop: int) -> tuple[bytes, tuple[bytes, bytes]]:
@@ -147,7 +127,7 @@ def chunk_of(nodes: NodeStore, trees: Trees, start: int, stop: int) -> tuple[byt
     Raises:
         StateDamaged: A node is corrupt.
     """
-    found = list(_stored(nodes, trees, start, stop))
+    found = list(_encoded(nodes.read, trees, start, stop))
     data = b"".join(node for _, node in found)
     first = sum(len(node[: max(0, start - at)]) for at, node in found)
     end = first + min(stop, trees.size) - start
@@ -167,7 +147,7 @@ def verify_chunk(checkpoint: Checkpoint, head: MerkleRoot, number: int, chunk: b
     reader = StreamReader((proof[0], chunk, proof[1]))
     try:
         trees = reader.top(checkpoint)
-        found = [(0, trees.top), *_walk(reader.node, trees, TOP_BYTES, start, stop)]
+        found = list(_encoded(reader.node, trees, start, stop))
         reader.require_end()
     except StateDamaged:
         return False
@@ -201,25 +181,14 @@ class StreamReader:
         """Read the stream header, and verify it against the checkpoint if one is given."""
         top = self._take(TOP_BYTES)
         trees = Trees.from_top(top)
-        if trees.top != top or (checkpoint is not None and not trees.are_of(checkpoint)):
+        if checkpoint is not None and not trees.are_of(checkpoint):
             raise StateDamaged("root mismatch: the state's roots differ from the certified roots")
         return trees
 
-    def node(self, ref: Ref) -> bytes:
-        """Read the next node and verify it against `ref`.
-
-        The blob numbers of an inner node are set to 0.
-        """
-        return self.leaf(ref)[0] if ref[2] else check_inner(ref, self._take(SLOTS_BYTES)) + _NO_NUMBERS
-
-    def leaf(self, ref: Ref) -> tuple[bytes, list[bytes], list[bytes]]:
-        """Read the next leaf, and return its encoding, records and keys."""
-        data = self._take(ref[1])
-        records = open_leaf(ref, data)
-        keys = [open_record(record)[0] for record in records]
-        if encode_leaf(records) != data:
-            raise StateDamaged("a Merkle tree leaf is not canonically encoded")
-        return data, records, keys
+    def node(self, ref: Ref) -> Node:
+        """Read the next node and verify it against `ref`."""
+        header = self._take(HEADER.size)
+        return open_node(ref.digest, header + self._take(node_length(header) - HEADER.size))
 
     def require_end(self) -> None:
         """Check that the stream has no trailing data."""
@@ -235,31 +204,39 @@ def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
     """
     reader = StreamReader(stream)
     trees = reader.top(checkpoint)
-    for _ in _walk(reader.node, trees, TOP_BYTES, 0, trees.size):
+    for _ in walk(reader.node, trees, 0, trees.size):
         pass
     reader.require_end()
 
 
-def row_in_stream(stream: Iterable[bytes], key: bytes) -> bytes | None:
-    """Return an application row from a state stream, or None if the row is absent.
+def rows_in_stream(open_stream: Callable[[], Iterable[bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the application's rows from a state stream in key order, with bounded memory.
 
-    Memory use is bounded regardless of the stream's length.
+    The stream is opened a second time if it has long values, whose further pieces follow all rows.
 
     Raises:
         StateDamaged: The stream is corrupt.
     """
-    reader, pieces = StreamReader(stream), dict[int, bytes]()
-    for root in reader.top():  # the application's tree is the last one
-        pieces, waiting = {}, [root]
-        while waiting:
-            if (ref := waiting.pop())[1] and not ref[2]:
-                waiting += reversed(list(children_of(reader.node(ref))))
-            elif ref[1]:
-                _, records, keys = reader.leaf(ref)
-                pieces.update(
-                    open_record(record)[1:] for record, each in zip(records, keys, strict=True) if each == key
-                )
-    return b"".join(pieces[number] for number in sorted(pieces)) if pieces else None
+    later = _pieces_in(open_stream)
+    for key, value in _pieces_in(open_stream):
+        if key >= LAST_KEY:
+            return
+        pieces = [value]
+        while len(pieces[-1]) == PIECE_BYTES:
+            wanted = piece_key(key, len(pieces))
+            if (piece := next((data for stored, data in later if stored == wanted), None)) is None:
+                raise StateDamaged("the state stream lacks a piece of a long value")
+            pieces.append(piece)
+        yield key, b"".join(pieces)
+
+
+def _pieces_in(open_stream: Callable[[], Iterable[bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    reader = StreamReader(open_stream())
+    trees = reader.top()
+    first = trees.size - trees.application.size
+    for at, node in walk(reader.node, trees, 0, trees.size):
+        if at >= first and not node.level:
+            yield from zip(node.keys, node.values, strict=True)
 
 
 class Loader:
@@ -268,37 +245,29 @@ class Loader:
     def __init__(self, database: Database, reader: StreamReader) -> None:
         self.nodes: NodeStore = NodeStore(database)
         self._reader = reader
-        self._keys: dict[bytes, bool] = {}
-        self._node_bytes = self._key_bytes = 0
+        self._node_bytes = 0
 
-    def tree(self, ref: Ref, *, is_indexed: bool) -> Ref:
-        """Load the next subtree, and return a reference that includes its blob number.
-
-        If `is_indexed` is true, the subtree's keys are also added to the key index.
-        """
-        if not ref[1]:
-            return EMPTY
-        if not ref[2]:
-            node = empty_inner()
-            for digit, child in enumerate(children_of(self._reader.node(ref))):
-                set_child(node, digit, self.tree(child, is_indexed=is_indexed))
-            return self.nodes.add_inner(node, ref[1])
+    def tree(self, ref: Ref, level: int | None = None) -> Ref:
+        """Load the next subtree, and return a reference that includes its blob number."""
+        if not ref.size:
+            return ref
         if self._node_bytes >= LOADED_BYTES:
-            self.commit(with_keys=self._key_bytes >= LOADED_KEY_BYTES)
-        data, records, keys = self._reader.leaf(ref)
-        self._node_bytes += len(data)
-        if is_indexed:
-            self._keys.update(dict.fromkeys(keys, True))
-            self._key_bytes += sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
-        return self.nodes.add_leaf(records, data)
+            self.commit()
+        node = self._reader.node(ref)
+        if level not in (None, node.level):
+            raise StateDamaged("the state stream has an unbalanced tree")
+        if node.level:
+            node.values = [self.tree(child, node.level - 1).number for child in node.children()]
+        else:
+            self._node_bytes += ref.size
+        added = self.nodes.add(node, is_cached=False)
+        if added[:2] != ref[:2]:
+            raise StateDamaged("a subtree in the state stream does not have its declared size or encoding")
+        return added
 
-    def commit(self, *, with_keys: bool = True) -> None:
-        """Commit the buffered tree nodes, and also the buffered keys if `with_keys` is true."""
-        database = self.nodes.database
-        if with_keys:
-            database.change_keys(self._keys)
-            self._keys, self._key_bytes = {}, 0
-        database.commit(self.nodes.new)
+    def commit(self) -> None:
+        """Commit the buffered tree nodes."""
+        self.nodes.database.commit(self.nodes.new)
         self.nodes.new, self._node_bytes = {}, 0
 
 
@@ -309,9 +278,8 @@ def load(database: Database, stream: Iterable[bytes | memoryview]) -> tuple[Node
         StateDamaged: The stream's content does not match its header.
     """
     reader = StreamReader(stream)
-    library, application = reader.top()
     loader = Loader(database, reader)
-    trees = Trees(loader.tree(library, is_indexed=False), loader.tree(application, is_indexed=True))
+    trees = Trees(*map(loader.tree, reader.top()))
     reader.require_end()
     loader.commit()
     return loader.nodes, trees

@@ -1,187 +1,326 @@
-"""Lookups and copy-on-write updates in a Merkle tree of rows.
+"""A copy-on-write Merkle B+ tree of rows in key order.
 
-The tree is a trie over key hashes. A subtree is a leaf if it has one record or its records fit in `LEAF_BYTES`;
-otherwise it has 16 children. The shape and root therefore depend only on the content, not on the order of updates. Each
-additional level of depth costs an attacker 16 times as many key guesses.
+All leaves are at the same depth, and every inner node except the root has at least `MIN_CHILDREN` children. No choice
+of keys can therefore make the tree deep.
 
-An update copies the nodes on its path, so the old root still leads to the old state. Functions that read nodes raise
-`StateDamaged` if a node is corrupt.
+Each write splits and merges nodes immediately, in memory, and `flush` only hashes the result. The shape depends on the
+sequence of writes, but not on when a replica flushes, commits or reloads the tree. A write that changes no value does
+not change the shape.
+
+A long value is split into pieces. The first piece is stored under the row's key, and the others after all rows.
 """
 
-from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import count, groupby
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from itertools import accumulate
 
+from bftkit.core.ids import DIGEST_BYTES
 from bftkit.protocol.state.nodes import (
     EMPTY,
-    FANOUT,
     LEAF_BYTES,
-    PATH_BYTES,
+    MAX_CHILDREN,
     PIECE_BYTES,
-    SLOTS_BYTES,
+    ROW_BYTES,
+    SLOT,
+    Node,
     NodeStore,
     Ref,
-    child_of,
-    children_of,
-    digit_of,
-    empty_inner,
-    encode_leaf,
-    make_record,
-    open_record,
-    path_of,
-    set_child,
+    row_digest,
+    slot_bytes,
 )
 
-_LIST_HEADER_BYTES = 3
-"""Maximum size of a leaf's msgpack list header, which is saved when leaves are merged."""
+MIN_CHILDREN = MAX_CHILDREN // 4
+MIN_LEAF_BYTES = LEAF_BYTES // 4
+"""Weight below which a shrinking leaf is merged with a neighbour that has room."""
+
+LAST_KEY = b"\xff"
+"""Upper bound for all row keys, which start with either a UTF-8 field name or a zero byte."""
+
+_Path = list[tuple[Node, int]]
+"""The inner nodes from the root downwards, each with the index of the next node among its children."""
 
 
-def record_in(records: Sequence[bytes], path: bytes) -> bytes | None:
-    """Find the record with the given path in a sorted list, or return None."""
-    place = bisect_left(records, path)
-    return records[place] if place < len(records) and records[place].startswith(path) else None
+def piece_key(key: bytes, piece: int) -> bytes:
+    """Return the key under which one piece of a row's value is stored.
 
-
-def read(nodes: NodeStore, root: Ref, key: bytes) -> bytes | None:
-    """Return the value of a key, or None if the key is absent."""
-    pieces: list[bytes] = []
-    while True:
-        path, ref, depth = path_of(key, len(pieces)), root, 0
-        while not ref[2]:
-            ref = child_of(nodes.inner(ref), digit_of(path, depth))
-            depth += 1
-        record = record_in(nodes.leaf(ref), path)
-        if record is None:
-            return None
-        pieces.append(open_record(record)[2])
-        if len(pieces[-1]) < PIECE_BYTES:
-            return b"".join(pieces)
-
-
-def write(nodes: NodeStore, root: Ref, rows: Mapping[bytes, bytes | None]) -> Ref:
-    """Write rows and return the new root.
-
-    A value of None deletes the row.
+    Further pieces are in the order of their rows, provided that no row key extends another row key with a zero byte.
     """
-    # A change is a record, or a path alone for a deletion.
-    changes: list[bytes] = []
-    for key, value in rows.items():
-        if value is None:
-            changes.append(path_of(key))
-            continue
-        for piece in range(len(value) // PIECE_BYTES + 1):
-            data = value[piece * PIECE_BYTES : (piece + 1) * PIECE_BYTES]
-            changes.append(make_record(path_of(key, piece), key, piece, data))
-    while changes:
-        changes.sort()
-        update = _Update(nodes)
-        root = update.subtree(root, 0, changes)
-        # If a value became shorter, delete its leftover pieces too.
-        following = (path_of(key, piece + 1) for key, piece, _ in map(open_record, update.long_records))
-        changes = [path for path in following if record_in(changes, path) is None]
-    return root
+    return LAST_KEY + key + piece.to_bytes(4) if piece else key
 
 
-class _Update:
-    """Applies sorted changes to a tree."""
+def place_of(keys: list[bytes], key: bytes) -> int:
+    """Return the index of the child that covers a key, given the keys of an inner node."""
+    return bisect_right(keys, key, 1) - 1
 
-    def __init__(self, nodes: NodeStore) -> None:
+
+class Tree:
+    """One version of a tree, together with the changes that have not been hashed yet.
+
+    All methods propagate database errors, after which the tree must not be used.
+    """
+
+    def __init__(self, nodes: NodeStore, ref: Ref = EMPTY, root: Node | None = None) -> None:
+        """Open the tree at `ref`, and read its root node unless `root` is given."""
         self._nodes = nodes
-        self.long_records: list[bytes] = []
-        """Replaced or deleted records that are long enough to be followed by another piece."""
+        self._ref = ref
+        self._token = object()
+        self._root = root or (nodes.read(ref) if ref.size else Node(0, [], bytearray(), []))
+        self._replaced: list[int] = []
+        self._detached: list[Ref] = []
+        self.changed_nodes: int = 0
+        """Number of nodes that were copied or created since the last `flush`."""
 
-    def subtree(self, ref: Ref, depth: int, changes: list[bytes]) -> Ref:
-        """Apply changes to a subtree and return the result, which is `ref` itself if nothing changed."""
-        if ref[2]:
-            return self._leaf(ref, depth, changes)
-        nodes = self._nodes
-        node, size, changed_size = bytearray(nodes.inner(ref)), ref[1], -1
-        for digit, group in _by_digit(changes, depth):
-            old = child_of(node, digit)
-            new = self.subtree(old, depth + 1, group)
-            if new is not old:
-                set_child(node, digit, new)
-                size, changed_size = size + new[1] - old[1], new[1]
-        if changed_size < 0:
-            return ref
-        nodes.drop(ref)
-        may_fit = size - SLOTS_BYTES <= LEAF_BYTES + FANOUT * _LIST_HEADER_BYTES
-        # If only one child remains, the last changed child is either that child or empty.
-        if may_fit or changed_size in (0, size - SLOTS_BYTES):
-            children = [child for child in children_of(node) if child[1]]
-            if (may_fit or len(children) == 1) and all(child[2] for child in children):
-                records = [record for child in children for record in nodes.leaf(child)]
-                for child in children:
-                    nodes.drop(child)
-                return self._build(records, depth)
-        return nodes.add_inner(node, size)
+    def fork(self) -> "Tree":
+        """Return a scratch copy in constant time.
 
-    def _leaf(self, ref: Ref, depth: int, changes: list[bytes]) -> Ref:
-        before = self._nodes.leaf(ref)
-        records = before.copy()
-        for change in changes:
-            path = change[:PATH_BYTES]
-            place = bisect_left(records, path)
-            is_there = place < len(records) and records[place].startswith(path)
-            if is_there and len(records[place]) > PIECE_BYTES:
-                self.long_records.append(records[place])
-            records[place : place + is_there] = [change] if len(change) > PATH_BYTES else []
-        if records == before:
-            return ref
-        self._nodes.drop(ref)
-        return self._build(records, depth)
+        The copy must not be flushed, and is valid only until this tree changes.
+        """
+        return Tree(self._nodes, self._ref, self._root)
 
-    def _build(self, records: list[bytes], depth: int) -> Ref:
-        """Return a new subtree with these records."""
-        if not records:
-            return EMPTY
-        if len(records) == 1 or sum(map(len, records)) < LEAF_BYTES:
-            data = encode_leaf(records)
-            if len(records) == 1 or len(data) <= LEAF_BYTES:
-                return self._nodes.add_leaf(records, data)
-        node, size = empty_inner(), SLOTS_BYTES
-        for digit, group in _by_digit(records, depth):
-            child = self._build(group, depth + 1)
-            set_child(node, digit, child)
-            size += child[1]
-        return self._nodes.add_inner(node, size)
+    # -- reading ----------------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None if the key is absent."""
+        value = self._find(key)
+        if value is None or len(value) < PIECE_BYTES:
+            return value
+        pieces = [value]
+        while len(pieces[-1]) == PIECE_BYTES:
+            pieces.append(self._find(piece_key(key, len(pieces))) or b"")
+        return b"".join(pieces)
+
+    def _find(self, key: bytes) -> bytes | None:
+        node, child = self._root, self._nodes.child
+        while node.level:
+            node = child(node, bisect_right(node.keys, key, 1) - 1)
+        place = bisect_right(node.keys, key) - 1
+        return node.values[place] if place >= 0 and node.keys[place] == key else None
+
+    def page(self, start: bytes, stop: bytes, reverse: bool = False) -> tuple[list[bytes], list[bytes]]:
+        """Return the keys and values that the first leaf of a range contributes, or the last leaf if `reverse` is true.
+
+        The range includes `start` and excludes `stop`. The lists are in ascending order, and are empty only if the
+        range is empty. A value of `PIECE_BYTES` is only the first piece of its row.
+        """
+        while True:
+            node, following = self._root, stop
+            while node.level:
+                place = bisect_left(node.keys, stop, 1) - 1 if reverse else place_of(node.keys, start)
+                if place + 1 < len(node.keys):
+                    following = node.keys[place + 1]
+                node = self._nodes.child(node, place)
+            first, end = bisect_left(node.keys, start), bisect_left(node.keys, stop)
+            if first < end or following >= stop:
+                return node.keys[first:end], node.values[first:end]
+            start = following
+
+    def items(self, start: bytes = b"", stop: bytes = LAST_KEY) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows from `start` (inclusive) to `stop` (exclusive) in key order."""
+        while (page := self.page(start, stop))[0]:
+            for key, value in zip(*page, strict=True):
+                yield key, value if len(value) < PIECE_BYTES else self.get(key) or b""
+            start = page[0][-1] + b"\x00"
+
+    # -- writing ----------------------------------------------------------------------------------
+
+    def put(self, key: bytes, value: bytes | None) -> bool:
+        """Write a row, or delete it if `value` is None, and return whether the set of keys has changed."""
+        new = value and value[:PIECE_BYTES]
+        old, piece = self._put(key, new), 0
+        has_changed_keys = (old is None) != (new is None)
+        while (new and len(new) == PIECE_BYTES) or (old and len(old) == PIECE_BYTES):
+            piece += 1
+            at = piece * PIECE_BYTES
+            new = None if value is None or at > len(value) else value[at : at + PIECE_BYTES]
+            old = self._put(piece_key(key, piece), new)
+        return has_changed_keys
+
+    def _put(self, key: bytes, value: bytes | None) -> bytes | None:
+        """Write or delete one piece, and return its previous value."""
+        token, node = self._token, self._root
+        if node.owner is not token:
+            node = self._own_root()
+        path: _Path = []
+        while node.level:
+            place = bisect_right(node.keys, key, 1) - 1
+            path.append((node, place))
+            child = node.values[place]
+            node = child if type(child) is Node and child.owner is token else self._own(node, place)
+        keys, weight = node.keys, node.weight
+        place = bisect_left(keys, key)
+        at = place * DIGEST_BYTES
+        old: bytes | None = node.values[place] if place < len(keys) and keys[place] == key else None
+        if value == old:
+            return old
+        if value is None:
+            node.weight -= ROW_BYTES + len(key) + len(node.values[place])
+            del keys[place], node.values[place], node.slots[at : at + DIGEST_BYTES]
+        elif old is None:
+            node.weight += ROW_BYTES + len(key) + len(value)
+            keys.insert(place, key)
+            node.values.insert(place, value)
+            node.slots[at:at] = row_digest(key, value)
+        else:
+            node.weight += len(value) - len(old)
+            node.values[place] = value
+            node.slots[at : at + DIGEST_BYTES] = row_digest(key, value)
+        if node.weight != weight and (
+            not place or node.weight > LEAF_BYTES or (node.weight < weight and node.weight < MIN_LEAF_BYTES)
+        ):
+            self._rebalance(path)
+        return old
+
+    def delete_prefix(self, prefix: bytes) -> None:
+        """Delete all rows whose keys begin with `prefix`, reading only the nodes at both ends of that range.
+
+        The prefix must not end with the byte FF, and no shorter row key may be the beginning of the prefix.
+        """
+        for start in (prefix, LAST_KEY + prefix):
+            stop = start[:-1] + bytes([start[-1] + 1])
+            while keys := self.page(start, stop)[0]:
+                self._cut(keys[0], stop)
+
+    def _cut(self, start: bytes, stop: bytes) -> None:
+        """Remove the entries within a range from the highest node that has any on the path to the row `start`."""
+        node, is_end_within = self._own_root(), False
+        path: _Path = []
+        while node.level:
+            first, end = bisect_left(node.keys, start), len(node.keys) if is_end_within else place_of(node.keys, stop)
+            if first < end:
+                for place in range(first, end):
+                    self._discard(node, place)
+                break
+            place = place_of(node.keys, start)
+            path.append((node, place))
+            node, is_end_within = self._own(node, place), place < end
+        else:
+            first, end = bisect_left(node.keys, start), bisect_left(node.keys, stop)
+        _take(node, first, end)
+        self._rebalance(path)
+
+    def _discard(self, parent: Node, place: int) -> None:
+        """Record that a whole child is no longer used."""
+        child = parent.values[place]
+        if type(child) is Node:
+            for each in range(len(child.keys) if child.level else 0):
+                self._discard(child, each)
+        elif parent.level == 1:
+            self._replaced.append(child)
+        else:
+            self._detached.append(parent.child(place))
+
+    # -- copying and balancing --------------------------------------------------------------------
+
+    def _own_root(self) -> Node:
+        if self._root.owner is not self._token:
+            self._root = self._copy(self._root)
+            if self._ref.size:
+                self._replaced.append(self._ref.number)
+        return self._root
+
+    def _own(self, parent: Node, place: int) -> Node:
+        """Return a child that this tree may change, copying the child if necessary."""
+        node = self._nodes.child(parent, place)
+        if node.owner is not self._token:
+            if node.owner is None:
+                self._replaced.append(parent.values[place])
+            node = parent.values[place] = self._copy(node)
+        return node
+
+    def _copy(self, node: Node) -> Node:
+        self.changed_nodes += 1
+        return Node(node.level, node.keys.copy(), node.slots.copy(), node.values.copy(), self._token, _weight(node))
+
+    def _rebalance(self, path: _Path) -> None:
+        """Restore the invariants after the node at the end of `path` has changed."""
+        for parent, place in reversed(path):
+            node = parent.values[place]
+            if not node.keys:
+                _take(parent, place, place + 1)
+                continue
+            is_small = len(node.keys) < MIN_CHILDREN if node.level else node.weight < MIN_LEAF_BYTES
+            self._split(parent, self._merge(parent, place) if is_small else place)
+        root = self._root
+        if _is_too_large(root):
+            self._root = Node(root.level + 1, root.keys[:1], bytearray(SLOT.size), [root], self._token)
+            self._split(self._root, 0)
+        elif root.level and len(root.keys) == 1:
+            self._root = self._own(root, 0)
+
+    def _merge(self, parent: Node, place: int) -> int:
+        """Merge a small child with a neighbour if possible, and return the index of the result."""
+        node = parent.values[place]
+        for other in (place - 1, place + 1):
+            if not 0 <= other < len(parent.keys):
+                continue
+            # Inner nodes always merge, even if they must be split again, because their fanout bounds the depth.
+            if node.level or node.weight + _weight(self._nodes.child(parent, other)) <= LEAF_BYTES:
+                first = min(place, other)
+                left, right = self._own(parent, first), self._own(parent, first + 1)
+                left.keys += right.keys
+                left.slots += right.slots
+                left.values += right.values
+                left.weight += right.weight
+                _take(parent, first + 1, first + 2)
+                return first
+        return place
+
+    def _split(self, parent: Node, place: int) -> None:
+        """Halve a child until all parts fit, and update their first keys in the parent."""
+        node = parent.values[place]
+        parent.keys[place] = node.keys[0]
+        while _is_too_large(node):
+            right, at = _take(node, _middle(node), len(node.keys)), (place + 1) * SLOT.size
+            parent.keys.insert(place + 1, right.keys[0])
+            parent.values.insert(place + 1, right)
+            parent.slots[at:at] = bytes(SLOT.size)
+            self.changed_nodes += 1
+            self._split(parent, place + 1)
+
+    # -- hashing ----------------------------------------------------------------------------------
+
+    def flush(self) -> Ref:
+        """Hash the changed nodes, pass them to the node store, and return the new root."""
+        root, nodes = self._root, self._nodes
+        if root.owner is not None:
+            for number in self._replaced:
+                nodes.drop(number)
+            for ref in self._detached:
+                nodes.detach(ref)
+            self._ref = self._hash(root) if root.keys else EMPTY
+            root.owner, self._replaced, self._detached, self.changed_nodes = None, [], [], 0
+        return self._ref
+
+    def _hash(self, node: Node) -> Ref:
+        if node.level:
+            for place, child in enumerate(node.values):
+                if type(child) is Node:
+                    digest, size, node.values[place] = self._hash(child)
+                    SLOT.pack_into(node.slots, place * SLOT.size, digest, size)
+        return self._nodes.add(node)
 
 
-def _by_digit(records: list[bytes], depth: int) -> Sequence[tuple[int, list[bytes]]]:
-    """Divide sorted records among the slots of an inner node."""
-    if len(records) == 1:
-        return ((digit_of(records[0], depth), records),)
-    return [(digit, list(group)) for digit, group in groupby(records, lambda record: digit_of(record, depth))]
+def _weight(node: Node) -> int:
+    return 0 if node.level else ROW_BYTES * len(node.keys) + len(b"".join(node.keys)) + len(b"".join(node.values))
 
 
-def leaves(nodes: NodeStore, ref: Ref, after: bytes = b"", depth: int = 0) -> Iterator[list[bytes]]:
-    """Yield each leaf's records in path order, starting with the leaf that covers the path `after`.
-
-    This function bypasses the node cache.
-    """
-    if ref[2]:
-        if ref[1]:
-            yield nodes.read_leaf(ref)
-        return
-    first = digit_of(after, depth) if after else 0
-    for digit, child in zip(count(), children_of(nodes.read_inner(ref))):
-        if digit >= first:
-            yield from leaves(nodes, child, after if digit == first else b"", depth + 1)
+def _is_too_large(node: Node) -> bool:
+    return len(node.keys) > MAX_CHILDREN if node.level else node.weight > LEAF_BYTES and len(node.keys) > 1
 
 
-def keys_in(nodes: NodeStore, ref: Ref) -> Iterator[bytes]:
-    """Yield each key of a subtree once, in the order of their paths."""
-    for records in leaves(nodes, ref):
-        yield from (key for key, piece, _ in map(open_record, records) if not piece)
+def _middle(node: Node) -> int:
+    """Return the index of the first entry in the second half of a node."""
+    if node.level:
+        return len(node.keys) // 2
+    weights = accumulate(ROW_BYTES + len(key) + len(value) for key, value in zip(node.keys, node.values, strict=True))
+    return max(1, bisect_right(list(weights), node.weight // 2))
 
 
-def differing_keys(nodes: NodeStore, old: Ref, new: Ref) -> Iterator[tuple[bytes, bool]]:
-    """Yield `(key, is_in_new)` for each key that is in exactly one of the two trees."""
-    if old[0] == new[0]:
-        return
-    if old[2] or new[2]:
-        before, after = dict.fromkeys(keys_in(nodes, old)), dict.fromkeys(keys_in(nodes, new))
-        yield from ((key, key in after) for key in before | after if (key in before) != (key in after))
-        return
-    for one, other in zip(children_of(nodes.read_inner(old)), children_of(nodes.read_inner(new)), strict=True):
-        yield from differing_keys(nodes, one, other)
+def _take(node: Node, first: int, end: int) -> Node:
+    """Remove a range of entries from a node, and return them as a new node."""
+    slots = slice(first * slot_bytes(node.level), end * slot_bytes(node.level))
+    taken = Node(node.level, node.keys[first:end], node.slots[slots], node.values[first:end], node.owner)
+    del node.keys[first:end], node.slots[slots], node.values[first:end]
+    taken.weight = _weight(taken)
+    node.weight -= taken.weight
+    return taken

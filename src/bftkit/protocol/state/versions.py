@@ -1,11 +1,12 @@
 """Committing the state, retaining the states of earlier checkpoints, and garbage-collecting unused nodes.
 
-Nodes are immutable, so a *version* is just a pair of roots. Retaining a version costs only the nodes that have been
+Nodes are immutable, so a *version* is just a set of roots. Retaining a version costs only the nodes that have been
 replaced since. Blob numbers increase monotonically, so a replaced node belongs to a version if its number is at most
 the version's `last_number`.
 
 As in ZFS, each version has a *dead list* of the nodes that were replaced while it was the newest version. When a
-version is released, each node on its list is either deleted or moved to the previous version's list.
+version is released, each node on its list is either deleted or moved to the previous version's list. A
+subtree that was deleted as a whole waits on a list of its own, and is taken apart over several commits.
 
 Blob 0 holds the version catalogue. A dead list is a chain of blobs with negative numbers.
 """
@@ -19,19 +20,18 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit.core.ids import DIGEST_BYTES, canonical
-from bftkit.errors import StateDamaged, StorageFull
-from bftkit.protocol.state import tree
+from bftkit.errors import StateDamaged
 from bftkit.protocol.state.database import Database
-from bftkit.protocol.state.nodes import PATH_BYTES, NodeStore, open_record
-from bftkit.protocol.state.rows import LAST_KEY, Rows
-from bftkit.protocol.state.stream import Trees
+from bftkit.protocol.state.nodes import NodeStore, Ref
+from bftkit.protocol.state.rows import Rows
+from bftkit.protocol.state.stream import Trees, walk
 
 T = TypeVar("T")
 
 MIN_GC_NODES = 512
 """Minimum garbage collection budget per commit, in nodes.
 
-The budget grows with the number of replaced nodes.
+The budget grows with the size of the commit.
 """
 
 _CATALOGUE = 0
@@ -64,6 +64,7 @@ class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
 class _ListPart(msgspec.Struct, frozen=True, array_like=True):
     following: int
     numbers: list[int]
+    subtrees: list[Ref] = []
 
 
 def _sealed(number: int, value: msgspec.Struct) -> bytes:
@@ -101,8 +102,8 @@ class StateVersions:
         """
         self._rows = rows
         self._catalogue = catalogue
-        self._scanned = b""
-        """Last path that the current `scan` pass has verified."""
+        self._scanned = 0
+        """Offset in the state stream up to which the current `scan` pass has verified the nodes."""
 
     @classmethod
     def open(cls, rows: Rows, database: Database) -> "StateVersions":
@@ -161,8 +162,9 @@ class StateVersions:
         with rows.lock:
             change = _Change(nodes.database, old)
             change.retire(nodes.replaced, old.head.last_number)
+            change.detach(nodes.detached, old.head.last_number)
             change.release(needed)
-            change.collect(max(MIN_GC_NODES, len(nodes.replaced)))
+            change.collect(max(MIN_GC_NODES, len(nodes.replaced), len(nodes.new)))
             head = Version(-1, height, rows.trees, nodes.last_number)
             if position is not None and all(version.position != position for version in change.kept):
                 # Each version needs a distinct last number, even if it only deleted nodes.
@@ -176,12 +178,7 @@ class StateVersions:
     def _write(self, change: "_Change", head: Version, expected: tuple[Version, ...], nodes: dict[int, bytes]) -> None:
         catalogue = _Catalogue(head, tuple(change.kept), tuple(change.released), change.last_list, expected)
         blobs = {**nodes, **change.lists, _CATALOGUE: _sealed(_CATALOGUE, catalogue)}
-        try:
-            self._rows.write_keys()
-            self._rows.nodes.database.commit(blobs, change.removed)
-        except StorageFull:
-            self._rows.rewrite_keys()
-            raise
+        self._rows.nodes.database.commit(blobs, change.removed)
         self._catalogue = catalogue
 
     def return_to(self, version: Version, expected: tuple[Version, ...] = ()) -> None:
@@ -191,8 +188,6 @@ class StateVersions:
         """
         rows, old = self._rows, self._catalogue
         nodes, place = rows.nodes, old.kept.index(version)
-        for key, is_present in tree.differing_keys(nodes, old.head.trees.application, version.trees.application):
-            rows.index(key, is_present)
         change = _Change(nodes.database, old)
         # Nodes replaced since this version are either in use again or newer than it, and all newer nodes are deleted.
         lists = [later.replaced for later in old.kept[place:]]
@@ -206,31 +201,20 @@ class StateVersions:
         rows.use(NodeStore(nodes.database, version.last_number), version.trees)
 
     def move_scan(self) -> None:
-        """Move the scan to a path derived from the root, so that frequent restarts do not leave rows unscanned."""
-        self._scanned = self.head.trees.application[0]
+        """Move the scan to an offset derived from the root, so that frequent restarts do not leave rows unscanned."""
+        self._scanned = int.from_bytes(self.head.trees.application.digest) % self.head.trees.size
 
     def scan(self, most_bytes: int) -> bool:
-        """Verify the next application rows against the root, and return whether a full pass is complete.
+        """Verify the next nodes of the head version against its roots, and return whether a full pass is complete.
 
-        The scan detects corruption in rows that no command reads, and keys missing from the index. There must be no
-        uncommitted changes.
+        The scan detects corruption in rows that no command reads.
         """
-        rows = self._rows
-        with rows.lock:
-            for records in tree.leaves(rows.nodes, self.head.trees.application, self._scanned):
-                if records[-1][:PATH_BYTES] <= self._scanned:
-                    continue
-                for key, _, _ in map(open_record, records):
-                    if rows.keys(key, LAST_KEY, 1) != [key]:
-                        raise StateDamaged(
-                            "corrupt state database: the key index lacks a row that is in the Merkle tree"
-                        )
-                self._scanned = records[-1][:PATH_BYTES]
-                most_bytes -= sum(map(len, records))
-                if most_bytes <= 0:
-                    return False
-        self._scanned = b""
-        return True
+        with self._rows.lock:
+            trees, stop = self.head.trees, self._scanned + most_bytes
+            for _ in walk(self._rows.nodes.read, trees, self._scanned, stop):
+                pass
+        self._scanned = stop if stop < trees.size else 0
+        return not self._scanned
 
 
 class _Change:
@@ -255,9 +239,20 @@ class _Change:
         self.removed += [number for number in numbers if number > needed_through]
         needed = [number for number in numbers if number <= needed_through]
         if needed and place is not None and holder is not None:
-            self.last_list -= 1
-            self.lists[self.last_list] = _sealed(self.last_list, _ListPart(holder.replaced, needed))
-            self.kept[place] = replace(holder, replaced=self.last_list)
+            first = holder.replaced
+            for at in range(0, len(needed), MIN_GC_NODES):
+                first = self._store(_ListPart(first, needed[at : at + MIN_GC_NODES]))
+            self.kept[place] = replace(holder, replaced=first)
+
+    def detach(self, subtrees: list[Ref], last_number: int) -> None:
+        """Queue subtrees that are unused after the version with `last_number` for garbage collection."""
+        if subtrees:
+            self.released.append((last_number, self._store(_ListPart(0, [], subtrees))))
+
+    def _store(self, part: _ListPart) -> int:
+        self.last_list -= 1
+        self.lists[self.last_list] = _sealed(self.last_list, part)
+        return self.last_list
 
     def release(self, needed: Container[int]) -> None:
         """Release every version whose position is not in `needed`."""
@@ -271,11 +266,20 @@ class _Change:
             last_number, first = self.released[0]
             part = _unsealed(self._database, first, _ListPart)
             self.removed.append(first)
-            self.released[:1] = [(last_number, part.following)] if part.following else []
+            numbers, subtrees = part.numbers, part.subtrees
+            while subtrees and len(numbers) < count:
+                node = NodeStore(self._database).read(ref := subtrees.pop())
+                numbers.append(ref.number)
+                if node.level == 1:
+                    numbers += node.values
+                else:
+                    subtrees += node.children()
+            rest = self._store(_ListPart(part.following, [], subtrees)) if subtrees else part.following
+            self.released[:1] = [(last_number, rest)] if rest else []
             before = len(self.removed)
-            self.retire(part.numbers, last_number)
+            self.retire(numbers, last_number)
             # Moving a node to another dead list is much cheaper than deleting it.
-            count -= 1 + len(self.removed) - before + len(part.numbers) // 16
+            count -= 1 + len(self.removed) - before + len(numbers) // 16
 
     def parts_of(self, first: int) -> Iterator[int]:
         """Yield the numbers of the blobs that store a dead list."""

@@ -3,11 +3,10 @@
 from collections.abc import Callable, Iterable, Mapping
 from random import Random
 
-from bftkit.errors import StorageFull
 from bftkit.protocol.state.database import MemoryDatabase
 
-_Undo = tuple[dict[int, bytes | None], dict[bytes, bool]]
-"""An undo record that holds the previous values of the blobs and keys changed by a commit."""
+_Undo = dict[int, bytes | None]
+"""An undo record that holds the previous values of the blobs changed by a commit."""
 
 
 class DatabaseOnDisk(MemoryDatabase):
@@ -20,7 +19,7 @@ class DatabaseOnDisk(MemoryDatabase):
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
         """Commit the changes and store an undo record."""
         removed = list(removed)
-        self._unsynced.append(({number: self.blobs.get(number) for number in (*blobs, *removed)}, self._keys_at_commit))
+        self._unsynced.append({number: self.blobs.get(number) for number in (*blobs, *removed)})
         super().commit(blobs, removed)
 
     def sync(self) -> None:
@@ -34,8 +33,7 @@ class DatabaseOnDisk(MemoryDatabase):
         """
         had_unsynced = bool(self._unsynced)
         kept = 0 if random is None else random.randint(0, len(self._unsynced))
-        for blobs, keys in reversed(self._unsynced[kept:]):
-            self.change_keys(keys)
+        for blobs in reversed(self._unsynced[kept:]):
             old = {number: blob for number, blob in blobs.items() if blob is not None}
             super().commit(old, [number for number in blobs if number not in old])
         self._unsynced.clear()
@@ -64,17 +62,11 @@ class SimulatedDatabase:
         self._before = before
         self._after = after
         self.blob: Callable[[int], bytes | None] = content.blob
-        self.keys: Callable[..., list[bytes]] = content.keys
-        self.change_keys: Callable[[Mapping[bytes, bool]], None] = content.change_keys
         self.close: Callable[[], None] = content.close
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
-        """Commit the changes, or roll them back if the disk is full."""
-        try:
-            self._before("write")
-        except StorageFull:
-            self._content.close()
-            raise
+        """Commit the changes unless the disk is full."""
+        self._before("write")
         self._content.commit(blobs, removed)
         self._after("write")
 
