@@ -46,7 +46,7 @@ def random_write(random):
     sizes = [None] * random.choice([1, 20, 400]) + [0, 5, 30] * 10 + [150, 300, PIECE_BYTES + 1]
     chosen = {b"%03d" % random.randrange(400): random.choice(sizes) for _ in range(random.choice([1, 5, 200]))}
     cleared = ((b"%03d" % random.randrange(400))[: random.randint(1, 3)],) * (random.random() < 0.3)
-    return {key: None if size is None else NOISE[:size] for key, size in chosen.items()}, cleared
+    return {key: None if size is None else random.randbytes(size) for key, size in chosen.items()}, cleared
 
 
 @pytest.mark.parametrize("seed", range(6))

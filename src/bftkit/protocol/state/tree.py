@@ -67,6 +67,13 @@ class Tree:
         self._root = root or (nodes.read(ref) if ref.size else Node(0, [], bytearray(), []))
         self._replaced: list[int] = []
         self._detached: list[Ref] = []
+        self._recent: dict[bytes, bytes] = {}
+        """The short rows that were written since the last `flush`."""
+        self._deferred: dict[bytes, bytes] = {}
+        """Recent rows whose leaves hold an older value of the same length.
+
+        Such an update cannot change the shape, so a frequently written row reaches its leaf only once more.
+        """
         self.changed_nodes: int = 0
         """Number of nodes that were copied or created since the last `flush`."""
 
@@ -75,13 +82,14 @@ class Tree:
 
         The copy must not be flushed, and is valid only until this tree changes.
         """
+        self._write_deferred()
         return Tree(self._nodes, self._ref, self._root)
 
     # -- reading ----------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None if the key is absent."""
-        value = self._find(key)
+        value = self._recent.get(key) or self._find(key)
         if value is None or len(value) < PIECE_BYTES:
             return value
         pieces = [value]
@@ -90,9 +98,11 @@ class Tree:
         return b"".join(pieces)
 
     def _find(self, key: bytes) -> bytes | None:
-        node, child = self._root, self._nodes.child
+        node = self._root
         while node.level:
-            node = child(node, bisect_right(node.keys, key, 1) - 1)
+            place = bisect_right(node.keys, key, 1) - 1
+            child = node.values[place]
+            node = child if type(child) is Node else self._nodes.child(node, place)
         place = bisect_right(node.keys, key) - 1
         return node.values[place] if place >= 0 and node.keys[place] == key else None
 
@@ -102,6 +112,7 @@ class Tree:
         The range includes `start` and excludes `stop`. The lists are in ascending order, and are empty only if the
         range is empty. A value of `PIECE_BYTES` is only the first piece of its row.
         """
+        self._write_deferred()
         while True:
             node, following = self._root, stop
             while node.level:
@@ -125,7 +136,18 @@ class Tree:
 
     def put(self, key: bytes, value: bytes | None) -> bool:
         """Write a row, or delete it if `value` is None, and return whether the set of keys has changed."""
-        new = value and value[:PIECE_BYTES]
+        if (recent := self._recent.get(key)) is not None:
+            if value is not None and len(value) == len(recent):
+                self._recent[key] = self._deferred[key] = value
+                return False
+            del self._recent[key]
+            self._deferred.pop(key, None)
+        if value is None:
+            new = None
+        elif len(value) < PIECE_BYTES:
+            new = self._recent[key] = value
+        else:
+            new = value[:PIECE_BYTES]
         old, piece = self._put(key, new), 0
         has_changed_keys = (old is None) != (new is None)
         while (new and len(new) == PIECE_BYTES) or (old and len(old) == PIECE_BYTES):
@@ -134,6 +156,10 @@ class Tree:
             new = None if value is None or at > len(value) else value[at : at + PIECE_BYTES]
             old = self._put(piece_key(key, piece), new)
         return has_changed_keys
+
+    def _write_deferred(self) -> None:
+        while self._deferred:
+            self._put(*self._deferred.popitem())
 
     def _put(self, key: bytes, value: bytes | None) -> bytes | None:
         """Write or delete one piece, and return its previous value."""
@@ -175,6 +201,8 @@ class Tree:
 
         The prefix must not end with the byte FF, and no shorter row key may be the beginning of the prefix.
         """
+        self._write_deferred()
+        self._recent = {}
         for start in (prefix, LAST_KEY + prefix):
             stop = start[:-1] + bytes([start[-1] + 1])
             while keys := self.page(start, stop)[0]:
@@ -281,7 +309,8 @@ class Tree:
 
     def flush(self) -> Ref:
         """Hash the changed nodes, pass them to the node store, and return the new root."""
-        root, nodes = self._root, self._nodes
+        self._write_deferred()
+        root, nodes, self._recent = self._root, self._nodes, {}
         if root.owner is not None:
             for number in self._replaced:
                 nodes.drop(number)
