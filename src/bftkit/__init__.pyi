@@ -21,6 +21,7 @@ from .app.typed.calls import HasResult as HasResult, TypedCalls as TypedCalls
 from .app.typed.events import emit as emit
 from .app.typed.first_state import genesis as genesis
 from .app.typed.hooks import end_of_block as end_of_block, on_change as on_change, on_evidence as on_evidence
+from .app.typed.indexes.declaration import Index as Index
 from .app.typed.procedures import (
     CommandMethod as CommandMethod,
     command as command,
@@ -32,7 +33,7 @@ from .app.typed.procedures import (
 from .app.typed.replicated import Replicated as Replicated
 from .app.typed.row_proof import RowProof as RowProof
 from .app.typed.shapes import renamed_from as renamed_from, retired as retired
-from .app.typed.table import Scan as Scan, Table as Table
+from .app.typed.table import Scan as Scan, Selection as Selection, Table as Table
 from .app.typed.timers import schedule as schedule, unschedule as unschedule
 from .client.client import Client as Client
 from .client.config import ClientSettings as ClientSettings

@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, islice
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from hypothesis import settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from bftkit import Rejected, Replicated, Table, command, query
+from bftkit import Index, Rejected, Replicated, Table, command, query
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.host.storage.sqlite import SqliteDatabase
 from bftkit.protocol.state.nodes import PIECE_BYTES
@@ -26,6 +26,8 @@ Key = tuple[str, int]
 class Item:
     text: str = ""
     marks: list[int] = field(default_factory=list)
+    rank: int = 0
+    code: int | None = None
 
 
 class SortedDictionary(dict):
@@ -46,6 +48,16 @@ class SortedDictionary(dict):
             yield last, self[last]
 
 
+def look_up(table, number, size, reverse):
+    """Return the keys that three lookups find: through the indexes of a table, or by searching the model."""
+    if isinstance(table, Table):
+        ranked = table.filter(text="x" * size).order_by("rank").keys(start=number, reverse=reverse)
+        return [list(each) for each in (ranked, table.order_by("rank").keys(), table.filter(code=number).keys())]
+    ranked = sorted(table, key=lambda key: (table[key].rank, key))
+    found = [key for key in ranked if len(table[key].text) == size and table[key].rank >= number]
+    return [found[::-1] if reverse else found, ranked, sorted(key for key in table if table[key].code == number)]
+
+
 def perform(table, steps):
     """Do the same to a table or to the model; return what was seen."""
     seen = []
@@ -57,7 +69,9 @@ def perform(table, steps):
         elif verb == "fill":
             table.update({(name, each): Item("x" * 30) for each in range(-9, 9)})
         elif verb == "mark":
-            table.setdefault(key, Item()).marks.append(size)
+            (held := table.setdefault(key, Item())).marks.append(size)
+            seen.append(repr(look_up(table, number, size, False)))
+            held.rank, held.code = held.rank + number, abs(number) or None
         elif verb == "delete":
             del table[key]
         elif verb == "clear":
@@ -71,17 +85,18 @@ def perform(table, steps):
                 seen.append(repr((found, len(item.text), item.marks)))
                 if verb == "scan and mark":
                     item.marks.append(place)
+                    item.rank = place % 3
                 elif verb == "scan and delete":
                     table.pop((found[0], found[1] + number), None)
                 elif verb == "scan and add" and place < 6:
                     table[found[0], found[1] + number] = Item()
-        seen.append(repr((len(table), key in table)))
+        seen.append(repr((len(table), key in table, options.get("reverse") and look_up(table, number, size, True))))
     return seen
 
 
 class Shop(Replicated):
     item: Table[Key, int]
-    items: Table[Key, Item]
+    items: Annotated[Table[Key, Item], Index("text", "rank"), Index("rank"), Index("code", unique=True)]
     items_sold: Table[Key, int]
 
     @command
@@ -95,6 +110,10 @@ class Shop(Replicated):
     @query
     def everything(self) -> tuple[int, list[tuple[Key, Item]]]:
         return len(self.items), list(self.items.items())
+
+    @query
+    def indexed(self) -> list[list[Key]]:
+        return look_up(self.items, 1, 0, False)
 
 
 NAMES = st.sampled_from(["", "a", "a\x00"])
@@ -135,6 +154,10 @@ class AgainstDictionary(RuleBasedStateMachine):
         except KeyError:
             expected = CommandFailure("KeyError")
         else:
+            codes = [item.code for item in model.values() if item.code]
+            if len(set(codes)) < len(codes):
+                assert all("duplicate value" in repr(shop.call(Shop.run, steps, False)) for shop in self.members)
+                return
             assert self.steady.call(Shop.run, steps, False) == self.twin.run(steps, False) == expected
             self.model = model
         assert [shop.call(Shop.run, steps, False) for shop in self.members] == [expected] * 2
@@ -167,6 +190,7 @@ class AgainstDictionary(RuleBasedStateMachine):
     def is_equal_to_the_model(self):
         for shop in self.members:
             assert shop.call(Shop.everything) == (len(self.model), list(self.model.items()))
+            assert shop.call(Shop.indexed) == look_up(self.model, 1, 0, False)
 
     def teardown(self):
         with self.stack:

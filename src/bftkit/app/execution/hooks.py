@@ -12,6 +12,9 @@ from bftkit.app.execution.blocks import milliseconds_of
 from bftkit.app.execution.governing import Evidence, GroupView
 from bftkit.protocol.reconfig.governance import ChangeOutcome
 
+AT_ONCE = 0
+"""The due time of work that needs a block but no agreed time."""
+
 RETRY_MS = 1_000
 """Delay before requesting another block after a timer fails, so that a broken timer cannot cause a busy loop."""
 

@@ -7,7 +7,7 @@ schema's wire types, so that it agrees with members that still run the old progr
 import operator
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from functools import reduce
+from functools import partial, reduce
 from typing import Any, NamedTuple
 
 import msgspec
@@ -15,22 +15,25 @@ import msgspec
 from bftkit.app.execution.shard import shard
 from bftkit.app.execution.user_code import is_local
 from bftkit.app.typed.encoding import decoder_for, dump, require_bounded
-from bftkit.app.typed.keys import field_key
+from bftkit.app.typed.indexes.backfill import BACKFILL_ROW, change_indexes, fill_some
+from bftkit.app.typed.indexes.entries import INDEX_ROWS, TableIndexes
+from bftkit.app.typed.keys import decode_key, field_key
 from bftkit.app.typed.procedures import Procedure, without_defaults
 from bftkit.app.typed.replicated import StateField
 from bftkit.app.typed.schema import (
     SCHEMA_ROW,
+    FieldSchema,
     Schema,
     decode_schema,
     differences,
     method_conflicts,
     schema_row_of,
 )
-from bftkit.app.typed.shapes import wire_type
+from bftkit.app.typed.shapes import Shape, wire_type
 from bftkit.app.typed.transaction import ObjectState
 from bftkit.app.typed.values import ValueCodec, refuse_decimal_nan
 from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.errors import ConfigurationError, Rejected
+from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.protocol.reconfig.change import MAX_SCHEMA_BYTES
 
 ReadRow = Callable[[bytes], bytes | None]
@@ -173,6 +176,8 @@ class ActiveSchema:
         """
         self._binding = program.own
         self._generation: int | None = None
+        self._has_backfill: tuple[int, bool] | None = None
+        """The result of `has_backfill`, with the `Rows.generation` for which it is valid."""
 
     def binding(self) -> Binding:
         """Return the program's binding to the active schema.
@@ -199,7 +204,34 @@ class ActiveSchema:
             for name, field in program.fields.items()
             if (old := schema.fields.get(name, field.schema)) != field.schema
         }
+        state.key_checks = {
+            field.values: partial(_require_deployed_key, keys)
+            for name, field in program.fields.items()
+            if (keys := schema.fields.get(name, field.schema).keys) and keys != field.schema.keys
+        }
+        state.indexes = _indexes_of(program.schema.fields | schema.fields)
         self._generation = state.rows.generation
+
+    def has_backfill(self) -> bool:
+        """Return whether an index still lacks rows that existed at its upgrade."""
+        state = self._state
+        if self._has_backfill is None or self._has_backfill[0] != state.rows.generation:
+            self._has_backfill = state.rows.generation, bool(state.run(state.read, BACKFILL_ROW, may_write=False))
+        return self._has_backfill[1]
+
+    def backfill(self) -> None:
+        """Add one block's share of rows to the incomplete indexes."""
+        self.binding()
+        self._change_entries(fill_some, self._state.indexes)
+
+    def _change_entries(self, change: Callable[..., None], *indexes: Mapping[bytes, TableIndexes]) -> None:
+        rows = self._state.rows
+        with rows.lock:
+            self._has_backfill = None
+            try:
+                change(rows, *indexes)
+            except StorageError as error:
+                raise rows.fail(error) from None
 
     def check(self, read: ReadRow) -> Schema | None:
         """Return the schema stored in a state, or None if the state has no schema.
@@ -243,7 +275,16 @@ class ActiveSchema:
         Raises:
             ConfigurationError: The program does not extend the initial schema.
         """
-        self._write(decode_schema(self.first))
+        first, initial = decode_schema(self.first), self._state.initial or {}
+        if initial and first != self.program.schema:
+            # `__init__` has filled this program's indexes, but the tree must be the one that the first program built.
+            self._require(first)
+            rows = {key: data for key, data in initial.items() if not key.startswith(INDEX_ROWS)}
+            for table, indexes in _indexes_of(first.fields).items():
+                rows |= indexes.writes((key, None, data) for key, data in initial.items() if key.startswith(table))
+            self._state.rows.put(dict.fromkeys(initial))
+            self._state.rows.put(rows)
+        self._write(first)
 
     def upgrade(self, data: bytes) -> None:
         """Activate an encoded schema.
@@ -261,7 +302,26 @@ class ActiveSchema:
             changed: dict[bytes, bytes | None] = dict.fromkeys(_rows_of(decode_schema(old)) if old else ())
             changed |= _rows_of(schema)
             rows.put(changed)
+            if old:
+                self._change_entries(change_indexes, _indexes_of(decode_schema(old).fields), _indexes_of(schema.fields))
             self._generation = None
+
+
+def _indexes_of(fields: Mapping[str, FieldSchema]) -> dict[bytes, TableIndexes]:
+    tables = (TableIndexes(name, each.values, each.indexes) for name, each in fields.items() if each.indexes)
+    return {each.table_prefix: each for each in tables}
+
+
+def _require_deployed_key(shape: Shape, row: bytes) -> None:
+    """Raise TypeError if a row key has an enum member that the old program could not decode."""
+    table, key = decode_key(row)
+    waiting = [(key, shape)]
+    while waiting:
+        item, kind = waiting.pop()
+        if isinstance(item, tuple):
+            waiting += zip(item, kind.item_shapes(len(item)), strict=True)
+        elif kind.members and not kind.is_open and item not in dict(kind.members).values():
+            raise TypeError(f"invalid key for {table}: {item!r} needs `bftkit cluster upgrade`")
 
 
 def _rows_of(schema: Schema) -> dict[bytes, bytes]:

@@ -9,13 +9,14 @@ from typing import Any
 import msgspec
 
 from bftkit.app.execution.context import command_context, current_context
-from bftkit.app.execution.hooks import Hook
+from bftkit.app.execution.hooks import AT_ONCE, Hook
 from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine, application_class, application_name
 from bftkit.app.typed.active_schema import ActiveSchema, Calls, Program
 from bftkit.app.typed.events import declared_events
 from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.app.typed.idempotency import IdempotencyKeys, keyed_call_in
+from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
 from bftkit.app.typed.procedures import Check, Procedure, checks_of, procedures_of, run_check, sampler_of
 from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
@@ -203,7 +204,6 @@ class TypedMachine:
         self.__bftkit_schema__: ActiveSchema = self.schema
         self._keys = IdempotencyKeys(self._state)
         self.__bftkit_hooks__: TypedMachine = self
-        self.next_due_ms: Callable[[], int | None] = self.timers.next_due_ms
         self.rows.put(initial)
         if self.interface.genesis:
             self.genesis: Callable[[dict[str, Any]], None] = self._genesis
@@ -229,7 +229,8 @@ class TypedMachine:
         """Describe what an upgrade from `schema` to this program would change, including any skipped initialization."""
         interface = self.interface
         parts = {part.prefix[:-1] for part, _ in interface.genesis if part.prefix not in schema.parts}
-        fields = {decode_key(key)[0] for key in self._state.initial or ()} - schema.fields.keys()
+        initial = (key for key in self._state.initial or () if not key.startswith(INDEX_ROWS))
+        fields = {decode_key(key)[0] for key in initial} - schema.fields.keys()
         return [
             *changes(schema, interface.program.schema),
             *(f"does not run the @genesis of {name}" for name in sorted(parts)),
@@ -295,9 +296,15 @@ class TypedMachine:
             for part, check in self.interface.checks.get(procedure.name, ()):
                 self._state.run(run_check, check, part.of(self.application), procedure, command, may_write=False)
 
+    def next_due_ms(self) -> int | None:
+        """Return the time at which a backfill or a timer needs the next block (see `BlockHooks`)."""
+        return AT_ONCE if self.schema.has_backfill() else self.timers.next_due_ms()
+
     def due(self, time_ms: int) -> Iterable[Hook]:
-        """Return the scheduled commands that are due at `time_ms` (see `BlockHooks`)."""
-        due_ms = self.next_due_ms()
+        """Advance any backfill, and return the scheduled commands that are due at `time_ms` (see `BlockHooks`)."""
+        if self.schema.has_backfill():
+            self.schema.backfill()
+        due_ms = self.timers.next_due_ms()
         if due_ms is None or due_ms > time_ms:
             return ()
         return (Hook(partial(self._run_scheduled, each.call), each.client) for each in self.timers.take_due(time_ms))
@@ -351,7 +358,7 @@ class TypedMachine:
         fields = self.interface.fields
         lengths = [field.row for field in fields.values() if field.keys is not None]
         for key, value in self.rows.application.items():
-            if key not in lengths and not key.startswith(SCHEMA_ROW + b"."):
+            if key not in lengths and not key.startswith((SCHEMA_ROW + b".", INDEX_ROWS)):
                 yield shown_key(key).encode(errors="backslashreplace"), sha256(value).digest()
 
 

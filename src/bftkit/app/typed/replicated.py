@@ -15,6 +15,9 @@ from typing import Annotated, Any, ClassVar, Self, get_args, get_origin
 
 import msgspec
 
+from bftkit.app.typed.indexes.declaration import Columns, Index, declare
+from bftkit.app.typed.indexes.entries import TableIndexes
+from bftkit.app.typed.indexes.lookup import Lookup
 from bftkit.app.typed.keys import KeyCodec, field_key
 from bftkit.app.typed.schema import FieldSchema
 from bftkit.app.typed.shapes import FORMER_NAME, RETIRED, shape_of
@@ -131,6 +134,10 @@ def _own_annotations(owner: type) -> dict[str, Any]:
     return inspect.get_annotations(owner)
 
 
+def _has_index(annotation: Any) -> bool:
+    return isinstance(annotation, Index) or any(map(_has_index, get_args(annotation)))
+
+
 class StateField:
     """The descriptor for a field of a typed class.
 
@@ -161,7 +168,15 @@ class StateField:
     def schema(self) -> FieldSchema:
         """Return the field's schema entry."""
         keys = None if self.keys is None else shape_of(get_args(self.annotation)[0])
-        return FieldSchema(self.values.layout.shape, keys, self.default, RETIRED in self._declaration[1])
+        return FieldSchema(
+            self.values.layout.shape, keys, self.default, RETIRED in self._declaration[1], self.lookup.declared
+        )
+
+    @cached_property
+    def lookup(self) -> Lookup:
+        """Return the lookup without conditions, which has the indexes that this program declares."""
+        columns = Columns(self.values.layout, self._title)
+        return Lookup(self.name, columns, declare(self._declaration[2], columns, self._title), {})
 
     def placed(self, within: "Part") -> "StateField":
         """Return a copy of this field whose rows are stored under the part `within`."""
@@ -173,16 +188,21 @@ class StateField:
         return self._declaration[0]
 
     @cached_property
-    def _declaration(self) -> tuple[Any, dict[str, Any]]:
-        """Return the field's type and its `renamed_from` and `retired` metadata."""
+    def _declaration(self) -> tuple[Any, dict[str, Any], list[Index]]:
+        """Return the field's type, its `renamed_from` and `retired` metadata, and its indexes."""
         # Without methods and fields, so that a command named `list` does not hide that type.
         members = (member for base in reversed(self._owner.__mro__) for member in vars(base).items())
         names = {name: value for name, value in members if not hasattr(type(value), "__get__")}
         hint = type_hints(self._owner, self._owner.__name__, names)[self._attribute]
         kind, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
-        marks = [getattr(each, "extra_json_schema", None) or {} for each in metadata]
+        indexes = [each for each in metadata if isinstance(each, Index)]
+        if _has_index(kind) or (indexes and (get_origin(kind) or kind) is not Table):
+            raise ConfigurationError(
+                f'misplaced Index in {self._title}: write, for example, `Annotated[Table[int, User], Index("email")]`'
+            )
+        marks = [getattr(each, "extra_json_schema", None) or {} for each in metadata if not isinstance(each, Index)]
         is_bare = all(FORMER_NAME in each or RETIRED in each for each in marks)
-        return kind if is_bare else hint, {key: value for each in marks for key, value in each.items()}
+        return kind if is_bare else hint, {key: value for each in marks for key, value in each.items()}, indexes
 
     @cached_property
     def part(self) -> "Part | None":
@@ -261,7 +281,10 @@ class StateField:
         field: StateField = own[PART].fields[self._attribute] if PART in own else self
         if field.keys is not None:
             if (table := state.tables.get(field)) is None:
-                table = state.tables[field] = Table(state, field.name, field.keys, field.values)
+                # On a node, the active schema determines the indexes.
+                if state.initial is None and (indexes := field.schema.indexes):
+                    state.indexes[field.keys.prefix] = TableIndexes(field.name, field.schema.values, indexes)
+                table = state.tables[field] = Table(state, field.name, field.keys, field.values, field.lookup)
             return table
         if field.part is not None:
             return field.part.of(application)

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit.app.typed.encoding import decode_plain
+from bftkit.app.typed.indexes.entries import IndexSchema
 from bftkit.app.typed.keys import field_key
 from bftkit.app.typed.shapes import Attribute, Shape, normalized
 
@@ -35,6 +36,7 @@ class FieldSchema(msgspec.Struct, frozen=True, omit_defaults=True):
 
     A retired field stays in the active schema only if it held data at the last upgrade.
     """
+    indexes: tuple[IndexSchema, ...] = ()
 
 
 class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -123,6 +125,12 @@ def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterat
     for name, field in old.fields.items():
         if name in new.fields:
             yield from field_differences(name, field, new.fields[name])
+            yield from (
+                f"{each.title(name)} is new, but the existing rows may have duplicates (declare it without `unique`, "
+                "or export the data and import it into a new cluster)"
+                for each in new.fields[name].indexes
+                if each.is_unique and each not in field.indexes
+            )
         else:
             advice = "it still held data at the last upgrade" if field.is_retired else _REMOVAL_ADVICE
             yield _Subject(f"the field {name}").missing(advice)
@@ -151,11 +159,21 @@ def event_differences(name: str, old: Shape, new: Shape) -> list[str]:
 
 def field_differences(name: str, old: FieldSchema, new: FieldSchema) -> list[str]:
     """List the incompatible changes between the `old` and `new` definitions of a field."""
-    if old.keys != new.keys:
+    if _key_outline(old.keys) != _key_outline(new.keys):
         was, now = ("plain" if each is None else f"a table with {_text(each)} keys" for each in (old.keys, new.keys))
         return [_Subject(f"the field {name}").differs("is", was, now)]
+    if (
+        old.keys
+        and new.keys
+        and (found := list(_shape_differences(_Subject(f"the key of {name}"), old.keys, new.keys)))
+    ):
+        return found
     before, after = (Attribute(name, each.values, each.default) for each in (old, new))
     return _attribute_differences(_Subject(f"the field {name}"), before, after)
+
+
+def _key_outline(keys: Shape | None) -> list[tuple[object, ...]]:
+    return [] if keys is None else [_outline(each) for each in keys.walk()]
 
 
 def method_differences(name: str, old: MethodSchema, new: MethodSchema) -> list[str]:
@@ -272,7 +290,8 @@ def _text(shape: Shape) -> str:
 def changes(old: Schema, new: Schema) -> list[str]:
     """Describe, for display, what an upgrade from `old` to the compatible schema `new` would change."""
     before, after = (
-        {f"the field {name}": each for name, each in schema.fields.items()}
+        {f"the field {name}": replace(each, indexes=()) for name, each in schema.fields.items()}
+        | {index.title(name): index for name, each in schema.fields.items() for index in each.indexes}
         | {f"the {each.kind} {name}": each for name, each in schema.methods.items()}
         | {f"the event {name}": each for name, each in schema.events.items()}
         for schema in (old.without_retired(), new.without_retired())

@@ -3,10 +3,15 @@
 import operator
 import sys
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from functools import lru_cache
 from threading import get_ident
-from typing import Any, ClassVar, TypedDict, TypeVar, Unpack, overload
+from typing import Any, ClassVar, Generic, TypedDict, TypeVar, Unpack, overload
 
+from bftkit.app.typed.indexes.backfill import BACKFILL_ROW, backfills_in
+from bftkit.app.typed.indexes.entries import IndexSchema
+from bftkit.app.typed.indexes.lookup import Lookup
 from bftkit.app.typed.keys import KeyCodec, field_key
+from bftkit.app.typed.schema import decode_field_schema, schema_row_of
 from bftkit.app.typed.transaction import MISSING, ObjectState
 from bftkit.app.typed.values import ValueCodec
 from bftkit.core.limits import excess
@@ -52,9 +57,10 @@ class Table(MutableMapping[K, V]):
             def deposit(self, name: str, amount: int) -> None:
                 self.accounts[name].balance += amount
 
-    Keys are `str`, `bytes`, `int`, `UUID`, or tuples of them; a key of another type raises TypeError. Rows have any
-    type that a field may have. They are stored in the node's database, and an operation loads only the rows that it
-    uses. The library creates the table from the annotation; do not call the constructor.
+    Keys are `str`, `bytes`, `int`, `UUID`, `date`, `datetime`, `Decimal`, enums, or tuples of them; a key of another
+    type raises TypeError. Rows have any type that a field may have. They are stored in the node's database, and an
+    operation loads only the rows that it uses. The library creates the table from the annotation; do not call the
+    constructor. To find rows by their attributes, declare an `Index`.
 
     An assignment stores a copy, and raises TypeError if the value has the wrong type. A row that a command has read is
     stored again when the command returns, so it can be changed in place. A scan sees the changes that are made while it
@@ -65,16 +71,20 @@ class Table(MutableMapping[K, V]):
         field: The stored field name.
         keys: The key codec.
         rows: The value codec.
+        lookup: The lookup without conditions, which the library's own tables do not have.
     """
 
-    __slots__ = ("_field", "_keys", "_length", "_rows", "_state")
+    __slots__ = ("_field", "_keys", "_length", "_lookup", "_rows", "_state")
     __hash__: ClassVar[Any] = None
 
-    def __init__(self, state: ObjectState, field: str, keys: KeyCodec, rows: ValueCodec) -> None:
+    def __init__(
+        self, state: ObjectState, field: str, keys: KeyCodec, rows: ValueCodec, lookup: Lookup | None = None
+    ) -> None:
         self._state = state
         self._field = field
         self._keys = keys
         self._rows = rows
+        self._lookup = lookup
         self._length = field_key(field)
 
     def _row_of(self, key: object) -> bytes:
@@ -225,6 +235,37 @@ class Table(MutableMapping[K, V]):
         """
         return self._scan(scan, self._item) if scan else _Items(self)
 
+    def filter(self, /, **values: object) -> "Selection[K, V]":
+        """Select the rows whose attributes have the given values: ``users.filter(city="Bern")``.
+
+        Args:
+            **values: The values by attribute name. An `Index` must start with these attributes, in any order.
+
+        Returns:
+            The selection, which reads no rows until it is used.
+
+        Raises:
+            TypeError: An attribute is unknown, or a value has the wrong type.
+        """
+        if self._lookup is None:
+            raise TypeError(f"missing index: {self._field} is not a table of the application")
+        return Selection(self._state, self._keys, self._rows, self._lookup.filter(values))
+
+    def order_by(self, attribute: str, /, *others: str) -> "Selection[K, V]":
+        """Select all rows in the order of an `Index`: ``users.order_by("born").values(limit=10)``.
+
+        Args:
+            attribute: The first attribute of the index.
+            *others: Any number of the attributes that follow it.
+
+        Returns:
+            The selection, which reads no rows until it is used.
+
+        Raises:
+            TypeError: An attribute is unknown.
+        """
+        return self.filter().order_by(attribute, *others)
+
     def _key(self, row: bytes, data: bytes) -> Any:
         return self._keys.decode(row)
 
@@ -235,16 +276,162 @@ class Table(MutableMapping[K, V]):
         return self._keys.decode(row), self._state.load_scanned(row, data, self._rows)
 
     def _scan(self, scan: Scan, result: Callable[[bytes, bytes], Any]) -> Iterator[Any]:
-        if unknown := [name for name in scan if name not in Scan.__optional_keys__]:
-            raise TypeError(f"unknown scan option: {unknown[0]}; expected start, stop, prefix, reverse or limit")
-        limit = scan.get("limit")
-        if limit is not None and operator.index(limit) < 0:
-            raise ValueError(f"scan limit must not be negative, got {limit}")
+        limit = _limit_of(scan)
         bounds = self._keys.bounds(scan.get("start"), scan.get("stop"), scan.get("prefix"))
-        return _Cursor(self._state, bounds, sys.maxsize if limit is None else limit, scan.get("reverse", False), result)
+        return _Cursor(self._state, bounds, limit, scan.get("reverse", False), result)
 
     def __repr__(self) -> str:
         return f"<Table {self._field}>"
+
+
+def _limit_of(scan: Scan) -> int:
+    """Validate the options of a scan, and return its maximum number of rows."""
+    if unknown := [name for name in scan if name not in Scan.__optional_keys__]:
+        raise TypeError(f"unknown scan option: {unknown[0]}; expected start, stop, prefix, reverse or limit")
+    limit = scan.get("limit")
+    if limit is not None and operator.index(limit) < 0:
+        raise ValueError(f"scan limit must not be negative, got {limit}")
+    return sys.maxsize if limit is None else limit
+
+
+class Selection(Generic[K, V]):
+    """The rows that `Table.filter` or `Table.order_by` finds through an `Index`.
+
+    Iterating yields the rows, which a command can change in place. They are sorted by the attributes of the index and
+    then by key. A selection is true if it has any row. A scan sees the changes that its command has made so far, but
+    never returns a row twice, so a loop may change the attribute that it is sorted by.
+
+    Using a selection raises TypeError if no index fits, and `Rejected` if the index is still being built.
+
+    Args:
+        state: The application state that stores the rows.
+        keys: The table's key codec.
+        rows: The table's value codec.
+        lookup: The conditions and the sort order.
+    """
+
+    def __init__(self, state: ObjectState, keys: KeyCodec, rows: ValueCodec, lookup: Lookup) -> None:
+        self._state = state
+        self._keys = keys
+        self._rows = rows
+        self._lookup = lookup
+
+    def order_by(self, attribute: str, /, *others: str) -> "Selection[K, V]":
+        """Sort the rows: ``users.filter(city="Bern").order_by("born")``.
+
+        Args:
+            attribute: The attribute that follows those of the filter in an `Index`.
+            *others: Any number of the attributes that follow it.
+
+        Returns:
+            A new selection, whose range options refer to these attributes.
+
+        Raises:
+            TypeError: An attribute is unknown.
+        """
+        return Selection(self._state, self._keys, self._rows, self._lookup.order_by((attribute, *others)))
+
+    def first(self) -> V | None:
+        """Read the first row.
+
+        Returns:
+            The row, or None if the selection is empty.
+        """
+        return next(self.values(), None)
+
+    def keys(self, **scan: Unpack[Scan]) -> Iterator[K]:
+        """Iterate over the keys of the rows, without loading the rows.
+
+        Args:
+            **scan: Range options; see `items`.
+
+        Returns:
+            An iterator of keys.
+        """
+        return self._scan(scan, self._keys.decode)
+
+    def values(self, **scan: Unpack[Scan]) -> Iterator[V]:
+        """Iterate over the rows.
+
+        Args:
+            **scan: Range options; see `items`.
+
+        Returns:
+            An iterator of rows.
+        """
+        return self._scan(scan, lambda row: self._state.load(row, self._rows))
+
+    def items(self, **scan: Unpack[Scan]) -> Iterator[tuple[K, V]]:
+        """Iterate over (key, row) pairs: ``users.order_by("born").items(start=date(2000, 1, 1), limit=100)``.
+
+        After `order_by`, a bound is a value of its first attribute, or a tuple of values of its attributes. To resume
+        a scan among equal values, append the row's key to that tuple. Without `order_by`, a bound is a key. A bound can
+        have a key only if the selection names all attributes of an index.
+
+        Args:
+            **scan: `start` (inclusive), `stop` (exclusive), `prefix`, `reverse` and `limit`; see `Scan`.
+
+        Returns:
+            An iterator of pairs.
+
+        Raises:
+            TypeError: An option is unknown or has the wrong type.
+            ValueError: `limit` is negative, or `prefix` has more than 1,023 bytes.
+        """
+        return self._scan(scan, lambda row: (self._keys.decode(row), self._state.load(row, self._rows)))
+
+    def __iter__(self) -> Iterator[V]:
+        return self.values()
+
+    def __bool__(self) -> bool:
+        return next(self.keys(), None) is not None
+
+    def _usable(self) -> list[IndexSchema]:
+        # Reading these rows each time also makes a watched query run again when an index changes.
+        schema = self._state.read(schema_row_of(self._keys.prefix))
+        active = self._lookup.declared if schema is None else _indexes_in(schema)
+        return self._lookup.usable(active, backfills_in(self._state.read(BACKFILL_ROW)))
+
+    def _scan(self, scan: Scan, result: Callable[[bytes], Any]) -> Iterator[Any]:
+        state, table = self._state, self._keys.prefix
+        if state.thread != get_ident():
+            return state.run_outside(self._scan, scan, result)
+        remaining, index, seen = _limit_of(scan), self._usable()[0], set[bytes]()
+        bounds = self._lookup.bounds(index, self._keys, scan.get("start"), scan.get("stop"), scan.get("prefix"))
+        rows = _Cursor(state, bounds, sys.maxsize, scan.get("reverse", False), lambda entry, key: table + key)
+
+        def advance(is_new_transaction: bool = False) -> Any:
+            nonlocal remaining
+            if state.thread != get_ident():
+                return state.run_outside(advance, True)
+            if not remaining:
+                raise StopIteration
+            if is_new_transaction and index not in self._usable():
+                raise Rejected(f"scan interrupted: an upgrade has changed {index.title(self._lookup.table)}")
+            state.prepare_lookup(table)
+            while (row := next(rows)) in seen:
+                pass
+            if state.may_write:
+                seen.add(row)
+            remaining -= 1
+            return result(row)
+
+        return _Steps(advance)
+
+
+class _Steps(Iterator[Any]):
+    """Calls a function for each item. Unlike a generator, the iterator does not end after an exception."""
+
+    def __init__(self, advance: Callable[[], Any]) -> None:
+        self._advance = advance
+
+    def __next__(self) -> Any:
+        return self._advance()
+
+
+@lru_cache(maxsize=1_024)
+def _indexes_in(schema: bytes) -> tuple[IndexSchema, ...]:
+    return decode_field_schema(schema).indexes
 
 
 class _Items(ItemsView[K, V]):

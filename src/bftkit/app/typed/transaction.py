@@ -13,7 +13,9 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from bftkit.app.typed.keys import decode_key, shown_key
+from bftkit.app.typed.indexes.assignments import LoadedRows
+from bftkit.app.typed.indexes.entries import RowChange, TableIndexes
+from bftkit.app.typed.keys import after_prefix, decode_key, shown_key
 from bftkit.app.typed.values import ValueCodec
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import excess
@@ -71,6 +73,10 @@ class ObjectState:
 
         The keys are the fields' own codecs.
         """
+        self.key_checks: dict[ValueCodec, Callable[[bytes], None]] = {}
+        """A function that refuses new enum members in row keys, for those `restricted` tables that have any."""
+        self.indexes: dict[bytes, TableIndexes] = {}
+        """The indexes to maintain, by the key prefix of their table."""
         self.absent_fields: dict[str, bool] = {}
         """The fields absent from the active schema, mapped to True if retired and False if new.
 
@@ -84,7 +90,8 @@ class ObjectState:
         """The table, key and encoded key of the transaction's latest row access."""
         self.page_version: int = 0
         """Counter that is incremented whenever the results of `page` become outdated."""
-        self._may_write = False
+        self.may_write: bool = False
+        """Whether the current transaction may change the state."""
         self._opened: dict[bytes, _Opened] = {}
         """Decoded values that the transaction has read and may modify in place, by key."""
         self._written: dict[bytes, bytes | None] = {}
@@ -95,6 +102,10 @@ class ObjectState:
         self._unscanned: list[bytes] = []
         """Added and deleted keys that have not been applied to `_scratch`."""
         self._last_read: tuple[bytes, bytes | None] = _NOTHING_READ
+        self._loaded: dict[bytes, LoadedRows] = {}
+        """The tracked part of `_opened`, by table prefix. Tracking starts with the first lookup in a table."""
+        self._unindexed: dict[bytes, bytes | None] | None = None
+        """The previous values of the rows written since the latest lookup, or None before the first lookup."""
         self._reported: set[bytes] = set()
         self._large: dict[bytes, int] = {}
         """Sizes of large fields that have not been reported yet."""
@@ -116,18 +127,21 @@ class ObjectState:
             try:
                 if self._opened and not keeps_objects:
                     self._save(self._opened)
-                    self._opened = {}
-                self._may_write = may_write
+                    self._opened, self._loaded = {}, {}
+                self.may_write = may_write
                 result = function(*arguments)
                 if may_write and rows.failure is None:
                     self._save({} if keeps_objects else self._opened)
             except BaseException:
                 self._reset()
+                self._loaded = {}
                 raise
             finally:
                 self.thread = None
                 if not keeps_objects:
                     self._opened = {}
+                    if self._loaded:
+                        self._loaded = {}
                 if rows.failure is not None:
                     raise StateFailure(rows.failure)
             # Report after the call: deep in a recursion, reporting could overflow the stack on this replica only.
@@ -155,6 +169,8 @@ class ObjectState:
                 self._write(key, writer.encode(value), absent)
         if self.absent_fields:
             self._drop_absent()
+        if self.indexes and self._written:
+            self._write_entries(is_saved=opened is self._opened)
         self.rows.put(self._written, self._cleared)
         self._reset()
 
@@ -168,7 +184,63 @@ class ObjectState:
 
     def _reset(self) -> None:
         self._written, self._last_read = {}, _NOTHING_READ
-        self._cleared, self._scratch, self._unscanned = (), None, []
+        self._cleared, self._scratch, self._unscanned, self._unindexed = (), None, [], None
+
+    # -- indexes ----------------------------------------------------------------------------------
+
+    def _write_entries(self, *, is_saved: bool) -> None:
+        """Add the index entries for the net changes of the transaction, regardless of the lookups that it has made.
+
+        Raises:
+            Rejected: A unique index would have a duplicate.
+        """
+        changed: dict[bytes, list[RowChange]] = {}
+        for table in () if is_saved else self.indexes:
+            self._save_loaded(table)  # a kept object may have released a unique value
+        try:
+            for key, data in self._written.items():
+                if (table := _table_of(key)) in self.indexes:
+                    changed.setdefault(table, []).append((key, self._stored(key), data))
+            for table in sorted(changed):
+                self._written |= self.indexes[table].writes(changed[table], self._stored_under)
+        except StorageError as error:
+            self.fail(error)
+
+    def _stored(self, key: bytes) -> bytes | None:
+        return None if key.startswith(self._cleared) else self.rows.get(key)
+
+    def _stored_under(self, prefix: bytes) -> list[bytes]:
+        return [] if prefix.startswith(self._cleared) else self.rows.application.page(prefix, after_prefix(prefix))[0]
+
+    def _save_loaded(self, table: bytes) -> None:
+        """Write the rows of a table that were loaded or changed in place since the last call."""
+        if (loaded := self._loaded.get(table)) is None:
+            loaded = self._loaded[table] = LoadedRows([key for key in self._opened if key.startswith(table)])
+        for key in list(loaded.unsaved):
+            if key in self._opened:
+                value, codec, _ = self._opened[key]
+                self._write(key, self.restricted.get(codec, (codec,))[0].encode(value), None)
+                loaded.follow(key, value)
+        loaded.unsaved.clear()
+
+    def prepare_lookup(self, table: bytes) -> None:
+        """Make `page` show the index entries for all changes that the transaction has made to a table."""
+        if not self.may_write:
+            return
+        self._save_loaded(table)
+        if not (self._written if self._unindexed is None else self._unindexed):
+            return
+        try:
+            scratch = self._updated_scratch()
+            if self._unindexed is None:
+                self._unindexed = {key: self._stored(key) for key in self._written if _table_of(key) in self.indexes}
+            for key, old in self._unindexed.items():
+                for entry, value in self.indexes[_table_of(key)].writes([(key, old, self._written[key])]).items():
+                    scratch.put(entry, value)
+                    self.page_version += 1
+        except StorageError as error:
+            self.fail(error)
+        self._unindexed = {}
 
     # -- within a call ----------------------------------------------------------------------------
 
@@ -245,7 +317,9 @@ class ObjectState:
                 raise raised from None
             self.fail(ConfigurationError(f"another program has written {shown_key(key)}: {error}"))
         # Queries do not cache table rows, because they may read more rows than fit in memory.
-        if default is not None or (codec.is_mutable and self._may_write):
+        if default is not None or (codec.is_mutable and self.may_write):
+            if self._loaded and (loaded := self._loaded.get(_table_of(key))):
+                loaded.unsaved[key] = None
             self._opened[key] = value, codec, default
         return value
 
@@ -261,6 +335,8 @@ class ObjectState:
         """
         self._require_writable()
         if codec in self.restricted:
+            if codec in self.key_checks:
+                self.key_checks[codec](key)
             codec, default = self.restricted[codec]
         data = codec.encode(value)
         # After `row = table[key]` and `table[key] = row`, later changes to `row` are still saved.
@@ -275,20 +351,24 @@ class ObjectState:
         return self._write(key, None, None, table)
 
     def clear(self, prefix: bytes, table: bytes) -> None:
-        """Delete all rows of a table without reading them."""
+        """Delete all rows of a table, and their index entries, without reading them."""
         self._require_writable()
         if not self.length(table):
             return
+        prefixes = (prefix, *self.indexes[prefix].by_prefix) if prefix in self.indexes else (prefix,)
         try:
-            self._updated_scratch().delete_prefix(prefix)
+            for each in prefixes:
+                self._updated_scratch().delete_prefix(each)
         except StorageError as error:
             self.fail(error)
         self._opened = {key: each for key, each in self._opened.items() if not key.startswith(prefix)}
         self._written = {key: data for key, data in self._written.items() if not key.startswith(prefix)}
+        if self._unindexed:
+            self._unindexed = {key: old for key, old in self._unindexed.items() if not key.startswith(prefix)}
         self._written[table], self._last_read = None, _NOTHING_READ
         self.page_version += 1
         if prefix not in self._cleared:
-            self._cleared += (prefix,)
+            self._cleared += prefixes
 
     def _write(self, key: bytes, data: bytes | None, default: bytes | None, table: bytes = b"") -> bool:
         """Write a row and return whether it was created or deleted.
@@ -314,12 +394,19 @@ class ObjectState:
             self._written[table] = length.to_bytes(8) if length else None
             self._unscanned.append(key)
             self.page_version += 1
+        if self._unindexed is not None and _table_of(key) in self.indexes:
+            self._unindexed.setdefault(key, old)
         self._written[key] = data
         return has_changed_keys
 
     def _require_writable(self) -> None:
-        if not self._may_write:
+        if not self.may_write:
             raise RuntimeError("the state is read-only outside a command that the cluster has ordered")
+
+
+def _table_of(key: bytes) -> bytes:
+    """Return the key prefix of the table that a row belongs to."""
+    return key[: key.find(0) + 1]
 
 
 def large_field_warning(field: str, size: int) -> str:

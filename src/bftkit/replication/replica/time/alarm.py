@@ -8,6 +8,7 @@ time, so it is never too early.
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from bftkit.app.execution.hooks import AT_ONCE
 from bftkit.core.batch import BatchRef
 from bftkit.core.outputs import SetTimer
 from bftkit.replication.replica.batching.dissemination import Dissemination
@@ -57,8 +58,10 @@ class Alarm:
     def awaited_ms(self) -> int | None:
         """Return the Unix time in milliseconds at which an empty batch is due, or None if nothing is scheduled."""
         settings = self._context.settings
-        if not (settings.limits.clock_ms and settings.has_vote):
+        if not settings.has_vote:
             return None
+        if not settings.limits.clock_ms:
+            return AT_ONCE if self._due_ms == AT_ONCE else None
         if self._wanted_ms <= self._readings.agreed_ms:
             return self._due_ms
         return self._wanted_ms if self._due_ms is None else min(self._due_ms, self._wanted_ms)

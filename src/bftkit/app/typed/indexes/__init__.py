@@ -1,0 +1,4 @@
+"""Secondary indexes of tables (decision 0113).
+
+Start with `entries`, which derives an index from the stored rows and the schema alone.
+"""

@@ -1,0 +1,246 @@
+"""Adding and dropping indexes in a running cluster, and extending the enums in keys."""
+
+from contextlib import aclosing
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Annotated
+
+import anyio
+import pytest
+from msgspec.structs import replace
+
+from bftkit import Client, CommandFailed, Index, Rejected, Replicated, Table, command, query, retired
+from bftkit.admin import ChangeConditions, Operator
+from bftkit.app.typed.indexes import backfill
+from bftkit.app.typed.indexes.entries import INDEX_ROWS
+from bftkit.app.typed.machine import TypedMachine, interface_of
+from tests.admin.backup.clusters import new_net, running as running_net
+from tests.app.typed.hosted import Hosted
+from tests.app.typed.test_schema import compared, running, upgrade
+from tests.protocol.state.states import CountingDatabase
+
+WAIT_S = 120
+
+
+@dataclass
+class User:
+    city: str
+
+
+@dataclass
+class AgedUser(User):
+    age: int = 7
+
+
+def program(*marks, row=User, count=30):
+    class Club(Replicated, name="club"):
+        users: Annotated[Table[int, row], *marks] if marks else Table[int, row]
+
+        def __init__(self):
+            self.users = {key: row("Bern") for key in range(count)}
+
+        @command
+        def move(self, key: int, city: str) -> None:
+            self.users.setdefault(key, row("")).city = city
+
+        @command
+        def leave(self, key: int | None) -> None:
+            self.users.clear() if key is None else self.users.pop(key)
+
+        @query
+        def living_in(self, city: str) -> list[int]:
+            return list(self.users.filter(city=city).keys())
+
+    return Club
+
+
+Plain, Indexed, Wider = program(), program(Index("city")), program(Index("city", "age"), row=AgedUser)
+
+
+@pytest.fixture
+def short_steps(monkeypatch):
+    monkeypatch.setattr(backfill, "ROWS_PER_BLOCK", 4)
+
+
+def hosted(owner, founder):
+    """Return a member that rebuilds the initial state of another program."""
+    member = Hosted(owner)
+    member.machine.schema.first = TypedMachine(founder()).schema.first
+    member.machine.schema.begin()
+    return member
+
+
+def activate(member, owner):
+    member.machine.schema.upgrade(interface_of(owner).program.encoded)
+
+
+def entries(member):
+    return [key for key, _ in member.machine.rows.application.items() if key.startswith(INDEX_ROWS)]
+
+
+@pytest.mark.parametrize(("old", "new"), [(Plain, Indexed), (Indexed, Plain), (Indexed, Wider)])
+def test_both_programs_have_equal_roots_before_the_upgrade(old, new):
+    members = hosted(old, old), hosted(new, old)
+    for member in members:
+        assert member.call(old.move, 1, "Chur") is member.call(old.leave, 2) is None
+        assert old is Plain or member.call(old.living_in, "Chur") == [1]
+    assert members[0].machine.state_root() == members[1].machine.state_root()
+
+
+def test_a_backfill_survives_writes_restarts_and_snapshots(short_steps):
+    steady, restless = members = hosted(Indexed, Plain), hosted(Indexed, Plain)
+    assert "needs `bftkit cluster upgrade`" in repr(steady.call(Indexed.living_in, "Bern"))
+    assert steady.machine.pending_changes() == ["adds the index on users(city)"]
+    for member in members:
+        member.call(Indexed.move, 20, "x" * 100_000)
+        activate(member, Indexed)
+    calls = [(Indexed.move, key, "Chur") for key in (0, 29, -1, 99)] + [(Indexed.leave, key) for key in (1, 28, 2)]
+    for place, call in enumerate(calls):
+        restless.commit()
+        restless.restart() if place % 2 else restless.install_snapshot(CountingDatabase())
+        for member in members:
+            assert "users(city) is still being built" in repr(member.call(Indexed.living_in, "Bern"))
+            assert member.machine.next_due_ms() == 0
+            assert member.call(*call) is None
+    assert restless.machine.next_due_ms() is None
+    assert restless.call(Indexed.living_in, "Chur") == [-1, 0, 29, 99]
+    assert restless.call(Indexed.living_in, "x" * 100_000) == [20]
+    assert restless.call(Indexed.living_in, "Bern") == [*range(3, 20), *range(21, 28)]
+    assert steady.machine.state_root() == restless.machine.state_root()
+
+
+def test_a_step_is_bounded_in_bytes():
+    member = hosted(Indexed, Plain)
+    for key in range(9):
+        member.call(Indexed.move, key, "x" * (backfill.BYTES_PER_BLOCK // 4))
+    activate(member, Indexed)
+    assert len(entries(member)) == 4
+
+
+def test_clearing_the_table_ends_its_backfill(short_steps):
+    activate(member := hosted(Indexed, Plain), Indexed)
+    member.call(Indexed.leave, None)
+    member.call(Indexed.move, 5, "Bern")
+    assert member.call(Indexed.living_in, "Bern") == [5]
+
+
+def test_dropping_an_incomplete_index_leaves_nothing(short_steps):
+    activate(member := hosted(Indexed, Plain), Indexed)
+    assert len(entries(member)) == 4
+    activate(member, Plain)
+    assert (entries(member), member.machine.next_due_ms()) == ([], None)
+
+
+def test_a_new_attribute_is_indexed_with_its_default_and_a_scan_of_the_old_index_fails():
+    member = hosted(Wider, Indexed)
+    scan = member.application.users.filter(city="Bern").keys()
+    assert next(scan) == 0
+    activate(member, Wider)
+    assert len(list(member.application.users.filter(city="Bern", age=7))) == len(entries(member)) == 30
+    with pytest.raises(Rejected, match="scan interrupted"):
+        next(scan)
+
+
+def test_a_retired_table_keeps_its_index_while_it_has_rows():
+    retiring = program(Index("city"), retired())
+    activate(member := hosted(retiring, Indexed), retiring)
+    assert len(member.call(Indexed.living_in, "Bern")) == 30
+    member.call(Indexed.leave, None)
+    activate(member, retiring)
+    assert "RuntimeError" in repr(member.call(Indexed.move, 1, "Chur"))
+    assert entries(member) == []
+
+
+def test_an_existing_table_can_lose_a_unique_index_but_not_gain_one():
+    unique, relaxed = program(Index("city", unique=True), count=1), program(Index("city"), count=1)
+    for old in (Plain, Indexed):
+        assert "export the data and import it" in "".join(compared(old, unique))
+    member = hosted(relaxed, unique)
+    assert "duplicate value" in repr(member.call(relaxed.move, 1, "Bern"))
+    activate(member, relaxed)
+    member.call(relaxed.move, 1, "Bern")
+    assert member.call(relaxed.living_in, "Bern") == [0, 1]
+
+
+def test_a_new_table_has_no_entries_before_the_upgrade():
+    class Extended(Plain):
+        mayors: Annotated[Table[int, User], Index("city", unique=True)]
+
+        @command
+        def move(self, key: int, city: str) -> None:
+            super().move(key, city)
+            self.mayors[key] = User(city)
+            assert self.mayors.filter(city=city)
+
+    old, new = running(Plain), running(Extended, Plain)
+    for sandbox in (old, new):
+        sandbox.call(Plain.move, 1, "Chur")
+    assert old._machine.state_root() == new._machine.state_root()
+    upgrade(new)
+    new.call(Plain.move, 2, "Chur")
+    with pytest.raises(Rejected, match="duplicate value"):
+        new.call(Plain.move, 3, "Chur")
+
+
+def stock_of(names):
+    size = IntEnum("Size", names)
+
+    class Stock(Replicated):
+        pieces: Table[tuple[str, size], int]
+
+        @command
+        def add(self, value: int) -> None:
+            self.pieces["hat", size(value)] = 1
+
+    return Stock
+
+
+def test_an_enum_in_a_key_gains_members_at_the_upgrade():
+    old, new = stock_of("S M"), stock_of("S M L")
+    assert "the member M of the key of pieces is 2" in compared(old, stock_of("S L M"))[0]
+    sandbox = running(new, old)
+    sandbox.call(new.add, 2)
+    with pytest.raises(CommandFailed, match="TypeError"):
+        sandbox.call(new.add, 3)
+    upgrade(sandbox)
+    sandbox.call(new.add, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.network
+@pytest.mark.parametrize("clock_ms", [0, 100])
+def test_an_idle_cluster_completes_an_index_and_a_watch_follows_it(tmp_path, monkeypatch, clock_ms):
+    monkeypatch.setattr(backfill, "ROWS_PER_BLOCK", 1)
+    anyio.run(add_index_to_cluster, tmp_path, clock_ms)
+
+
+async def add_index_to_cluster(tmp_path, clock_ms):
+    net = new_net(tmp_path / "net", "pbft", 4, application="")
+    net.machines = dict.fromkeys(net.names, Plain)
+    async with running_net(net), Client.open(net.directory) as client, Operator.open(net.directory) as operator:
+        await operator.change(
+            lambda old: replace(old, limits=replace(old.limits, clock_ms=clock_ms)), ChangeConditions(), timeout=WAIT_S
+        )
+        calls, club = client.within(WAIT_S), Indexed()
+        for key, name in enumerate(net.names):
+            await net.stop(name)
+            net.machines[name] = Indexed if key else lambda: club
+            await net.start(name)
+            await calls.call(Plain.move, key, "Chur")
+        await operator.upgrade(2, timeout=WAIT_S)
+        with anyio.fail_after(WAIT_S):
+            while not is_ready(club):  # a client's query could cause blocks
+                await anyio.sleep(0.01)
+            async with aclosing(client.watch(Indexed.living_in, "Chur")) as answers:
+                assert await anext(answers) == [0, 1, 2, 3]
+                await calls.call(Indexed.move, 9, "Chur")
+                assert await anext(answers) == [0, 1, 2, 3, 9]
+                await calls.call(Indexed.leave, None)
+                assert await anext(answers) == []
+
+
+def is_ready(club):
+    try:
+        return bool(club.users.filter(city="Chur"))
+    except Rejected:
+        return False
