@@ -21,7 +21,7 @@ def test_the_readme_runs(page: Page) -> None:
         "pip install uv && uv run bftkit demo": "bftkit demo --seconds 8",
         "uv run nox": f"nox --list --noxfile {shlex.quote(str(ROOT / 'noxfile.py'))}",
         "sleep 1;": "sleep 1; ((++attempts < 30)) || break;",
-        "--seconds 10": "--seconds 1",
+        "--callers 60 --seconds 10": "--callers 4 --seconds 1",
         "--seeds 0:400": "--seeds 0:5",
     }
     printed = page.run()

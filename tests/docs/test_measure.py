@@ -12,6 +12,7 @@ SMALL = "--engine raft --replicas 1 --seconds 1"
 @pytest.mark.page("docs/operate/measure.md")
 def test_the_page_runs(page):
     page.replacements = {
+        "ycsb-a,ycsb-c,ycsb-e": "ycsb-e",
         "--seconds 5": "--seconds 1",
         "--engine raft --repeat 5": f"{SMALL} --repeat 3",
         "--engine raft,pbft,hotstuff --replicas 4,7,16": "--engine raft --replicas 3",

@@ -26,6 +26,13 @@ class Latency(msgspec.Struct, frozen=True):
     max: float | None = None
 
 
+class OperationFigures(msgspec.Struct, frozen=True):
+    """The number and latency of the completed YCSB operations of one kind."""
+
+    count: int
+    latency_ms: Latency
+
+
 class Sample(msgspec.Struct, frozen=True):
     """Throughput and latency during one interval of a timeline."""
 
@@ -147,6 +154,8 @@ class Run(Observed, frozen=True, kw_only=True):
     groups: int = 1
     group: int | None = None
     processes: int | None = None
+    workload: str | None = None
+    records: int | None = None
     application: str | None = None
     commands_digest: str | None = None
     signature_scheme: str | None = "ed25519"
@@ -190,10 +199,19 @@ class Run(Observed, frozen=True, kw_only=True):
     refused_share: float | None = None
     refusal: str | None = None
     changed_state: bool | None = None
+    operations: dict[str, OperationFigures] = {}
+    """The figures for each kind of YCSB operation, taken from the median run."""
+    wrong_answers: int | None = None
+    """The number of YCSB reads, scans and final records that contradict the writes."""
     verdicts: list[GroupVerdict] = []
     repeats: int = 1
     throughput_spread_tx_s: tuple[float, float] | None = None
     spread: Spread | None = None
+
+    @property
+    def is_safe(self) -> bool:
+        """Whether the check found neither a safety violation nor a wrong answer."""
+        return super().is_safe and not self.wrong_answers
 
     @property
     def all_events(self) -> list[list[RunEvent]]:

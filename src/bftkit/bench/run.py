@@ -19,6 +19,7 @@ from bftkit.bench.load.generator import ENVELOPE_COMMANDS, LoadConfig
 from bftkit.bench.load.multi_node import host, hosted_cluster, long_timeouts, process_count
 from bftkit.bench.load.own_commands import write_commands
 from bftkit.bench.load.tally import APPLICATION
+from bftkit.bench.load.user_table import YCSB_APPLICATION
 from bftkit.bench.own_load import UserLoad, own_figures
 from bftkit.bench.report.summary import all_synced, all_use_tls, run_figures
 from bftkit.bench.results import Run
@@ -53,7 +54,11 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     processes: int = 0
     """The number of processes that host the nodes, or 0 to choose based on the core count."""
     load: UserLoad | None = None
-    """A user's application and commands, or None for the built-in `Tally` workload."""
+    """A user's application and commands, or None for a built-in workload."""
+    workload: str | None = None
+    """The name of a YCSB workload. Without it and without `load`, the nodes run `Tally`."""
+    records: int | None = None
+    """The number of records that the YCSB workload starts with."""
     network: Topology | None = None
     """The network to emulate, or None for direct loopback connections."""
     faults: tuple[TimedFault, ...] = ()
@@ -75,6 +80,8 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def application(self) -> str:
         """Import path of the application that the nodes run, as "package.module:Class"."""
+        if self.workload is not None:
+            return YCSB_APPLICATION
         return APPLICATION if self.load is None else self.load.application
 
     @property
@@ -136,6 +143,8 @@ def load_config(plan: RunPlan, client: str, directory: Path, only: int | None = 
         client=client,
         groups=groups,
         commands_file="" if plan.load is None else str(file),
+        workload=plan.workload,
+        records=plan.records or 0,
         payload_bytes=plan.payload_bytes,
         submit=plan.submit,
         envelope_commands=plan.envelope_commands,
@@ -197,8 +206,8 @@ def run_once(
             with hosts:
                 events = run_load(msgspec.structs.replace(config, pids=tuple(hosts.pids)), on_event)
         before, after = events["measured"]["before"], events["measured"]["after"]
-        # With an early fault, `after` may immediately follow `before`, so also count the warm-up's syncs.
-        has_synced = all_synced([{}] * len(after) if plan.faults else before, after)
+        # After an early fault, or with only reads, there may be no sync after `before`. So count earlier syncs too.
+        has_synced = all_synced([{}] * len(after) if plan.faults or plan.workload else before, after)
         settings |= own_figures(plan.load, events)
         figures = run_figures(settings, events, tls=all_use_tls(after), fsync=syncs_to_disk(net) and has_synced)
     messages, size = traffic.per_decision(events["measured"]["sent"], figures.messages_per_block)

@@ -143,4 +143,6 @@ class LiveScreen:
                 f"{replica['applied']:,}",
                 replica["state_root"][:ROOT_DIGITS],
             )
-        self._live.update(Group(Text(f"\n t={at:4.1f}s  {rate:,.0f} commands per second"), table))
+        self._live.update(
+            Group(Text(f"\n t={at:4.1f}s  {rate:,.0f} commands per second (in bulk, to counters in memory)"), table)
+        )

@@ -6,7 +6,7 @@ import pytest
 
 from bftkit.bench import run as bench
 from bftkit.bench.load.generator import ENVELOPE_COMMANDS
-from bftkit.cli.main import FINE, USAGE, run
+from bftkit.cli.main import FINE, UNSAFE, USAGE, run
 from tests.bench.report.measured import made_up
 
 MEASURED = {
@@ -90,6 +90,11 @@ def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
         (["--html", "no/such/directory/report.html"], "no/such/directory does not exist"),
         (["--callers", "1,0"], "at least 1"),
         (["--callers", "2", "--outstanding", "5"], "--outstanding does not apply with --callers"),
+        (["--workload", "ycsb-a,ycsb-b"], "'ycsb-b' is not one of"),
+        (["--records", "5"], "--records needs --workload"),
+        (["--workload", "ycsb-a", "--payload", "64"], "--payload does not apply with --workload"),
+        (["--workload", "ycsb-a", "--outstanding", "5"], "--outstanding does not apply with --workload"),
+        (["--workload", "ycsb-e", "--groups", "2"], "--groups does not apply with --workload"),
     ],
 )
 def test_invalid_options_are_rejected_before_measuring(measured, arguments, reason, capsys):
@@ -139,3 +144,36 @@ def test_callers_have_one_command_in_flight_each_and_their_cost_is_shown(monkeyp
     assert "cpu" in shown
     rows = [line.split() for line in shown.splitlines() if line.startswith("pbft")]
     assert [(row[3], row[-2]) for row in rows] == [("1", "0.44"), ("16", "0.44")]
+
+
+def test_reports_name_the_workload_and_a_wrong_answer_in_any_repeat_fails(monkeypatch, tmp_path, capsys):
+    wrong = iter([0, 0, 0, 0, 0, 7])
+
+    def run_once(plan, on_event, directory):
+        operations = {"read": {"count": 321, "latency_ms": {"p50": 1.5, "p99": 2.5}}}
+        return made_up(**MEASURED | plan.settings(), operations=operations, wrong_answers=next(wrong))
+
+    monkeypatch.setattr(bench, "run_once", run_once)
+    file = tmp_path / "runs.csv"
+    assert run(["bench", "run", "--workload", "ycsb-a,ycsb-c", "--repeat", "3", "--csv", str(file)]) == UNSAFE
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "pbft 4 ycsb-c 16 read 321 1.5 2.5" in shown
+    assert "ycsb-a: 50% reads and 50% updates on a typed table of 1,000 records" in shown
+    assert "ycsb-c: 0 lost, 0 duplicated, 7 wrong answers" in shown
+    assert "counters in memory" not in shown
+    assert "ycsb-a,1000," in file.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.network
+def test_a_read_only_workload_measures_neither_the_load_phase_nor_commands(monkeypatch, capsys):
+    monkeypatch.setattr(bench, "WARM_UP_S", 0.1)
+    arguments = "bench run --workload ycsb-c --records 120 --callers 2 --engine raft --replicas 1 --seconds 1 --json"
+    assert run(arguments.split()) == FINE
+    printed = capsys.readouterr()
+    (found,) = json.loads(printed.out)["runs"]
+    assert "120 records loaded" in printed.err
+    assert (found["lost"], found["duplicated"], found["wrong_answers"], found["equal_state"]) == (0, 0, 0, True)
+    assert found["operations"]["read"]["count"] == round(found["throughput_tx_s"] * found["measured_s"])
+    assert not found["commands_per_block"]

@@ -26,6 +26,8 @@ from bftkit.errors import BftkitError, NotReady
 
 START_AND_END_S = 180.0
 """Time allowed for startup and the final check, in addition to the durations in `LoadConfig`."""
+RECORD_S = 0.01
+"""Additional time allowed for loading and checking each record of a YCSB workload."""
 POLL_S = 0.02
 
 
@@ -160,6 +162,7 @@ def run_load(
         NotReady: The load generator fails or times out, or a node exits unexpectedly.
     """
     timeout_s = config.alone_s + config.seconds + config.hold_s + 2 * config.settle_s + START_AND_END_S
+    timeout_s += config.records * RECORD_S
     deadline, is_ending = time.monotonic() + timeout_s, False
     with LoadProcess(config) as load, faults.running() if faults else nullcontext():
         while "done" not in load.events:

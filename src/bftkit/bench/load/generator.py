@@ -11,7 +11,7 @@ import json
 import signal
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
@@ -27,13 +27,15 @@ from anyio.abc import TaskStatus
 
 from bftkit.bench.experiment.traffic import read_counts
 from bftkit.bench.load.arrivals import DueTimes, sleep_until
-from bftkit.bench.load.own_commands import OUTAGE_PAUSE_S, TIMEOUT_S, OwnCommands
+from bftkit.bench.load.own_commands import TIMEOUT_S, OwnCommands
+from bftkit.bench.load.retries import until_answered
 from bftkit.bench.load.timeline import Timeline
-from bftkit.bench.load.verdict import compare_states, joint_verdict, judge
+from bftkit.bench.load.verdict import compare_states, joint_verdict, judge, settled_states
 from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Stream, make_streams
+from bftkit.bench.load.ycsb import YcsbLoad
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.errors import BftkitError, ClientError, NotReady, OutcomeUnknown, Overloaded
+from bftkit.errors import BftkitError, ClientError, NotReady
 from bftkit.host.platform import cpu_seconds, die_with_parent
 from bftkit.node.monitoring.histograms import LogLinearHistogram
 from bftkit.node.safety.data_dir import raise_open_files
@@ -69,6 +71,10 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     If set, `payload_bytes` is the mean size of those commands.
     """
+    workload: str | None = None
+    """The name of a YCSB workload (see `ycsb`), which requires one group and `submit="single"`."""
+    records: int = 0
+    """The number of records that the YCSB workload inserts before the warm-up."""
     payload_bytes: int = 128
     submit: Literal["batch", "single"] = "batch"
     envelope_commands: int = ENVELOPE_COMMANDS
@@ -120,15 +126,22 @@ class Window:
         self.commands = 0
         self.refused: int = 0
         """Number of commands that the application refused or that raised an exception."""
+        self.operations: defaultdict[str, LogLinearHistogram] = defaultdict(LogLinearHistogram)
+        """The latencies of each kind of YCSB operation, in microseconds."""
         self.began: float = time.monotonic()
 
     def summary(self, ended: float) -> dict[str, Any]:
         """Return the throughput and the latency quantiles in milliseconds, which are None if there were no replies."""
         seconds = max(1e-9, ended - self.began)
-        return {"seconds": seconds, "commands": self.commands, "throughput_tx_s": self.commands / seconds} | {
-            name: self.latency_us.quantile(share) / 1000 if self.latency_us.count else None
-            for name, share in (("p50", 0.5), ("p99", 0.99), ("p999", 0.999), ("max", 1.0))
-        }
+        totals = {"seconds": seconds, "commands": self.commands, "throughput_tx_s": self.commands / seconds}
+        return totals | _quantiles_ms(self.latency_us)
+
+
+def _quantiles_ms(latency_us: LogLinearHistogram) -> dict[str, float | None]:
+    return {
+        name: latency_us.quantile(share) / 1000 if latency_us.count else None
+        for name, share in (("p50", 0.5), ("p99", 0.99), ("p999", 0.999), ("max", 1.0))
+    }
 
 
 def commands_in_call(submit: str, envelope_commands: int, payload_bytes: int, outstanding: int) -> int:
@@ -150,8 +163,9 @@ class LoadGenerator:
 
         If there are fewer senders than groups, a sender alternates between streams.
         """
-        file = config.commands_file
-        self._own = OwnCommands(Path(file), expects_outages=bool(config.looks_s)) if file else None
+        file, outages = config.commands_file, bool(config.looks_s)
+        self._own = OwnCommands(Path(file), expects_outages=outages) if file else None
+        self._ycsb = YcsbLoad(config.workload, config.records, expects_outages=outages) if config.workload else None
         payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # generated commands are unused
         self.streams: list[Stream] = make_streams(max(groups, self._senders), payload_bytes, self.envelope)
         """The command streams, assigned to the groups round-robin."""
@@ -192,6 +206,8 @@ class LoadGenerator:
             ]
             clients = callers[0]
             self.report("open", status=await _status(clients, config.status_s) if self._own else None)
+            if self._ycsb is not None:
+                await self._load_records(self._ycsb, clients[0])
             # Otherwise the garbage collector would walk through all streams during the measurement.
             gc.collect()
             gc.freeze()
@@ -233,11 +249,26 @@ class LoadGenerator:
                 status=await _status(clients, config.status_s),
             )
 
+    async def _load_records(self, ycsb: YcsbLoad, client: Client) -> None:
+        """Run YCSB's load phase, and wait for the slower members so that their work is not measured."""
+        reported_at = time.monotonic()
+
+        def on_progress(records: int) -> None:
+            nonlocal reported_at
+            if time.monotonic() >= reported_at + 1 or records == self.config.records:
+                reported_at = time.monotonic()
+                self.report("loading", records=records)
+
+        await ycsb.load(client, on_progress)
+        await settled_states(client, OPEN_S)
+
     async def _verdict(self, client: Client, streams: Sequence[Stream]) -> dict[str, Any]:
         settle_s, unknown = self.config.settle_s, self.unknown & {stream.number for stream in streams}
+        if self._ycsb is not None:
+            return {**await self._ycsb.verdict(client), "equal_state": await compare_states(client, settle_s)}
         if self._own is None:
             return msgspec.structs.asdict(await judge(client, streams, unknown, settle_s))
-        # Only the state of `Tally` shows how often each command was executed.
+        # The state of a user's application does not show how often each command was executed.
         equal = await compare_states(client, settle_s)
         return {"lost": None, "duplicated": None, "equal_state": equal, "unknown": len(unknown) * self.envelope}
 
@@ -322,6 +353,10 @@ class LoadGenerator:
         self.report(
             "measured",
             **summary,
+            operations={
+                name: {"count": each.count, "latency_ms": _quantiles_ms(each)}
+                for name, each in sorted(total.operations.items())
+            },
             refused=total.refused,
             refusal=max(reasons, key=reasons.__getitem__, default=None),
             generator_cpu_share=own / summary["seconds"],
@@ -381,34 +416,15 @@ class LoadGenerator:
             refused = await self._own.execute(partial(client.submit_many, timeout=TIMEOUT_S), self.envelope, index)
             self._on_reply(stream, due, refused)
             return
+        if self._ycsb is not None:
+            self._on_reply(stream, due, operation=await self._ycsb.execute(client))
+            return
         commands = stream.commands
-        command_id: Any = None
-        while True:
-            try:
-                if command_id is not None:
-                    await client.resubmit(command_id)
-                elif len(commands) == 1:
-                    await client.submit(commands[0])
-                else:
-                    await client.submit_many(commands)
-            except Overloaded as error:
-                await anyio.sleep(error.retry_after)
-                continue
-            except NotReady:
-                if not self.config.looks_s:
-                    raise
-                await anyio.sleep(OUTAGE_PAUSE_S)
-                continue
-            except OutcomeUnknown as error:
-                if error.is_final:
-                    raise
-                # Resubmitting under the same id executes the commands once, even if the first attempt succeeded.
-                command_id = error.command_id
-                continue
-            break
+        send = partial(client.submit, commands[0]) if len(commands) == 1 else partial(client.submit_many, commands)
+        await until_answered(client, send, expects_outages=bool(self.config.looks_s))
         self._on_reply(stream, due)
 
-    def _on_reply(self, stream: Stream, due: float, refused: int = 0) -> None:
+    def _on_reply(self, stream: Stream, due: float, refused: int = 0, operation: str = "") -> None:
         now = time.monotonic()
         stream.executed += 1
         count = self.envelope
@@ -431,6 +447,8 @@ class LoadGenerator:
             window.commands += count
             window.refused += refused
             window.latency_us.record(latency_us, count)
+        if operation and self._total is not None:
+            self._total.operations[operation].record(latency_us, count)
 
 
 async def _await_start(net: str, status_s: float) -> None:

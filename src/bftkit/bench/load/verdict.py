@@ -39,7 +39,7 @@ async def judge(client: Client, streams: Sequence[Stream], unknown: set[int], se
 
     `settle_s` is also the query timeout. `unknown` identifies the streams whose last envelope has an unknown outcome.
     """
-    states = await _settled(client, settle_s)
+    states = await settled_states(client, settle_s)
     agreeing = max((states.count(state) for state in states if state is not None), default=0)
     equal = agreeing == len(states)
     envelope = len(streams[0].commands) if streams else 0
@@ -56,7 +56,7 @@ def joint_verdict(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
     A value of None in the result means that the property could not be checked.
     """
-    counts = [name for name in ("lost", "duplicated", "unknown", "agreeing") if name in parts[0]]
+    counts = [name for name in ("lost", "duplicated", "unknown", "agreeing", "wrong_answers") if name in parts[0]]
     sums = {name: None if parts[0][name] is None else sum(part[name] for part in parts) for name in counts}
     equal = {part["equal_state"] for part in parts}
     return sums | {"equal_state": next(each for each in (False, None, True) if each in equal)}
@@ -85,7 +85,7 @@ async def compare_states(client: Client, settle_s: float) -> bool | None:
     return None
 
 
-async def _settled(client: Client, settle_s: float) -> list[tuple[int, str] | None]:
+async def settled_states(client: Client, settle_s: float) -> list[tuple[int, str] | None]:
     """Return each member's height and state root, once all are equal or after `settle_s` seconds."""
     states: list[tuple[int, str] | None] = []
     with anyio.move_on_after(settle_s):

@@ -11,6 +11,7 @@ from msgspec.structs import asdict, replace
 
 from bftkit.bench.experiment.network import Topology
 from bftkit.bench.load.generator import commands_in_call
+from bftkit.bench.load.ycsb import WORKLOADS
 from bftkit.bench.report.comparison import Comparison, Pair, Verdict
 from bftkit.bench.report.figures import (
     ALL_MESSAGES,
@@ -53,6 +54,9 @@ MIN_CALLS = 10
 """Call rate per second below which the interval between calls distorts pauses and timelines."""
 SLOWEST_SWAPS = 3
 """The number of slowest hot swaps that the report lists individually."""
+TALLY_NOTE = (
+    "the commands only increment counters in memory; a typed table is slower: see `bftkit bench run --workload ycsb-a`"
+)
 VERDICT_WORDS: dict[Verdict, str] = {
     "better": "better",
     "worse": "WORSE",
@@ -93,6 +97,9 @@ def _runs_layout(result: Runs) -> Iterator[Block]:
             for name, each in SPEED.items()
         }
         yield _by_run(runs, ends)
+    if any(run.operations for run in runs):
+        yield "by operation:"
+        yield _operations_table(runs)
     if any(run.messages_per_decision for run in runs):
         yield "sent between the members for each decision:"
         names = {each.name.replace("messages", "msgs").replace("ing", ""): each for each in (*MESSAGES, *BYTES)}
@@ -109,10 +116,30 @@ def notes_of(result: Runs) -> Iterator[str]:
     yield from _notes(result.runs)
     yield from (f"left out: {each.reason}" for each in result.left_out)
     yield from result.notes
+    yield from dict.fromkeys(_workload_note(run) for run in result.runs if run.application is None)
     if result.mode != "simulated":
         yield from _machine_notes(result)
     if isinstance(result, Saturation):
         yield _saturation_line(result)
+
+
+def _workload_note(run: Run) -> str:
+    if run.workload is None:
+        return TALLY_NOTE
+    mix = " and ".join(f"{share:.0%} {name}s" for name, share in WORKLOADS.get(run.workload, {}).items())
+    records = number(run.records, 0)
+    return f"{run.workload}: {mix} on a typed table of {records} records; each operation counts as a command"
+
+
+def _operations_table(runs: Sequence[Run]) -> ReportTable:
+    """Return a table with one row for each kind of YCSB operation in each run."""
+    settings = _by_run(runs, {})
+    rows = [
+        (*keys, name, f"{each.count:,}", number(each.latency_ms.p50), number(each.latency_ms.p99))
+        for keys, run in zip(settings.rows, runs, strict=True)
+        for name, each in run.operations.items()
+    ]
+    return ReportTable([*settings.columns, "operation", "count", "p50 ms", "p99 ms"], rows, settings.keys + 1)
 
 
 def describe_event(event: RunEvent, network: Topology | None = None) -> str:
@@ -138,8 +165,11 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
     keys = {
         "engine": [run.engine for run in runs],
         "n": [f"{run.groups}x{run.replicas}" if run.groups > 1 else str(run.replicas) for run in runs],
-        "bytes": [str(run.payload_bytes) for run in runs],
     }
+    if any(run.workload for run in runs):
+        keys["load"] = [run.workload or "-" for run in runs]
+    else:
+        keys["bytes"] = [str(run.payload_bytes) for run in runs]
     has_rates = any(run.rate for run in runs)
     if not has_rates or len({run.outstanding for run in runs}) > 1:
         keys["in flight"] = [f"{run.outstanding:,}" for run in runs]
@@ -162,7 +192,9 @@ def runs_table(runs: Sequence[Run]) -> ReportTable:
     else:
         shown["msgs/ block"] = ALL_MESSAGES, 1
     columns = {name: [number(each.of(run), digits) for run in runs] for name, (each, digits) in shown.items()}
-    columns["safe"] = ["NO" if not run.is_safe else "-" if run.lost is None else "yes" for run in runs]
+    columns["safe"] = [
+        "NO" if not run.is_safe else "-" if None in (run.lost, run.equal_state) else "yes" for run in runs
+    ]
     return _by_run(runs, columns)
 
 
@@ -207,7 +239,11 @@ def _notes(runs: Sequence[Run]) -> list[str]:
     notes = [f"{nodes} nodes shared {count} processes" for nodes, count in sizes.items() if count and count < nodes]
     for run in runs:
         load = f"{run.rate:,g} commands/s" if run.rate else f"{run.outstanding:,} outstanding"
-        name = f"{run.engine} with {run.replicas} nodes and {load}"
+        name = f"{run.engine} with {run.replicas} nodes and {load}" + (f", {run.workload}" if run.workload else "")
+        if run.workload and not run.is_safe:
+            notes.append(f"{name}: {run.lost} lost, {run.duplicated} duplicated, {run.wrong_answers} wrong answers")
+        if run.workload and run.equal_state is None:
+            notes.append(f"{name}: the members' states could not all be compared")
         notes += [f"{name}: {note}" if len(runs) > 1 else note for note in own_load_notes(run)]
         if verdicts := run.verdicts:
             notes.append(f"{name}: {len(verdicts)} of {run.groups} groups shared the load")
@@ -360,6 +396,8 @@ def demo_lines(result: DemoResult) -> list[str]:
         f"verdict {result.verdict}: {result.committed:,} commands committed, {result.lost:,} lost, "
         f"{result.duplicated:,} duplicated{unknown}, {result.agreeing}/{result.replicas} equal state root",
         f"{result.throughput_tx_s:,.0f} commands per second · {result.processes} processes · {tls} · {fsync}",
+        "this rate is for bulk commands that only increment counters in memory",
+        "a typed table is slower: see `bftkit bench run --workload ycsb-a`",
     ]
 
 

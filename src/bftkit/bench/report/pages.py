@@ -109,7 +109,7 @@ def _verdict(result: Result) -> str:
     runs = result.runs if isinstance(result, Runs) else []
     if not result.is_safe:
         wrong = "; ".join(describe_settings(run) for run in runs if not run.is_safe)
-        text = "Commands were lost or executed twice, or replicas have different states, so these figures mean nothing"
+        text = "Commands were lost or executed twice, or states or answers were wrong, so these figures mean nothing"
         return _tag("p", f"{text}: {wrong}" if wrong else f"{text}.", "bad")
     if isinstance(result, Runs) and result.has_failed_swap:
         return _tag("p", "No violation was found, but a hot swap failed: see the events below.", "bad")

@@ -13,6 +13,8 @@ A run's description mentions only the disabled guarantees.
 """
 WORDS = {
     "mode": "{}",
+    "workload": "{}",
+    "records": "{:,} records",
     "application": "{}",
     "commands_digest": "commands {}",
     "engine": "{}",

@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 
 from bftkit.bench.load.verdict import joint_verdict
 from bftkit.bench.report.statistics import spread_of
-from bftkit.bench.results import CheckedResult, GroupVerdict, Latency, Run, Sample
+from bftkit.bench.results import CheckedResult, GroupVerdict, Latency, OperationFigures, Run, Sample
 
 MILLISECONDS = 1000
 
@@ -35,6 +35,8 @@ def run_figures(plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls:
         latency_ms=msgspec.convert(measured, Latency),
         low_load_latency_ms=msgspec.convert(events["alone"], Latency) if "alone" in events else None,
         verdicts=msgspec.convert(events["done"]["verdicts"], list[GroupVerdict]) if plan.get("groups", 1) > 1 else [],
+        operations=msgspec.convert(measured.get("operations", {}), dict[str, OperationFigures]),
+        wrong_answers=events["done"]["verdict"].get("wrong_answers"),
         cpu_s_per_1000_tx=cpu_s / commands * 1000 if cpu_s is not None and commands else None,
         generator_cpu_share=measured["generator_cpu_share"],
         measured_s=measured["seconds"],

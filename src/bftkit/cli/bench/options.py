@@ -44,6 +44,14 @@ def rates_of(context: click.Context, parameter: click.Parameter, value: str | No
     return [None] if value is None else [rate.convert(part, parameter, context) for part in value.split(",")]
 
 
+def workloads_of(context: click.Context, parameter: click.Parameter, value: str | None) -> list[str]:
+    """Parse optional comma-separated names of YCSB workloads (a click callback)."""
+    from bftkit.bench.load.ycsb import WORKLOADS
+
+    names = click.Choice([*WORKLOADS], case_sensitive=False)
+    return [] if value is None else [names.convert(part, parameter, context) for part in value.split(",")]
+
+
 def payload_of(_: click.Context, __: click.Parameter, value: int) -> int:
     """Reject a payload size that the load generator does not support (a click callback)."""
     from bftkit.bench.load.workload import LONGEST_PAYLOAD, SHORTEST_PAYLOAD

@@ -17,6 +17,7 @@ from bftkit.cli.bench.options import (
     possible_groups,
     rates_of,
     submit_option,
+    workloads_of,
 )
 from bftkit.cli.bench.output import Output, output_options
 from bftkit.cli.bench.own_load import LoadChoice, own_load_options
@@ -43,10 +44,13 @@ FOR_NEW_CLUSTERS = (
     "--processes",
     "--dir",
     "--dask",
+    "--workload",
     "--genesis-argument",
     *EXPERIMENT_OPTIONS,
 )
 FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
+FOR_OTHER_WORKLOADS = ("--application", "--command", "--commands", "--keys", "--genesis-argument", "--payload")
+YCSB_CALLERS = 16
 
 
 @click.command("run")
@@ -58,6 +62,21 @@ FOR_ONE_CLIENT = ("--outstanding", "--submit", "--envelope")
     show_default=True,
     callback=groups_of,
     help="Comma-separated group counts. Each node runs every group, and the groups share the commands in flight.",
+)
+@click.option(
+    "--workload",
+    "workloads",
+    metavar="NAMES",
+    callback=workloads_of,
+    help="Comma-separated YCSB workloads on a typed table: ycsb-a (reads and updates), ycsb-c (reads), ycsb-e (scans "
+    f"and inserts). They use {YCSB_CALLERS} callers unless --callers is given.",
+)
+@click.option(
+    "--records",
+    default=1000,
+    show_default=True,
+    type=click.IntRange(1, 10_000_000),
+    help="Number of 1 kB records that --workload inserts before the measurement.",
 )
 @click.option(
     "--payload",
@@ -125,6 +144,8 @@ def run(
     engines: str,
     replicas: list[int],
     groups: list[int],
+    workloads: list[str],
+    records: int,
     payloads: list[int],
     loads: list[int],
     callers: list[int],
@@ -150,10 +171,11 @@ def run(
     from bftkit.bench.results import Runs
     from bftkit.bench.run import RunPlan
     from bftkit.bench.running_cluster import RunningCluster
-    from bftkit.bench.sweep import Measurement, environment_of_workers
+    from bftkit.bench.sweep import Measurement
 
     choice, running = LoadChoice(application, lines, file, keys, payloads, genesis_arguments), None
-    shapes = load_shapes(loads, callers, rates)
+    ycsb = _ycsb_contents(workloads, records)
+    shapes = load_shapes(loads, callers or ([YCSB_CALLERS] if ycsb else []), rates)
     if cluster is None:
         refuse_options(("--group",), "needs --cluster; use --groups to shard a new cluster")
         if max(groups) > 1 and settings["processes"]:
@@ -166,26 +188,36 @@ def run(
         kinds, groups, left_out = [(printable(status.engine), members)], [running.groups], []
         own = choice.for_running_cluster(cluster.directory, status.application)
         running.require_keys(own[0])
-    sizes = [(each.payload_bytes, each) for each in own] if own else [(each, None) for each in payloads]
+    contents = ycsb or [{"payload_bytes": each.payload_bytes, "load": each} for each in own]
+    contents = contents or [{"payload_bytes": each} for each in payloads]
     plans = [
-        RunPlan(engine=engine, replicas=count, groups=shards, payload_bytes=size, load=load, **settings | shape)
-        for (engine, count), shards, (size, load), shape in itertools.product(kinds, groups, sizes, shapes)
+        RunPlan(engine=engine, replicas=count, groups=shards, **settings | content | shape)
+        for (engine, count), shards, content, shape in itertools.product(kinds, groups, contents, shapes)
     ]
     if own:
         print_progress("\n".join(wrapped(_announcement(own[0], choice, cluster))))
-    measurement = Measurement(repeat=repeat, directory=directory, cluster=running)
     try:
-        with ends_on_signals(), cluster_at(scheduler) as workers:
-            machine = measurement.environment() if workers is None else environment_of_workers(measurement, workers)
-            runs = list(_measure(measurement, plans, machine, workers))
+        runs, machine = _measure_all(Measurement(repeat=repeat, directory=directory, cluster=running), plans, scheduler)
     finally:
         # Signals are handled again here, so a second Ctrl-C ends the wait for a cluster that has stopped.
         is_clean = running is None or _undo(running, own[0])
-    notes = experiment_notes(runs, settings["network"])
-    result = Runs(
-        mode=runs[0].mode, runs=runs, left_out=left_out, network=settings["network"], notes=notes, environment=machine
-    )
+    network = settings["network"]
+    notes = experiment_notes(runs, network)
+    result = Runs(mode=runs[0].mode, runs=runs, left_out=left_out, network=network, notes=notes, environment=machine)
     return output.show(result) or (FINE if is_clean else CHECK_FAILED)
+
+
+def _ycsb_contents(workloads: list[str], records: int) -> list[dict[str, Any]]:
+    """Return the fields of `RunPlan` for each YCSB workload, and reject the options that conflict with the choice."""
+    from bftkit.bench.load.ycsb import RECORD_BYTES
+
+    if not workloads:
+        refuse_options(("--records",), "needs --workload")
+        return []
+    refuse_options(FOR_OTHER_WORKLOADS, "does not apply with --workload: YCSB defines the records and operations")
+    refuse_options(FOR_ONE_CLIENT, "does not apply with --workload: use --callers for YCSB's client threads")
+    refuse_options(("--groups",), "does not apply with --workload: the table is in one group")
+    return [{"workload": name, "records": records, "payload_bytes": RECORD_BYTES} for name in workloads]
 
 
 def load_shapes(loads: list[int], callers: list[int], rates: list[float | None]) -> list[dict[str, Any]]:
@@ -219,6 +251,17 @@ def _undo(cluster: "RunningCluster", load: "UserLoad") -> bool:
     return True
 
 
+def _measure_all(
+    measurement: "Measurement", plans: "Sequence[RunPlan]", scheduler: str | None
+) -> "tuple[list[Run], dict[str, Any]]":
+    """Return the result for each plan, and a description of the machine that ran the plans."""
+    from bftkit.bench.sweep import environment_of_workers
+
+    with ends_on_signals(), cluster_at(scheduler) as workers:
+        machine = measurement.environment() if workers is None else environment_of_workers(measurement, workers)
+        return list(_measure(measurement, plans, machine, workers)), machine
+
+
 def _measure(
     measurement: "Measurement", plans: "Sequence[RunPlan]", machine: dict[str, Any], cluster: "DaskExecutor | None"
 ) -> "Iterator[Run]":
@@ -233,8 +276,9 @@ def _measure(
 
         on_workers = map_ordered(measure_on_worker, (measurement, machine), plans, cluster)
     for plan in plans:
+        content = plan.workload or f"{plan.payload_bytes} bytes, {plan.submit}"
         print_progress(
-            f"{plan.engine}, {plan.replicas} replicas, {plan.payload_bytes} bytes, {plan.submit}, "
+            f"{plan.engine}, {plan.replicas} replicas, {content}, "
             f"{plan.outstanding} {'callers' if plan.callers else 'outstanding'}"
             + (f", {plan.groups} groups" if plan.groups > 1 else "")
             + (f", {plan.rate:,g} commands/s" if plan.rate else "")
@@ -248,6 +292,8 @@ def _measure(
 
 
 def _show(event: dict[str, Any]) -> None:
-    if event["event"] == "progress":
+    if event["event"] == "loading":
+        print_progress(f"  {event['records']:>10,} records loaded")
+    elif event["event"] == "progress":
         latency = f"p50 {event['p50'] or 0:.1f} ms   p99 {event['p99'] or 0:.1f} ms"
         print_progress(f"  {event['throughput_tx_s']:>10,.0f} tx/s   {latency}")
