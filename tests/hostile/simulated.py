@@ -83,6 +83,7 @@ SETTINGS = {
     "absence": replace(_USUAL, crashes=2, down_ms=(200, 600)),
     "hostile learner": _USUAL,
     "honest learner": _USUAL,
+    "typed absence": replace(_USUAL, crashes=2, down_ms=(200, 600)),
 }
 
 
@@ -140,7 +141,7 @@ class Attack:
     def __init__(self, scenario: Scenario, record: Record) -> None:
         self.scenario, self.record, self.corpus = scenario, record, Corpus()
         engine, seed, setting = scenario
-        workload = Workload(Store, interface_of(Store).make_command, WIDE_LIMITS) if setting == "typed" else None
+        workload = Workload(Store, interface_of(Store).make_command, WIDE_LIMITS) if "typed" in setting else None
         replicas = 5 if setting.endswith(("governed", "learner")) else 4
         with patch("bftkit.testing.sim.world.SignatureRegistry", _Signatures):
             self.world = world = World(seed, SETTINGS[setting], engine=engine, replicas=replicas, workload=workload)

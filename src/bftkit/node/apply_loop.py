@@ -28,11 +28,12 @@ from bftkit.node.body_cache import BodyCache
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.monitoring.stage_times import StageTimes
+from bftkit.node.state.in_database import StateInDatabase
 from bftkit.node.state.keeper import ChunksDamaged, Roots, StateKeeper
 from bftkit.protocol.reconfig.commands import Followed
 from bftkit.replication.member.effects import BatchAnswers
 from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
-from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot, StoreNodes
 
 MAX_JOBS_PER_CALL = 64
 """Maximum number of jobs per call into the worker thread."""
@@ -140,7 +141,7 @@ class ApplyLoop:
         self._roots: tuple[int, bytes, bytes] | None = None
         """Cached result of `roots`."""
 
-    def enqueue(self, job: Execute | SaveSnapshot | InstallSnapshot) -> None:
+    def enqueue(self, job: Execute | SaveSnapshot | StoreNodes | InstallSnapshot) -> None:
         """Add a job to the queue.
 
         Call `resume` after adding the last job. The queue needs no size limit because the replica limits its
@@ -362,6 +363,8 @@ class ApplyLoop:
                     result.events.append(SnapshotSaved(self.snapshot_at_ms, certificate, head))
             case _Upkeep():
                 self.state.upkeep()
+            case StoreNodes() if isinstance(self.state, StateInDatabase):
+                result.events.append(self.state.store_nodes(job))
             case InstallSnapshot():
                 # Until the roots are verified, the member must not trust the sessions in this state.
                 self.executor.is_unverified = True
@@ -494,23 +497,18 @@ class ApplyLoop:
 
     def _install(self, job: InstallSnapshot) -> SnapshotInstalled | ChunksLost:
         """Replace the state with a downloaded snapshot, and return an event that reports the outcome."""
-        now, certificate, head, snapshots = self._clock.now_ms(), job.certificate, job.head, self.state.snapshots
-        incoming = snapshots.received(certificate.checkpoint.height, head)
-        if incoming is None:
-            return ChunksLost(now, head)
+        now, certificate, head = self._clock.now_ms(), job.certificate, job.head
         if certificate.checkpoint.height < self.executor.height and not job.replaces_log:
-            snapshots.refuse(incoming)
+            self.state.refuse(job)
             return SnapshotInstalled(now, certificate, head, "this replica is already past it", is_outdated=True)
         self.executor.sync_blocks()
         self.executor.discard_blocks(job.certified_height)
         self._hit("application.before_install")
         try:
-            problem = self.state.install(job, incoming)
+            problem = self.state.install(job)
         except ChunksDamaged:
-            snapshots.refuse(incoming)
             return ChunksLost(now, head)
         if problem:
-            snapshots.refuse(incoming)
             return SnapshotInstalled(now, certificate, head, problem)
         self._roots, self.snapshot_at_ms = None, now
         self._hit("application.after_install")

@@ -3,6 +3,7 @@
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.host.storage.snapshots.store import SnapshotStore
+from bftkit.node.state.in_database import StateInDatabase
 from bftkit.node.state.keeper import StateKeeper
 from bftkit.replication.replica.inputs import ChunksLost
 from bftkit.replication.replica.messages import SnapshotChunk
@@ -16,6 +17,9 @@ def served_chunk(
     if held is None:
         return None
     certificate, head = held
+    if isinstance(state, StateInDatabase):
+        nodes = state.serve_nodes(certificate.checkpoint.height, output.offsets)
+        return None if nodes is None else SnapshotChunk(output.position, head, output.number, nodes, ())
     chunk = state.serve(certificate.checkpoint.height, output.number)
     return None if chunk is None else SnapshotChunk(output.position, head, output.number, *chunk)
 

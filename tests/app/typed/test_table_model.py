@@ -1,4 +1,4 @@
-"""Tables behave like sorted dictionaries, and members that commit and restart at different moments have equal roots."""
+"""Tables behave like sorted dictionaries, and members that commit, restart and sync at different moments agree."""
 
 import copy
 from contextlib import ExitStack
@@ -15,9 +15,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from bftkit import Index, Rejected, Replicated, Table, command, query
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.host.storage.sqlite import SqliteDatabase
+from bftkit.protocol.state.database import MemoryDatabase
 from bftkit.protocol.state.nodes import PIECE_BYTES
 from tests.app.typed.hosted import Hosted
 from tests.protocol.state.states import small_nodes
+from tests.protocol.state.syncing import Sync
 
 Key = tuple[str, int]
 
@@ -160,7 +162,7 @@ class AgainstDictionary(RuleBasedStateMachine):
                 return
             assert self.steady.call(Shop.run, steps, False) == self.twin.run(steps, False) == expected
             self.model = model
-        assert [shop.call(Shop.run, steps, False) for shop in self.members] == [expected] * 2
+        assert [shop.call(Shop.run, steps, False) for shop in self.members] == [expected] * len(self.members)
 
     @rule(member=MEMBERS, steps=STEPS, is_misfit=st.booleans())
     def fail(self, member, steps, is_misfit):
@@ -185,6 +187,20 @@ class AgainstDictionary(RuleBasedStateMachine):
     def snapshot(self, member):
         self.snapshots[member] += 1
         self.members[member].install_snapshot(self.open(member))
+
+    @rule(member=MEMBERS, missed=STEPS, later=STEPS, interrupted_after=st.integers(0, 12))
+    def sync(self, member, missed, later, interrupted_after):
+        """Fetch from the other member, which moves on while the receiver restarts in the middle."""
+        shop, scratch = self.members.pop(member), MemoryDatabase()
+        source = self.members[0].machine.rows
+        shop.commit()
+        self.succeed(missed)
+        if (first := Sync(source, scratch)).run(shop.versions, interrupted_after):
+            first.fetch.graft(shop.versions, 1)
+        shop.restart(partial(self.open, member))
+        self.succeed(later)
+        shop.versions = Sync(source, scratch).install(shop.machine.rows, shop.versions)
+        self.members.insert(member, shop)
 
     @invariant()
     def is_equal_to_the_model(self):

@@ -21,8 +21,10 @@ from tests.app.typed import test_row_proof
 from tests.app.typed.registry import Registry
 from tests.integration import test_tables_upgrade
 from tests.mutants.library.schedules import POWER_CUTS
-from tests.mutants.runner import ArrangedSchedules, GroupTest, Mutant, doing_nothing
+from tests.mutants.runner import ArrangedSchedules, GroupTest, Mutant, doing_nothing, fails, rewriting
 from tests.node.state import test_damage, test_in_database, test_program_file, test_transfer
+from tests.protocol.state import test_fetch, test_subtrees
+from tests.replication.replica.sync import test_node_requests
 
 _KEEPER = "bftkit.node.state.in_database:StateInDatabase"
 _WORKLOAD = Workload(Registry, interface_of(Registry).make_command, replace(WIDE_LIMITS, clock_ms=0))
@@ -192,9 +194,51 @@ MUTANTS = (
     Mutant(
         "state database: chunks are not verified",
         "Each chunk of a typed state is verified against the certified root before it is stored (decision 0065).",
-        "bftkit.protocol.state.stream:verify_chunk",
+        "bftkit.protocol.state.subtrees:open_node",
         lambda original: lambda *arguments: True,
-        (_in_cluster(test_transfer.test_a_lying_source_gets_nothing_onto_the_disk, lie="false chunks"),),
+        (GroupTest(test_node_requests.test_an_observer_stores_no_false_node),),
+    ),
+    Mutant(
+        "subtrees: the roots are not verified",
+        "Every digest that a receiver trusts derives from the certified roots (decision 0112).",
+        "bftkit.protocol.state.stream:Trees.are_of",
+        lambda original: lambda self, checkpoint: True,
+        fails(test_subtrees.test_the_roots_and_the_size_must_be_the_certified_ones),
+    ),
+    Mutant(
+        "subtrees: obsolete nodes stay",
+        "Abandoned attempts cannot fill the disk (decision 0112).",
+        "bftkit.protocol.state.staging:StagedNodes.prune",
+        doing_nothing,
+        fails(test_fetch.test_snapshots_that_are_withdrawn_after_their_root_cannot_fill_the_disk),
+    ),
+    Mutant(
+        "subtrees: spare blobs stay",
+        "An unfinished installation leaks no blob (decision 0112).",
+        "bftkit.protocol.state.versions:StateVersions.discard_spare",
+        doing_nothing,
+        fails(test_fetch.test_an_installation_that_ends_at_any_commit_leaves_the_old_state_and_no_blob, True),
+    ),
+    Mutant(
+        "subtrees: a graft takes effect without its snapshot file",
+        "Only the snapshot file makes a fetched state current (decision 0112).",
+        "bftkit.protocol.state.versions:_prepared_for",
+        lambda original: lambda catalogue, snapshot: catalogue.prepared,
+        fails(test_fetch.test_an_installation_that_ends_at_any_commit_leaves_the_old_state_and_no_blob, True),
+    ),
+    Mutant(
+        "subtrees: a graft is not synced",
+        "A fetched state is durable before its snapshot file is (decision 0112).",
+        f"{_KEEPER}._graft",
+        rewriting("self._database.sync()", "pass"),
+        fails(test_node_requests.test_an_installed_state_survives_a_power_failure),
+    ),
+    Mutant(
+        "subtrees: a source keeps its turn by withdrawing snapshots",
+        "A Byzantine source cannot stall a transfer with ever newer snapshots (decision 0112).",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._on_snapshot_gone",
+        rewriting("isinstance(download, TreeDownload)", "False"),
+        fails(test_node_requests.test_a_source_that_withdraws_its_snapshot_loses_its_turn),
     ),
     Mutant(
         "state database: no snapshot for a member without a state",

@@ -165,9 +165,9 @@ async def test_a_member_installs_a_snapshot_once_its_disk_has_space(tmp_path, mo
         await until(lambda: snapshot_position(disks["n1"]))
         await cluster.stop("n1")
         disks.database("n1").unlink()
-        disks.full = {"database.before_write"}
+        disks.full, full = {"database.before_write"}, disks.hits["n1"]["database.before_write"]
         await cluster.start("n1")
-        await until(lambda: disks.hits["n1"]["application.before_install"] >= 2)
+        await until(lambda: disks.hits["n1"]["database.before_write"] >= full + 2)
         disks.full = set()
         await disks.check("n1")
 

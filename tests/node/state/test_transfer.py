@@ -33,7 +33,7 @@ async def test_a_lying_source_gets_nothing_onto_the_disk(tmp_path, lie):
 
         liar, offers = disks["n0"].runtime, []
         serving, state = liar.replica.serving, liar.apply_loop.state
-        offer_state, serve = serving.offer_state, state.serve
+        offer_state, serve = serving.offer_state, state.serve_nodes
 
         def false_offer(peer, gone=None):
             if serving.snapshot is not None:
@@ -42,19 +42,17 @@ async def test_a_lying_source_gets_nothing_onto_the_disk(tmp_path, lie):
                 offers.append(peer)
             offer_state(peer, gone)
 
-        def false_chunk(height, number):
-            chunk = serve(height, number ^ (lie == "other chunks"))
-            if chunk is not None and lie == "false chunks":
-                return type(chunk)(chunk[0][:-1] + bytes([chunk[0][-1] ^ 1]), chunk[1])
-            return chunk
+        def false_chunk(height, offsets):
+            chunk = serve(height, offsets[::-1] if lie == "other chunks" else offsets)
+            return chunk[:-1] + bytes([chunk[-1] ^ 1]) if chunk and offsets and lie == "false chunks" else chunk
 
-        serving.offer_state, state.serve = false_offer, false_chunk
+        serving.offer_state, state.serve_nodes = false_offer, false_chunk
         for honest in ("n1", "n2"):
             cluster.network.disconnect(honest, "n3")
         await cluster.start("n3")
         before = disks.hits["n3"].copy()
         await until(lambda: len(offers) >= 6)
-        assert not [name for name in disks.hits["n3"] - before if name.endswith("write") and "snapshot" in name]
+        assert not [name for name in disks.hits["n3"] - before if name.endswith("write") and "database" in name]
         assert len(list(tmp_path.glob("n3/snapshots/*"))) <= 2
         assert not disks.hits["n3"]["application.before_install"]
         cluster.network.heal()

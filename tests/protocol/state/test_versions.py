@@ -114,7 +114,7 @@ class History(RuleBasedStateMachine):
     @invariant()
     def every_version_is_readable(self):
         assert content_of(self.rows) == self.present
-        assert [version.position for version in stored_versions(self.database)] == list(self.kept)
+        assert [version.position for version in stored_versions(self.database)] == [*self.kept, -1]
         for version in (*self.versions.kept, self.versions.head):
             content, view = self.kept.get(version.position, self.committed), view_of(self.database, version.trees)
             assert list(map(view.get, KEYS)) == list(map(content.get, KEYS))

@@ -127,7 +127,7 @@ class Storage(Protocol):
             path: The path to check.
 
         Returns:
-            True if the path refers to a file or a directory.
+            True if the path refers to a file, a directory or a database.
         """
 
     def rename(self, source: str, destination: str) -> None:

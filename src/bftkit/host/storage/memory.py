@@ -47,8 +47,8 @@ class MemoryStorage:
         return sorted(name for name in inside if name and "/" not in name)
 
     def exists(self, path: str) -> bool:
-        """Return whether there is a file or directory with this name."""
-        return path in self._files or path in self._directories
+        """Return whether there is a file, directory or database with this name."""
+        return path in self._files or path in self._directories or path in self._databases
 
     def rename(self, source: str, destination: str) -> None:
         """Rename a file, replacing `destination` if it exists."""

@@ -4,11 +4,13 @@ The database holds the latest state plus the versions for recent checkpoints and
 copies no data. A snapshot file holds only the certificate, the epoch transitions and the database name. That is enough
 for a node that lost its database to read its log and fetch the state from peers.
 
-A fetched snapshot is loaded into a second database, which becomes current when its snapshot file is written.
+A fetched state is grafted onto the database, and becomes current when its snapshot file is written. If the database is
+damaged, the state is written to a second database instead.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from typing import TypeVar
 
 from bftkit.app.execution.blocks import LastBlock
 from bftkit.app.execution.executor import Executor
@@ -20,27 +22,35 @@ from bftkit.errors import ConfigurationError, StateDamaged, StorageError, Storag
 from bftkit.host.clock import Clock
 from bftkit.host.storage.atomic_write import join, make_durable_directory, remove_leftovers
 from bftkit.host.storage.interface import Storage
-from bftkit.host.storage.snapshots.incoming import IncomingSnapshot
 from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
+from bftkit.node.state.incoming import IncomingState
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
 from bftkit.node.state.program_file import ProgramCheck
 from bftkit.protocol.state.database import Database
+from bftkit.protocol.state.fetch import NodeMissing, StateFetch
 from bftkit.protocol.state.nodes import NodeStore
 from bftkit.protocol.state.proof import prove_value
 from bftkit.protocol.state.rows import Rows
+from bftkit.protocol.state.staging import StagingDamaged
 from bftkit.protocol.state.stream import Trees, chunk_of, load, whole_stream
+from bftkit.protocol.state.subtrees import serve_chunk
 from bftkit.protocol.state.versions import StateVersions, Version
-from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.inputs import ChunksLost, NodesStored
+from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot, StoreNodes
 from bftkit.replication.replica.records import SnapshotManifest
 from bftkit.replication.replica.sync.commit_log import CommitLog
+
+T = TypeVar("T")
 
 STATE_DIRECTORY = "state"
 DATABASES = ("a.sqlite", "b.sqlite")
 """The two database file names.
 
-The node alternates between them each time it installs a snapshot.
+The node alternates between them each time it repairs its state.
 """
+INCOMING = "incoming"
+"""Name of the scratch database for fetched tree nodes."""
 DAMAGED_SUFFIX = ".damaged"
 """Suffix of the marker file which records that a database was found to be damaged."""
 
@@ -125,10 +135,15 @@ class StateInDatabase:
         self._scan_at = 0
         make_durable_directory(storage, STATE_DIRECTORY)
         remove_leftovers(storage, STATE_DIRECTORY)
+        self._incoming = IncomingState(storage, join(STATE_DIRECTORY, INCOMING))
 
     @property
     def _path(self) -> str:
         return join(STATE_DIRECTORY, self._name)
+
+    @property
+    def _other_name(self) -> str:
+        return DATABASES[1 - DATABASES.index(self._name)]
 
     # -- at the start -----------------------------------------------------------------------------
 
@@ -170,8 +185,9 @@ class StateInDatabase:
         """
         if self._storage.exists(self._path + DAMAGED_SUFFIX):
             raise StateDamaged(f"database marked as damaged by an earlier run: found {self._path}{DAMAGED_SUFFIX}")
-        self._database = self._storage.open_database(self._path)
-        versions = StateVersions.open(self._rows, self._database)
+        if self._database is None:
+            self._database = self._storage.open_database(self._path)
+        versions = StateVersions.open(self._rows, self._database, checkpoint)
         base = versions.at(FIRST if checkpoint is None else checkpoint.position)
         if base is None or (checkpoint is not None and not base.trees.are_of(checkpoint)):
             raise StateDamaged(f"outdated or mismatched database: {self._path} lacks the state of the last snapshot")
@@ -205,6 +221,7 @@ class StateInDatabase:
             executor.flush()
             self._load(self._name, self._rows.stream(), None, None)
             self._open(None)
+        self._incoming.resume()
         versions, base = self._versions, self._base
         if versions is not None and base is not None:
             # Versions covered by the log. Commits are logged without a sync, so the database may be ahead of it.
@@ -221,7 +238,9 @@ class StateInDatabase:
             elif versions.head.height > commits.height:
                 versions.return_to(logged[-1], versions.expected)
             executor.read_library(versions.head.trees)
-            self._remove(DATABASES[1 - DATABASES.index(self._name)])
+            self._remove(self._other_name)
+            if not commits.lacks_state:
+                self._incoming.reached(versions.kept[-1].position)
         if not self.must_replay_first:
             self._program.record()
 
@@ -304,6 +323,7 @@ class StateInDatabase:
         Versions older than the stable checkpoint are released unless a snapshot needs them.
         """
         self._stable = job.stable
+        self._incoming.reached(job.position)
         self.commit(job.position)
         return self._rows.trees.roots
 
@@ -389,14 +409,62 @@ class StateInDatabase:
         is_newest, self._durable = position > self._durable, max(position, self._durable)
         return is_newest
 
-    def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
-        """Replace the state with a downloaded snapshot whose chunks were verified on arrival."""
+    def store_nodes(self, job: StoreNodes) -> NodesStored | ChunksLost:
+        """Store fetched tree nodes, and find further nodes that are missing."""
+        now = self._clock.now_ms()
+        if self._executed_at is not None:
+            self.commit()  # the search sees only committed nodes
         try:
-            self._replace(incoming.read(), SnapshotManifest(job.certificate, job.links), None)
-        except StateDamaged as error:
+            if (fetch := self._incoming.fetch_for(job, self._path if self.is_empty else None)) is not None:
+                fetch.add(job.nodes)
+                missing = tuple(fetch.search(self._versions, job.limit))
+                return NodesStored(now, job.attempt, missing, fetch.has_more, fetch.present_bytes)
+        except (StagingDamaged, StorageFull):
+            self._incoming.discard()  # the log may need the space
+        return ChunksLost(now, job.trees.head(self.snapshots.chunk_bytes))
+
+    def refuse(self, job: InstallSnapshot) -> None:
+        """Delete the fetched tree nodes."""
+        self._incoming.reached(job.certificate.position)
+
+    def install(self, job: InstallSnapshot) -> str:
+        """Replace the state with a fetched snapshot, whose tree nodes were verified on arrival."""
+        checkpoint, fetch = job.certificate.checkpoint, self._incoming.fetch
+        if fetch is None or not fetch.trees.are_of(checkpoint):
+            raise ChunksDamaged
+        try:
+            name = self._graft(fetch, checkpoint)
+        except NodeMissing as error:
             raise ChunksDamaged from error
-        self.snapshots.refuse(incoming)
+        except StagingDamaged as error:
+            self._incoming.discard()
+            raise ChunksDamaged from error
+        self._switch(SnapshotManifest(job.certificate, job.links, name), fetch.trees)
         return ""
+
+    def _graft(self, fetch: StateFetch, checkpoint: Checkpoint) -> str:
+        """Make a fetched state durable next to the current state, and return the name of its database."""
+        if self._versions is not None and self._database is not None:
+            if not self._versions.is_prepared(checkpoint):  # a full disk makes the job run again
+                self.commit()
+                try:
+                    fetch.graft(self._versions, checkpoint.height)
+                except StorageFull:
+                    self._versions.discard_spare()  # the log may need the space
+                    raise
+            self._database.sync()
+            return self._name
+        name = self._other_name
+        self._remove(name)
+        try:
+            with closing(self._storage.open_database(join(STATE_DIRECTORY, name))) as database:
+                StateVersions.create(NodeStore(database), Trees(), checkpoint.position, checkpoint.height)
+                fetch.graft(StateVersions.open(Rows(), database), checkpoint.height)
+                database.sync()
+        except (NodeMissing, StagingDamaged, StorageFull):
+            self._remove(name)  # the log may need the space
+            raise
+        return name
 
     def _replace(self, stream: Iterable[bytes], manifest: SnapshotManifest, progress: bytes | None) -> MerkleRoot:
         """Load a state into the spare database and make that database current.
@@ -404,18 +472,24 @@ class StateInDatabase:
         Raises:
             StateDamaged: The loaded state's roots do not match the checkpoint.
         """
-        checkpoint, old = manifest.certificate.checkpoint, self._name
-        name = DATABASES[1 - DATABASES.index(old)]
-        trees = self._load(name, stream, checkpoint, progress)
+        trees = self._load(self._other_name, stream, manifest.certificate.checkpoint, progress)
+        self._switch(SnapshotManifest(manifest.certificate, manifest.links, self._other_name), trees)
+        return trees.head(self.snapshots.chunk_bytes)
+
+    def _switch(self, manifest: SnapshotManifest, trees: Trees) -> None:
+        """Write the snapshot file for a state that is durable in the manifest's database, and continue from there."""
+        checkpoint, name = manifest.certificate.checkpoint, manifest.database
         with self.snapshots.adding(keep=SNAPSHOTS_KEPT), self._rows.lock:
-            self._write_file(SnapshotManifest(manifest.certificate, manifest.links, name), trees)
-            self._close_database()
+            self._write_file(manifest, trees)
+            if name != self._name:
+                self._close_database()
             self._name, self._stable, self._executed_at = name, checkpoint.position, None
             self._open(checkpoint)
         self._note_snapshots()
         self._durable = checkpoint.position
-        self._remove(old)
-        return trees.head(self.snapshots.chunk_bytes)
+        self._incoming.discard()
+        with suppress(StorageFull):  # the next start removes it
+            self._remove(self._other_name)
 
     def _load(self, name: str, stream: Iterable[bytes], checkpoint: Checkpoint | None, progress: bytes | None) -> Trees:
         """Durably create a database from a state stream, replacing the progress row if `progress` is given."""
@@ -455,14 +529,29 @@ class StateInDatabase:
 
     def serve(self, height: int, number: int) -> ServedChunk | None:
         """Return a snapshot chunk and its Merkle proof, or None if the chunk is unavailable."""
-        found, length = self._snapshot(height), self.snapshots.chunk_bytes
-        if found is None or not 0 <= number * length < found[1].size:
+        start, stop = number * self.snapshots.chunk_bytes, (number + 1) * self.snapshots.chunk_bytes
+
+        def read(nodes: NodeStore, trees: Trees) -> ServedChunk | None:
+            return ServedChunk(*chunk_of(nodes, trees, start, stop)) if 0 <= start < trees.size else None
+
+        return self._read_snapshot(height, read)
+
+    def serve_nodes(self, height: int, offsets: Sequence[int]) -> bytes | None:
+        """Return the tree nodes that a peer has requested, or None if they are unavailable.
+
+        This method is thread-safe.
+        """
+        length = self.snapshots.chunk_bytes
+        return self._read_snapshot(height, lambda nodes, trees: serve_chunk(nodes, trees, offsets, length))
+
+    def _read_snapshot(self, height: int, read: Callable[[NodeStore, Trees], T]) -> T | None:
+        if (found := self._snapshot(height)) is None:
             return None
         try:
-            return ServedChunk(*chunk_of(*found, number * length, (number + 1) * length))
+            return read(*found)
         except StorageError as error:
             present = self._snapshot(height)
-            if present is None or present[0].database is not found[0].database:
+            if present is None or present[0].database is not found[0].database or present[1] != found[1]:
                 return None  # it was replaced meanwhile, and its nodes are being deleted
             self._rows.fail(error)
             raise
@@ -494,6 +583,7 @@ class StateInDatabase:
                     self.commit()
         finally:
             self._close_database()
+            self._incoming.close()
 
     def _close_database(self) -> None:
         database, self._database, self._versions, self._base = self._database, None, None, None

@@ -12,7 +12,6 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
-from bftkit.host.storage.snapshots.incoming import IncomingSnapshot
 from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
@@ -199,12 +198,19 @@ class StateInFiles:
         if self._executor.durable is not None:
             self._executor.durable.forget(below=position)
 
-    def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
+    def refuse(self, job: InstallSnapshot) -> None:
+        """Delete a fetched snapshot without installing it."""
+        if (incoming := self.snapshots.received(job.certificate.checkpoint.height, job.head)) is not None:
+            self.snapshots.refuse(incoming)
+
+    def install(self, job: InstallSnapshot) -> str:
         """Restore a fetched snapshot and verify its roots.
 
         If the installation fails, the previous state is restored.
         """
         executor, checkpoint = self._executor, job.certificate.checkpoint
+        if (incoming := self.snapshots.received(checkpoint.height, job.head)) is None:
+            raise ChunksDamaged
         before = executor.snapshot()
         chunks = incoming.read()
         problem = self._try(chunks, checkpoint)
@@ -213,6 +219,7 @@ class StateInFiles:
         is_sound = incoming.is_sound()
         if problem or not is_sound:
             executor.restore(before)
+            self.snapshots.refuse(incoming)
             if not is_sound:
                 raise ChunksDamaged
             return problem

@@ -11,7 +11,6 @@ from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import StorageError
 from bftkit.host.storage.snapshots.file import SnapshotInfo
-from bftkit.host.storage.snapshots.incoming import IncomingSnapshot
 from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot
@@ -41,7 +40,7 @@ class Restored(NamedTuple):
 
 
 class ChunksDamaged(Exception):
-    """The chunks of a fetched snapshot were corrupted locally after they were received and verified."""
+    """The chunks of a fetched snapshot were lost or corrupted locally after they were received and verified."""
 
 
 def manifest_of(snapshot: SnapshotInfo) -> SnapshotManifest:
@@ -169,15 +168,17 @@ class StateKeeper(Protocol):
             False if a newer snapshot was installed in the meantime, and True otherwise.
         """
 
-    def install(self, job: InstallSnapshot, incoming: IncomingSnapshot) -> str:
+    def install(self, job: InstallSnapshot) -> str:
         """Durably replace the state with a fetched snapshot.
 
-        Return an empty string on success, or the reason why the snapshot does not match its certificate. On failure,
-        the caller must discard `incoming`.
+        Return an empty string on success, or the reason why the snapshot does not match its certificate.
 
         Raises:
-            ChunksDamaged: The stored chunks are corrupt.
+            ChunksDamaged: The stored chunks are incomplete or corrupt.
         """
+
+    def refuse(self, job: InstallSnapshot) -> None:
+        """Delete a fetched snapshot without installing it."""
 
     def serve(self, height: int, number: int) -> ServedChunk | None:
         """Return a snapshot chunk, or None if the chunk is no longer available.

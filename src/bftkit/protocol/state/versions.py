@@ -8,17 +8,21 @@ As in ZFS, each version has a *dead list* of the nodes that were replaced while 
 version is released, each node on its list is either deleted or moved to the previous version's list. A
 subtree that was deleted as a whole waits on a list of its own, and is taken apart over several commits.
 
+A fetched state is written to *spare* blobs, whose numbers follow those in use. The catalogue counts the spare blobs, so
+they are deleted if the installation does not finish.
+
 Blob 0 holds the version catalogue. A dead list is a chain of blobs with negative numbers.
 """
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from hashlib import sha256
-from itertools import chain
+from itertools import chain, islice
 from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.ids import DIGEST_BYTES, canonical
 from bftkit.errors import StateDamaged
 from bftkit.protocol.state.database import Database
@@ -59,6 +63,10 @@ class _Catalogue(msgspec.Struct, frozen=True, array_like=True):
     last_list: int = 0
     expected: tuple[Version, ...] = ()
     """Rolled-back versions that replaying the log must reproduce."""
+    spare_nodes: int = 0
+    spare_lists: int = 0
+    prepared: "_Catalogue | None" = None
+    """The catalogue that takes over the spare blobs once the snapshot of its newest version is durable."""
 
 
 class _ListPart(msgspec.Struct, frozen=True, array_like=True):
@@ -67,13 +75,18 @@ class _ListPart(msgspec.Struct, frozen=True, array_like=True):
     subtrees: list[Ref] = []
 
 
-def _sealed(number: int, value: msgspec.Struct) -> bytes:
+def sealed(number: int, value: msgspec.Struct) -> bytes:
     """Encode a value with a checksum that also covers its blob number."""
     data = canonical(value)
     return sha256(b"%d " % number + data).digest() + data
 
 
-def _unsealed(database: Database, number: int, kind: type[T]) -> T:
+def unsealed(database: Database, number: int, kind: type[T]) -> T:
+    """Read a value that `sealed` has encoded.
+
+    Raises:
+        StateDamaged: The blob is missing or corrupt.
+    """
     blob = database.blob(number) or b""
     if sha256(b"%d " % number + blob[DIGEST_BYTES:]).digest() != blob[:DIGEST_BYTES]:
         raise StateDamaged(f"corrupt version catalogue: blob {number} is missing or does not match its checksum")
@@ -81,12 +94,19 @@ def _unsealed(database: Database, number: int, kind: type[T]) -> T:
 
 
 def stored_versions(database: Database) -> tuple[Version, ...]:
-    """Return the versions retained in a database.
+    """Return all complete versions in a database, oldest first.
 
     Raises:
         StateDamaged: The version catalogue is corrupt.
     """
-    return _unsealed(database, _CATALOGUE, _Catalogue).kept
+    catalogue = unsealed(database, _CATALOGUE, _Catalogue)
+    return (*catalogue.kept, catalogue.head, *(catalogue.prepared.kept[-1:] if catalogue.prepared else ()))
+
+
+def _prepared_for(catalogue: _Catalogue, snapshot: Checkpoint) -> _Catalogue | None:
+    if (prepared := catalogue.prepared) is None or prepared.kept[-1].position != snapshot.position:
+        return None
+    return prepared if prepared.head.trees.are_of(snapshot) else None
 
 
 class StateVersions:
@@ -106,9 +126,11 @@ class StateVersions:
         """Offset in the state stream up to which the current `scan` pass has verified the nodes."""
 
     @classmethod
-    def open(cls, rows: Rows, database: Database) -> "StateVersions":
-        """Open a database and point `rows` at its last committed state."""
-        catalogue = _unsealed(database, _CATALOGUE, _Catalogue)
+    def open(cls, rows: Rows, database: Database, snapshot: Checkpoint | None = None) -> "StateVersions":
+        """Open a database and point `rows` at its last committed state, or at the state prepared for `snapshot`."""
+        catalogue = unsealed(database, _CATALOGUE, _Catalogue)
+        if snapshot is not None:
+            catalogue = _prepared_for(catalogue, snapshot) or catalogue
         rows.use(NodeStore(database, catalogue.head.last_number), catalogue.head.trees)
         return cls(rows, catalogue)
 
@@ -117,7 +139,7 @@ class StateVersions:
         """Durably record a freshly loaded state as the database's first version."""
         head = Version(-1, height, trees, nodes.last_number)
         catalogue = _Catalogue(head, (replace(head, position=position),))
-        nodes.database.commit({**nodes.new, _CATALOGUE: _sealed(_CATALOGUE, catalogue)}, nodes.replaced)
+        nodes.database.commit({**nodes.new, _CATALOGUE: sealed(_CATALOGUE, catalogue)}, nodes.replaced)
         nodes.database.sync()
 
     @property
@@ -140,8 +162,8 @@ class StateVersions:
 
     @property
     def has_garbage(self) -> bool:
-        """Return whether released versions are still awaiting garbage collection."""
-        return bool(self._catalogue.released)
+        """Return whether released versions or spare blobs are still awaiting garbage collection."""
+        return bool(self._catalogue.released or self._catalogue.spare_nodes or self._catalogue.spare_lists)
 
     def at(self, position: int) -> Version | None:
         """Return the state version for the checkpoint at `position`, or None if that version is not retained."""
@@ -158,6 +180,7 @@ class StateVersions:
         Raises:
             StorageFull: The disk is full, in which case nothing has changed.
         """
+        self.discard_spare()
         rows, nodes, old = self._rows, self._rows.nodes, self._catalogue
         with rows.lock:
             change = _Change(nodes.database, old)
@@ -177,8 +200,10 @@ class StateVersions:
 
     def _write(self, change: "_Change", head: Version, expected: tuple[Version, ...], nodes: dict[int, bytes]) -> None:
         catalogue = _Catalogue(head, tuple(change.kept), tuple(change.released), change.last_list, expected)
-        blobs = {**nodes, **change.lists, _CATALOGUE: _sealed(_CATALOGUE, catalogue)}
-        self._rows.nodes.database.commit(blobs, change.removed)
+        self._commit(catalogue, {**nodes, **change.lists}, change.removed)
+
+    def _commit(self, catalogue: _Catalogue, blobs: dict[int, bytes], removed: Iterable[int] = ()) -> None:
+        self._rows.nodes.database.commit({**blobs, _CATALOGUE: sealed(_CATALOGUE, catalogue)}, removed)
         self._catalogue = catalogue
 
     def return_to(self, version: Version, expected: tuple[Version, ...] = ()) -> None:
@@ -186,6 +211,7 @@ class StateVersions:
 
         There must be no uncommitted changes.
         """
+        self.discard_spare()
         rows, old = self._rows, self._catalogue
         nodes, place = rows.nodes, old.kept.index(version)
         change = _Change(nodes.database, old)
@@ -199,6 +225,49 @@ class StateVersions:
         self._write(change, replace(version, position=-1, replaced=0), expected, {})
         nodes.database.sync()
         rows.use(NodeStore(nodes.database, version.last_number), version.trees)
+
+    def spare_store(self) -> NodeStore:
+        """Return a store that reads the committed nodes, and gives new nodes the numbers of spare blobs."""
+        return NodeStore(self._rows.nodes.database, self.head.last_number + self._catalogue.spare_nodes)
+
+    def add_spare(self, nodes: NodeStore) -> None:
+        """Commit the new nodes of a `spare_store` without changing any version."""
+        self._commit(replace(self._catalogue, spare_nodes=nodes.last_number - self.head.last_number), nodes.new)
+        nodes.new = {}
+
+    def prepare(self, position: int, height: int, trees: Trees, unshared: Iterator[int]) -> None:
+        """Record a state that consists of spare nodes and nodes of the head version.
+
+        The state takes effect when `open` is called with its checkpoint. Until then, any commit discards the state.
+        `unshared` yields the head version's other nodes.
+        """
+        first = 0
+        while numbers := list(islice(unshared, MIN_GC_NODES)):
+            catalogue = replace(self._catalogue, spare_lists=self._catalogue.spare_lists + 1)
+            part, first = _ListPart(first, numbers), catalogue.last_list - catalogue.spare_lists
+            self._commit(catalogue, {first: sealed(first, part)})
+        old = self._catalogue
+        change = _Change(self._rows.nodes.database, old)
+        # Later versions come from a log that was discarded, and their positions will be used again.
+        change.release([kept.position for kept in old.kept if kept.position < position and kept.height <= height])
+        if first:
+            change.released.append((old.head.last_number, first))
+        head = Version(-1, height, trees, old.head.last_number + old.spare_nodes + 1)
+        versions = (*change.kept, replace(head, position=position))
+        prepared = _Catalogue(head, versions, tuple(change.released), old.last_list - old.spare_lists)
+        self._commit(replace(old, prepared=prepared), {})
+
+    def is_prepared(self, snapshot: Checkpoint) -> bool:
+        """Return whether `prepare` has recorded the state of this checkpoint."""
+        return _prepared_for(self._catalogue, snapshot) is not None
+
+    def discard_spare(self) -> None:
+        """Delete the blobs of an unfinished installation, in commits of bounded size."""
+        while (old := self._catalogue).spare_nodes or old.spare_lists or old.prepared:
+            nodes, lists = max(0, old.spare_nodes - MIN_GC_NODES), max(0, old.spare_lists - MIN_GC_NODES)
+            removed = [old.head.last_number + 1 + each for each in range(nodes, old.spare_nodes)]
+            removed += [old.last_list - 1 - each for each in range(lists, old.spare_lists)]
+            self._commit(replace(old, spare_nodes=nodes, spare_lists=lists, prepared=None), {}, removed)
 
     def move_scan(self) -> None:
         """Move the scan to an offset derived from the root, so that frequent restarts do not leave rows unscanned."""
@@ -251,7 +320,7 @@ class _Change:
 
     def _store(self, part: _ListPart) -> int:
         self.last_list -= 1
-        self.lists[self.last_list] = _sealed(self.last_list, part)
+        self.lists[self.last_list] = sealed(self.last_list, part)
         return self.last_list
 
     def release(self, needed: Container[int]) -> None:
@@ -264,7 +333,7 @@ class _Change:
         """Garbage-collect about `count` nodes from released versions."""
         while count > 0 and self.released and self.released[0][1] not in self.lists:
             last_number, first = self.released[0]
-            part = _unsealed(self._database, first, _ListPart)
+            part = unsealed(self._database, first, _ListPart)
             self.removed.append(first)
             numbers, subtrees = part.numbers, part.subtrees
             while subtrees and len(numbers) < count:
@@ -285,4 +354,4 @@ class _Change:
         """Yield the numbers of the blobs that store a dead list."""
         while first:
             yield first
-            first = _unsealed(self._database, first, _ListPart).following
+            first = unsealed(self._database, first, _ListPart).following

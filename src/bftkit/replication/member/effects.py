@@ -2,8 +2,8 @@
 
 The driver performs a turn's effects in order, then flushes each peer connection once. Some replica outputs become
 effects unchanged after passing the durability gate: `Append`, `DeleteBodies`, `Execute`, `SaveSnapshot`, `StoreChunk`,
-`InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports. A member with a remote signer also emits `SignRequest`,
-whose result is a `SignAnswer`.
+`StoreNodes`, `InstallSnapshot`, `LoadEngine`, `EnterEpoch` and the reports. A member with a remote signer also emits
+`SignRequest`, whose result is a `SignAnswer`.
 """
 
 from collections.abc import Hashable
@@ -248,7 +248,7 @@ class BatchAnswers(msgspec.Struct, frozen=True):
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """A full or partial result of the replica's `Execute`, `SaveSnapshot` and `InstallSnapshot` outputs."""
+    """A full or partial result of `Execute`, `SaveSnapshot`, `StoreNodes` and `InstallSnapshot` outputs."""
 
     batches: list[BatchAnswers]
     events: list[Any]

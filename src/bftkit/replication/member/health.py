@@ -283,7 +283,7 @@ class Health:
         if replica.state_transfer.installing is not None:
             return Activity(ActivityCode.FETCHING_SNAPSHOT, "it is installing a snapshot")
         if (download := replica.state_transfer.download) is not None:
-            done, total = download.received, download.head.chunks
+            done, total = download.present, download.head.chunks
             return Activity(
                 ActivityCode.FETCHING_SNAPSHOT, f"it is fetching a snapshot: {done} of {total} chunks", done, total
             )

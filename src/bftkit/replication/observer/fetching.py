@@ -4,16 +4,17 @@ from dataclasses import dataclass
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
-from bftkit.protocol.state.stream import certifies_bytes, is_stream_of, verify_chunk
+from bftkit.protocol.state.stream import certifies_bytes, is_stream_of
 from bftkit.replication.member.context import MemberContext
 from bftkit.replication.member.gossip.messages import FetchSupply, Reached, Supply
 from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.observer.lease import ObserverLease
 from bftkit.replication.observer.sources import BACKOFF_MS, SILENCE_MS, VISIT_MS, Neighbour, Sources
-from bftkit.replication.replica.inputs import ChunksLost, SnapshotInstalled
+from bftkit.replication.replica.inputs import ChunksLost, NodesStored, SnapshotInstalled
 from bftkit.replication.replica.messages import FetchSnapshot, SnapshotChunk
 from bftkit.replication.replica.outputs import InstallSnapshot, StoreChunk
 from bftkit.replication.replica.reports import BehindReport
+from bftkit.replication.replica.sync.node_requests import NodeRequests
 from bftkit.replication.replica.sync.state_transfer import WRONG_CHUNK
 
 HEDGE_MS = 250
@@ -30,6 +31,14 @@ class _Download:
     source: Neighbour
     began_at: int
     stored: int = 0
+    nodes: NodeRequests | None = None
+    """The outstanding chunks of a typed snapshot, or None for a byte-level snapshot."""
+
+    def next_request(self) -> FetchSnapshot | None:
+        """Return the request for the next chunk, or None while the download waits for the local disk."""
+        if self.nodes is None:
+            return FetchSnapshot(self.certificate.position, self.head, self.stored)
+        return next(map(self.nodes.request, self.nodes.wanted()), None)
 
 
 class Fetcher:
@@ -44,6 +53,9 @@ class Fetcher:
         self._chain = chain
         self._sources = sources
         self._download: _Download | None = None
+        self._attempts = 0
+        self._withdrawn = 0
+        """Position of the last snapshot that a source was allowed to withdraw."""
         self.installing: Neighbour | None = None
         """The source of the snapshot that the application is installing."""
         self._download_at: int | None = None
@@ -167,8 +179,8 @@ class Fetcher:
         if now < self._download_at:
             return
         download = self._continued(offering) or self._begin(offering)
-        if download.source.request is None:
-            self._request(download.source, FetchSnapshot(download.certificate.position, download.head, download.stored))
+        if download.source.request is None and (request := download.next_request()) is not None:
+            self._request(download.source, request)
 
     def _continued(self, offering: list[Neighbour]) -> _Download | None:
         """Return the current download, or None if its source has disconnected or timed out."""
@@ -194,31 +206,56 @@ class Fetcher:
             offers,
             key=lambda one: ((one[1].checkpoint, one[2]) == begun, self._sources.is_member(one[0]), one[1].position),
         )
-        stored = old.stored if old is not None and (certificate.checkpoint, head) == begun else 0
-        self._download = _Download(certificate, head, source, self._context.now, stored)
+        self._download = _Download(certificate, head, source, self._context.now)
+        if old is not None and (certificate.checkpoint, head) == begun:
+            self._download.stored, self._download.nodes = old.stored, old.nodes
+        elif self._chain.settings.is_typed:
+            self._attempts += 1
+            self._download.nodes = NodeRequests(certificate.checkpoint, head, self._attempts)
         detail = f"fetching the snapshot at position {certificate.position} ({head.size} bytes)"
         self._chain.outputs.append(BehindReport(detail))
         return self._download
 
     def _on_chunk(self, source: Neighbour, request: FetchSnapshot, chunk: Supply | SnapshotChunk) -> str | None:
-        download, chain = self._download, self._chain
-        if download is None or (request.head, request.number) != (download.head, download.stored):
+        download = self._download
+        if download is None or request != download.next_request():
             return None
         if isinstance(chunk, Supply):
-            return "the source does not have the snapshot that it offered"
-        certificate, head = download.certificate, download.head
-        if not verify_chunk(certificate.checkpoint, head, request.number, chunk.data, chunk.path):
+            return self._on_withdrawn(source, download)
+        height, head = download.certificate.checkpoint.height, download.head
+        if download.nodes is None and head.verify_chunk(request.number, chunk.data, chunk.path):
+            self._chain.outputs.append(StoreChunk(height, head, request.number, chunk.data))
+            download.stored += 1
+        elif download.nodes is None or not download.nodes.add(request.number, chunk.data):
             return WRONG_CHUNK
-        chain.outputs.append(StoreChunk(certificate.checkpoint.height, head, request.number, chunk.data))
-        download.stored, source.useful_at = download.stored + 1, self._context.now
-        if download.stored == head.chunks:
-            self._download = None
-            if certificate.position > chain.reached.position:
-                self.installing = source
-                chain.outputs.append(
-                    InstallSnapshot(certificate, head, chain.transitions, True, chain.certified_height)
-                )
+        source.useful_at = self._context.now
+        self._advance(download)
         return None
+
+    def _on_withdrawn(self, source: Neighbour, download: _Download) -> str | None:
+        """Continue with the source's next typed snapshot, unless another source is waiting for its turn."""
+        has_rival = any(other.offer is not None for other in self._sources.placed if other is not source)
+        if download.nodes is None or has_rival or download.certificate.position <= self._withdrawn:
+            return "the source does not have the snapshot that it offered"
+        self._withdrawn, self._download, source.offer = download.certificate.position, None, None
+        return None
+
+    def on_nodes_stored(self, event: NodesStored) -> None:
+        """Continue the download of a typed snapshot with the tree nodes that were found to be missing."""
+        download = self._download
+        if download is not None and download.nodes is not None and download.nodes.on_stored(event):
+            download.source.useful_at = self._context.now
+            self._advance(download)
+
+    def _advance(self, download: _Download) -> None:
+        chain, certificate, head, nodes = self._chain, download.certificate, download.head, download.nodes
+        if certificate.position <= chain.reached.position:
+            self._download = None
+        elif download.stored == head.chunks if nodes is None else nodes.is_complete:
+            self._download, self.installing = None, download.source
+            chain.outputs.append(InstallSnapshot(certificate, head, chain.transitions, True, chain.certified_height))
+        elif nodes is not None:
+            chain.outputs += nodes.next_job()
 
     def on_chunks_lost(self) -> None:
         """Restart the download after a delay, because the disk may be full."""

@@ -28,7 +28,7 @@ from bftkit.replication.observer.lease import ObserverLease
 from bftkit.replication.observer.relay import RelayedRequests
 from bftkit.replication.observer.sources import TICK_MS, ObserverEnvironment, Sources
 from bftkit.replication.replica.epochs.commit_gate import NO_LEASE
-from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
+from bftkit.replication.replica.inputs import ChunksLost, Executed, NodesStored, SnapshotInstalled, SnapshotSaved
 from bftkit.replication.replica.outputs import StoreChunk, Trim
 
 
@@ -163,6 +163,8 @@ class ObserverMachine:
                 self.chain.on_saved(result)
             case SnapshotInstalled() | ChunksLost():
                 self._fetcher.on_installed(result)
+            case NodesStored():
+                self._fetcher.on_nodes_stored(result)
             case effects.ChunkStored(lost):
                 self.disk.chunks -= 1
                 if lost is not None:

@@ -66,7 +66,7 @@ def explain(context: ReplicaContext, status: EngineStatus, parts: ExplainedParts
     elif transfer.download is not None:
         download = transfer.download
         lines.append(
-            f"The replica is fetching a snapshot from {names.name(download.source)}: {download.received} of "
+            f"The replica is fetching a snapshot from {names.name(download.source)}: {download.present} of "
             f"{download.head.chunks} chunks."
         )
     # Peers do not prove these positions, so this is only a hint for the operator.

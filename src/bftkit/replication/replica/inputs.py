@@ -16,6 +16,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.protocol.reconfig.commands import AnyControl, ChangeState
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.reconfig.governance import Agenda
+from bftkit.protocol.state.subtrees import Subtree
 
 
 class Submission(msgspec.Struct, frozen=True, gc=False):
@@ -90,6 +91,17 @@ class SnapshotFetched(msgspec.Struct, frozen=True, gc=False):
     """Notification that a snapshot chunk was read for a backup."""
 
     now: int
+
+
+class NodesStored(msgspec.Struct, frozen=True, gc=False):
+    """The result of `StoreNodes`."""
+
+    now: int
+    attempt: int
+    missing: tuple[Subtree, ...]
+    has_more: bool
+    """Whether the search can continue before further nodes arrive."""
+    present_bytes: int
 
 
 class ChunksLost(msgspec.Struct, frozen=True, gc=False):
@@ -216,6 +228,7 @@ ReplicaInput = (
     | SnapshotFetched
     | SnapshotInstalled
     | ChunksLost
+    | NodesStored
     | OrderControlCommand
     | EngineLoaded
     | ChainProvided

@@ -19,6 +19,7 @@ from bftkit.core.statement import MemberSignature, SignedMessage, Statement, Ver
 from bftkit.protocol.reconfig.change import request_statement
 from bftkit.protocol.reconfig.commands import ready_statement
 from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition, Links, transition_statement
+from bftkit.protocol.state.subtrees import MAX_CHUNK_NODES
 from bftkit.replication.replica.rollback.incarnation import ProgressMark, mark_problem
 
 MAX_LISTED = 512
@@ -248,6 +249,9 @@ class FetchSnapshot(ReplicaMessage, frozen=True, tag="fetch-snapshot"):
     Chunks from different encodings of the same state cannot be mixed.
     """
     number: Number
+    """The index of the chunk or, for a typed state, a number that the answer repeats."""
+    offsets: Annotated[tuple[Number, ...], Meta(max_length=MAX_CHUNK_NODES)] = ()
+    """For a typed state, the stream offsets of the wanted tree nodes. An empty tuple requests the roots."""
 
 
 class SnapshotChunk(ReplicaMessage, frozen=True, tag="chunk"):
@@ -260,7 +264,7 @@ class SnapshotChunk(ReplicaMessage, frozen=True, tag="chunk"):
     path: ChunkPath
     """Merkle path, which proves that the chunk belongs to the snapshot.
 
-    For a typed state, it holds the tree nodes before and after the chunk; see `bftkit.protocol.state.stream`.
+    It is empty for a typed state, because the receiver knows the digests of the nodes that it requested.
     """
 
 

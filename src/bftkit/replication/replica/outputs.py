@@ -15,6 +15,8 @@ from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.state.stream import Trees
+from bftkit.protocol.state.subtrees import Subtree
 from bftkit.replication.replica.messages import EpochConfirmation
 from bftkit.replication.replica.reports import Report as Report  # noqa: PLC0414 - exported beside the other outputs
 from bftkit.replication.replica.settings import ReplicaSettings
@@ -118,10 +120,25 @@ class SendSnapshotChunk(msgspec.Struct, frozen=True, gc=False):
     to: ReplicaIndex
     position: int
     number: int
+    offsets: tuple[int, ...] = ()
+
+
+class StoreNodes(msgspec.Struct, frozen=True, gc=False):
+    """Store verified tree nodes of the typed snapshot at `position`, and find up to `limit` further missing nodes.
+
+    The runtime responds with `NodesStored`, or with `ChunksLost` if the write fails.
+    """
+
+    attempt: int
+    """Identifies the download. The search starts again at the roots when this number changes."""
+    position: int
+    trees: Trees
+    nodes: tuple[tuple[Subtree, bytes], ...]
+    limit: int
 
 
 class StoreChunk(msgspec.Struct, frozen=True, gc=False):
-    """Store the next chunk of a snapshot that is being downloaded.
+    """Store the next chunk of a byte-level snapshot that is being downloaded.
 
     If the write fails, the runtime responds with `ChunksLost`.
     """
@@ -216,6 +233,7 @@ ReplicaOutput = (
     | SaveSnapshot
     | SendSnapshotChunk
     | StoreChunk
+    | StoreNodes
     | InstallSnapshot
     | LoadEngine
     | EnterEpoch

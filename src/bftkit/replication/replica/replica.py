@@ -337,6 +337,7 @@ class Replica:
             inputs.Executed: self._on_executed,
             inputs.SnapshotSaved: self.checkpointing.on_snapshot_saved,
             inputs.SnapshotInstalled: self._on_snapshot_installed,
+            inputs.NodesStored: self.state_transfer.on_nodes_stored,
             inputs.ChunksLost: self.state_transfer.on_chunks_lost,
             inputs.EngineLoaded: self.next_epoch.on_engine_loaded,
         }

@@ -15,6 +15,8 @@ from bftkit.app.execution.requests import NONCE_BYTES, OpenSession, SignedComman
 from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, BatchBody, BatchRef, make_batch
 from bftkit.core.ids import DIGEST_BYTES, SIGNATURE_BYTES, ReplicaIndex, canonical
 from bftkit.core.merkle import MerkleRoot
+from bftkit.protocol.state.stream import TOP_BYTES
+from bftkit.protocol.state.subtrees import MAX_CHUNK_NODES
 from bftkit.replication.replica import messages
 from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.testing.byzantine.fabricated import fabricated_messages
@@ -160,7 +162,11 @@ def _offers(attacker: Attacker) -> list[Any]:
 
 def _chunk_requests(attacker: Attacker) -> list[Any]:
     snapshot = attacker.node.replica.serving.snapshot
-    return [messages.FetchSnapshot(snapshot[0].position, snapshot[1], 0) if snapshot else messages.FetchState(1)]
+    if snapshot is None:
+        return [messages.FetchState(1)]
+    # A typed state has a node after its roots. The last offset is usually inside a node.
+    offsets = (TOP_BYTES,) * (MAX_CHUNK_NODES - 1) + (snapshot[1].size // 2,)
+    return [messages.FetchSnapshot(snapshot[0].position, snapshot[1], 0, offsets)]
 
 
 def _other_version(attacker: Attacker, to: ReplicaIndex, body: BatchBody) -> Outgoing:

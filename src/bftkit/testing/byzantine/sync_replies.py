@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bftkit.core.ids import ReplicaIndex
 from bftkit.replication.replica.messages import Commits, SnapshotAvailable, SnapshotChunk
-from bftkit.replication.replica.sync.snapshot_download import CHUNKS_AHEAD
+from bftkit.replication.replica.sync.node_requests import CHUNKS_AHEAD
 from bftkit.testing.byzantine.fabricated import UniformState
 from bftkit.testing.byzantine.tampering import ByzantineMember, Outgoing
 

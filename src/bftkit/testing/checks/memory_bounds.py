@@ -14,6 +14,8 @@ from bftkit.host.storage.snapshots.store import SUFFIX
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
 from bftkit.replication.replica.outputs import STATES_KEPT
 from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.sync.node_requests import NODES_AHEAD
+from bftkit.replication.replica.sync.snapshot_download import TreeDownload
 from bftkit.testing.checks.watched_member import WatchedMember
 
 VOTES_PER_POSITION = 3
@@ -158,6 +160,8 @@ class Bounds:
         yield "readers", len(node.member.reads), READERS_AT_ONCE
         if download is not None:
             yield "snapshot chunks in memory", download.waiting, CHUNKS_IN_MEMORY
+        if isinstance(download, TreeDownload):
+            yield "tree nodes in memory", len(download.nodes), NODES_AHEAD
 
     def _disk(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         needless = sum(first <= node.trimmed_below for first in node.log.segments[1:])

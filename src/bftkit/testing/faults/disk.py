@@ -115,9 +115,9 @@ class SimulatedDisk:
         return self._tree.list(directory)
 
     def exists(self, path: str) -> bool:
-        """Return whether a file or directory exists at `path`."""
+        """Return whether a file, directory or database exists at `path`."""
         self.enter("exists", path)
-        return self._tree.exists(path)
+        return self._tree.exists(path) or path in self.databases
 
     def rename(self, source: str, destination: str) -> None:
         """Rename a file within its directory."""

@@ -47,6 +47,7 @@ from bftkit.replication.replica.outputs import (
     LoadEngine,
     SaveSnapshot,
     StoreChunk,
+    StoreNodes,
 )
 from bftkit.replication.replica.recovery import LoggedRecord
 from bftkit.replication.replica.replica import Replica
@@ -535,6 +536,7 @@ class SimulatedNode(SimulatedMemberContext):
             DeleteBodies: lambda output: self._disk.bodies.forget(output.digests),
             Execute: self._execute,
             SaveSnapshot: self.application.put,
+            StoreNodes: self.application.put,
             InstallSnapshot: self.application.put,
             LoadEngine: self._load_engine,
             EnterEpoch: self._enter_epoch,

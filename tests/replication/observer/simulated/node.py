@@ -136,7 +136,7 @@ class SimulatedObserver:
                 self.send(effect)
             case outputs.Append():
                 disk.append(effect)
-            case outputs.Execute() | outputs.SaveSnapshot() | outputs.InstallSnapshot():
+            case outputs.Execute() | outputs.SaveSnapshot() | outputs.StoreNodes() | outputs.InstallSnapshot():
                 if not self._jobs:
                     self._later(profile.apply_us, self._work)
                 self._jobs.append(effect)

@@ -12,7 +12,7 @@ from bftkit.replication.replica.messages import FetchSnapshot, FetchState, Snaps
 from bftkit.replication.replica.reports import (
     RejectedReport,
 )
-from bftkit.replication.replica.sync.snapshot_download import CHUNKS_AHEAD
+from bftkit.replication.replica.sync.node_requests import CHUNKS_AHEAD
 from bftkit.replication.replica.sync.state_transfer import MAX_IDLE_TICKS, NEW_SNAPSHOT_TICKS, WRONG_CHUNK
 from tests.replication.replica.parts import Host, certified, checkpoint_at
 from tests.replication.replica.sync.fetching import PART, STATE, asked, download_of, fetching, offered, send_chunk

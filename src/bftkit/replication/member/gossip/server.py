@@ -339,10 +339,11 @@ class GossipServer:
         Returns:
             The chunk size in bytes, or 0 if the chunk does not exist.
         """
+        exists = self._context.settings.is_typed or request.number < request.head.chunks
         for certificate, head in self._log.snapshots:
-            if (certificate.position, head) == (request.position, request.head) and request.number < head.chunks:
+            if (certificate.position, head) == (request.position, request.head) and exists:
                 self._log.commits.note_fetched()
-                visitor.is_reading, job = True, SendSnapshotChunk(0, request.position, request.number)
+                visitor.is_reading, job = True, SendSnapshotChunk(0, request.position, request.number, request.offsets)
                 self._context.effects.append(ReadGossipChunk(visitor.connection, job, (certificate, head)))
                 return head.chunk_bytes
         self._context.effects.append(SendGossip(visitor.connection, Supply()))

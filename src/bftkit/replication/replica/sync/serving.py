@@ -188,7 +188,7 @@ class SyncServer:
         held = self.snapshot_at(message.position)
         if held is None or held[1] != message.head:
             self.offer_state(sender, message.head)
-        elif message.number < message.head.chunks:
+        elif self._context.settings.is_typed or message.number < message.head.chunks:
             self._commits.note_fetched()
             self._requests.add(sender, message)
             self.send_chunks()
@@ -197,7 +197,7 @@ class SyncServer:
         """Send as many of the requested chunks as the rate limit allows, and set a timer for the rest."""
         bytes_per_s = self._context.settings.tuning.snapshot_bytes_per_s
         for peer, message in self._requests.take(self._context.now, bytes_per_s):
-            self._context.emit(SendSnapshotChunk(peer, message.position, message.number))
+            self._context.emit(SendSnapshotChunk(peer, message.position, message.number, message.offsets))
         if self._requests:
             arm(self._context, CHUNKS_TIMER, self._requests.pause_ms(bytes_per_s))
 

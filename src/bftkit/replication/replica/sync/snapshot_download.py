@@ -1,7 +1,7 @@
 """Download one snapshot, chunk by chunk, from all members that have it.
 
-Each chunk carries a Merkle path, so it does not matter who sends it. A member that does not have the snapshot, or is
-too slow, gets no further requests while others are left.
+Each chunk is verified on arrival, so it does not matter who sends it. A member that does not have the snapshot, or
+is too slow, gets no further requests while others are left.
 
 The timeout history outlives a download, because members replace their snapshots and a Byzantine member could withhold a
 chunk of each new one. Requests go to the half of the members that timed out least recently, as long as one of them can
@@ -9,21 +9,20 @@ serve. A member that withholds a chunk is thus ranked below all correct members,
 """
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from statistics import median_low
 
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Send
-from bftkit.protocol.state.stream import verify_chunk
+from bftkit.replication.replica.inputs import NodesStored
 from bftkit.replication.replica.messages import FetchSnapshot, SnapshotChunk
+from bftkit.replication.replica.outputs import StoreChunk, StoreNodes
+from bftkit.replication.replica.sync.node_requests import CHUNKS_AHEAD, NodeRequests
 
 MAX_REQUESTS_PER_PEER = 2
 """Maximum number of outstanding chunk requests per member."""
-
-CHUNKS_AHEAD = 16
-"""Number of chunks after the last stored chunk that may be requested or buffered."""
 
 MAX_RETRY_TICKS = 64
 """Maximum number of ticks to wait for a chunk before requesting it from another member."""
@@ -103,6 +102,16 @@ class Download:
         return self.stored + len(self._early)
 
     @property
+    def present(self) -> int:
+        """Return the progress for operators, out of `head.chunks`."""
+        return self.received
+
+    @property
+    def is_complete(self) -> bool:
+        """Return whether the snapshot can be installed."""
+        return self.stored == self.head.chunks
+
+    @property
     def waiting(self) -> int:
         """Return the number of out-of-order chunks that are buffered in memory."""
         return len(self._early)
@@ -114,8 +123,8 @@ class Download:
             usual = median_low(self.late[member] for member in members)
             able = [member for member in able if self.late[member] <= usual] or able
         busy = Counter(member for member, _ in self._requested.values())
-        for number in range(self.stored, min(self.stored + CHUNKS_AHEAD, self.head.chunks)):
-            if number in self._early or number in self._requested:
+        for number in self._wanted():
+            if number in self._requested:
                 continue
             # The least busy member; among equals the one that offered the snapshot, which should have it.
             member = min(able, key=lambda one: (busy[one], one != self.source), default=None)
@@ -124,7 +133,14 @@ class Download:
             busy[member] += 1
             self._requested[number] = member, self._ticks
             self._first_requested_at.setdefault(number, self._ticks)
-            yield Send(member, FetchSnapshot(self.certificate.position, self.head, number))
+            yield Send(member, self._request(number))
+
+    def _wanted(self) -> Iterable[int]:
+        ahead = range(self.stored, min(self.stored + CHUNKS_AHEAD, self.head.chunks))
+        return (number for number in ahead if number not in self._early)
+
+    def _request(self, number: int) -> FetchSnapshot:
+        return FetchSnapshot(self.certificate.position, self.head, number)
 
     def add_source(self, member: ReplicaIndex) -> None:
         """Record that a member has the snapshot."""
@@ -147,24 +163,27 @@ class Download:
         Returns:
             False if the chunk does not belong to the snapshot.
         """
-        if not verify_chunk(self.certificate.checkpoint, self.head, chunk.number, chunk.data, chunk.path):
+        if not self.head.verify_chunk(chunk.number, chunk.data, chunk.path):
             return False
-        self.sources.add(sender)
-        self._requested.pop(chunk.number, None)
-        # Measure from the first request: the chunk may come from a slow member that was excluded too early.
-        wanted = self._first_requested_at.pop(chunk.number, None)
-        if wanted is not None:
-            self.retry_ticks = min(self._ticks - wanted + 1, MAX_RETRY_TICKS)
+        self._note_answer(sender, chunk.number)
         # A valid chunk far ahead is dropped: unrequested ones could otherwise fill the memory.
         if self.stored <= chunk.number < self.stored + CHUNKS_AHEAD:
             self._early[chunk.number] = chunk
         return True
 
-    def next_chunks(self) -> Iterator[SnapshotChunk]:
-        """Yield the chunks that can be stored now, in order."""
+    def _note_answer(self, sender: ReplicaIndex, number: int) -> None:
+        self.sources.add(sender)
+        self._requested.pop(number, None)
+        # Measure from the first request: the chunk may come from a slow member that was excluded too early.
+        wanted = self._first_requested_at.pop(number, None)
+        if wanted is not None:
+            self.retry_ticks = min(self._ticks - wanted + 1, MAX_RETRY_TICKS)
+
+    def next_jobs(self) -> Iterator[StoreChunk | StoreNodes]:
+        """Yield the jobs for the chunks that can be stored now, in order."""
         while (chunk := self._early.pop(self.stored, None)) is not None:
             self.stored += 1
-            yield chunk
+            yield StoreChunk(self.certificate.checkpoint.height, self.head, chunk.number, chunk.data)
 
     def remove_source(self, member: ReplicaIndex) -> bool:
         """Remove a download source and release its outstanding chunk requests.
@@ -186,7 +205,7 @@ class Download:
         """Update the idle count, and exclude members whose chunk requests have timed out."""
         if self.received > self.received_at_last_tick:
             self.received_at_last_tick, self.idle_ticks = self.received, 0
-        else:
+        elif any(True for _ in self._wanted()):  # otherwise the download waits for the local disk
             self.idle_ticks += 1
         self._ticks += 1
         late = [member for member, asked in self._requested.values() if self._ticks - asked > self.retry_ticks]
@@ -197,3 +216,62 @@ class Download:
             self.late[member] = latest
         if late:
             self.retry_ticks = min(2 * self.retry_ticks, MAX_RETRY_TICKS)
+
+
+class TreeDownload(Download):
+    """The download of a typed snapshot, whose chunks hold only the tree nodes that this replica lacks."""
+
+    __slots__ = ("_steps", "nodes")
+
+    def __init__(
+        self,
+        certificate: CheckpointCertificate,
+        head: MerkleRoot,
+        source: ReplicaIndex,
+        attempt: int,
+        late: Counter[ReplicaIndex],
+    ) -> None:
+        super().__init__(certificate, head, source, late=late)
+        self.nodes: NodeRequests = NodeRequests(certificate.checkpoint, head, attempt)
+        self._steps = 0
+
+    @property
+    def received(self) -> int:
+        """Return the number of chunks and job results received."""
+        return self._steps
+
+    @property
+    def present(self) -> int:
+        """Return the progress for operators, which includes the subtrees that this replica already had."""
+        return self.nodes.present_bytes // self.head.chunk_bytes
+
+    @property
+    def is_complete(self) -> bool:
+        """Return whether the snapshot can be installed."""
+        return self.nodes.is_complete
+
+    def _wanted(self) -> Iterable[int]:
+        return self.nodes.wanted()
+
+    def _request(self, number: int) -> FetchSnapshot:
+        return self.nodes.request(number)
+
+    def add_chunk(self, sender: ReplicaIndex, chunk: SnapshotChunk) -> bool:
+        """Verify and buffer a chunk, and return False if it is invalid.
+
+        A chunk that is not outstanding is ignored.
+        """
+        if chunk.number in self.nodes:
+            if not self.nodes.add(chunk.number, chunk.data):
+                return False
+            self._steps += 1
+            self._note_answer(sender, chunk.number)
+        return True
+
+    def next_jobs(self) -> Iterator[StoreChunk | StoreNodes]:
+        """Yield the job that stores the buffered nodes, unless the previous job is still running."""
+        return self.nodes.next_job()
+
+    def on_stored(self, event: NodesStored) -> None:
+        """Take the result of a job."""
+        self._steps += self.nodes.on_stored(event)

@@ -29,16 +29,16 @@ from bftkit.replication.replica.batching.body_index import BodyIndex
 from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.epochs.commit_gate import CommitGate
 from bftkit.replication.replica.epochs.confirmations import Confirmations
-from bftkit.replication.replica.inputs import ChunksLost, SnapshotInstalled
+from bftkit.replication.replica.inputs import ChunksLost, NodesStored, SnapshotInstalled
 from bftkit.replication.replica.messages import FetchState, SnapshotAvailable, SnapshotChunk, snapshot_digest
-from bftkit.replication.replica.outputs import InstallSnapshot, StoreChunk
+from bftkit.replication.replica.outputs import InstallSnapshot
 from bftkit.replication.replica.reports import (
     BehindReport,
     RejectedReport,
 )
 from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.peers import Peers
-from bftkit.replication.replica.sync.snapshot_download import Download
+from bftkit.replication.replica.sync.snapshot_download import Download, TreeDownload
 from bftkit.replication.replica.sync.timers import SYNC_TIMER, arm, arm_sync
 
 NEW_SNAPSHOT_TICKS = 16
@@ -86,6 +86,7 @@ class StateTransfer:
         """An abandoned download that can be continued, perhaps from before a restart."""
         self.earlier_installs: tuple[MerkleRoot, ...] = ()
         """Snapshots that must not be fetched again because their installation began in an earlier epoch."""
+        self._attempts = 0
         self._begin_epoch()
 
     def _begin_epoch(self) -> None:
@@ -203,6 +204,12 @@ class StateTransfer:
                 self._start_download(newer[0])
             else:
                 self._request_chunks(download)
+        elif isinstance(download, TreeDownload):
+            # The fetched nodes serve any snapshot, so the next member has its turn. Otherwise a source could withdraw
+            # each of its snapshots just before the end.
+            self.abandon_download()
+            if candidates := self._candidates():
+                self._start_download(candidates[0])
         elif newer:
             # This is not a failure, because members replace their snapshots. But a member must not gain time by
             # repeatedly changing its offer, so the idle ticks carry over.
@@ -290,7 +297,12 @@ class StateTransfer:
         # Fetch at least one chunk, even if all are on the disk: the installation starts when the last chunk arrives.
         kept = min(begun.chunks, head.chunks - 1) if begun is not None and begun[:2] == file else 0
         # Peers replace their snapshots. Without `late`, a member could withhold the first chunk of each new one.
-        download = self.download = Download(certificate, head, source, kept, self.late)
+        if self._context.settings.is_typed:
+            self._attempts += 1
+            download: Download = TreeDownload(certificate, head, source, self._attempts, self.late)
+        else:
+            download = Download(certificate, head, source, kept, self.late)
+        self.download = download
         if idle is not None:
             download.idle_ticks, download.received_at_last_tick = idle, kept
         self._context.emit(
@@ -419,10 +431,21 @@ class StateTransfer:
                 download.remove_source(sender)
                 self._request_chunks(download)
             return
-        certificate, head = download.certificate, download.head
-        for chunk in download.next_chunks():
-            self._context.emit(StoreChunk(certificate.checkpoint.height, head, chunk.number, chunk.data))
-        if download.stored < head.chunks:
+        self._advance(download)
+
+    def on_nodes_stored(self, event: NodesStored) -> None:
+        """Request the tree nodes that were found to be missing, or install the completed snapshot."""
+        if isinstance(download := self.download, TreeDownload):
+            download.on_stored(event)
+            self._advance(download)
+
+    def _advance(self, download: Download) -> None:
+        certificate, head, commits = download.certificate, download.head, self._commits
+        if isinstance(download, TreeDownload) and certificate.position <= commits.executing and not commits.lacks_state:
+            self.download = None  # the log has overtaken the snapshot, and executing it discards the fetched nodes
+            return
+        self._context.emit(*download.next_jobs())
+        if not download.is_complete:
             self._request_chunks(download)
             return
         self.download, self.installing, self.partial = None, download, None
