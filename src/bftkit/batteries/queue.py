@@ -5,13 +5,14 @@ A job is redelivered until a worker acknowledges it.
 
 import logging
 from contextlib import aclosing
-from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from datetime import datetime
+from typing import TYPE_CHECKING, Annotated
 
 import anyio
 import msgspec
 
 from bftkit import (
+    Index,
     NotReady,
     OutcomeUnknown,
     Overloaded,
@@ -55,12 +56,7 @@ class Queue(Replicated):
     Each queue delivers the job that has been due the longest.
     """
 
-    jobs: Table[int, Job]
-    order: Table[tuple[str, int, int], int]
-    """Index of job numbers by (queue, due time, number).
-
-    The due time is 0 until the first delivery.
-    """
+    jobs: Annotated[Table[int, Job], Index("queue", "deliveries"), Index("queue", "due")]
     timers: Table[int, int]
     """The timer for each taken job's visibility timeout, by job number."""
     last_number: int = 0
@@ -80,7 +76,8 @@ class Queue(Replicated):
         # Use only numbers that this group owns, so that they are unique and `ack` is routed to this group.
         while not shard().owns(self.last_number):
             self.last_number += 1
-        return self._store(Job(self.last_number, queue, payload, now())).number
+        self.jobs[self.last_number] = Job(self.last_number, queue, payload, now())
+        return self.last_number
 
     @command(shard_by="queue")
     def take(self, queue: str, ttl: float) -> Job | None:
@@ -99,9 +96,10 @@ class Queue(Replicated):
         until, job = end_of(ttl), self.peek(queue)
         if job is None or now() < job.due:
             return None
-        self._unlist(job)
+        self._cancel_timer(job)
         self.timers[job.number] = schedule(until, Queue.expire_job, job.number)
-        return self._store(Job(job.number, queue, job.payload, until, job.deliveries + 1))
+        self.jobs[job.number] = taken = Job(job.number, queue, job.payload, until, job.deliveries + 1)
+        return taken
 
     @command(shard_by="number")
     def ack(self, number: int) -> bool:
@@ -115,7 +113,7 @@ class Queue(Replicated):
         """
         job = self.jobs.pop(number, None)
         if job is not None:
-            self._unlist(job)
+            self._cancel_timer(job)
         return job is not None
 
     @command(internal=True, shard_by="number")
@@ -152,11 +150,12 @@ class Queue(Replicated):
         Returns:
             The job, or None if all jobs have been acknowledged.
         """
-        new = [self.jobs[number] for number in self.order.values(prefix=(queue, 0), limit=1)]
-        taken = [self.jobs[number] for number in self.order.values(prefix=(queue,), start=(queue, 1, 0), limit=1)]
-        # A new job is always due, even if a restore has reset the agreed time to before its push.
-        new = [msgspec.structs.replace(job, due=min(job.due, now())) for job in new]
-        return min(new + taken, key=lambda job: (job.due, job.number), default=None)
+        earliest = self.jobs.filter(queue=queue).order_by("due").first()
+        new = self.jobs.filter(queue=queue, deliveries=0).first()
+        if earliest is None or new is None or (earliest.deliveries and earliest.due <= now()):
+            return earliest
+        # New jobs stay due and in order, even if a restore has reset the agreed time to before their push.
+        return msgspec.structs.replace(new, due=min(new.due, now()))
 
     @query
     def unfinished(self) -> int:
@@ -167,15 +166,9 @@ class Queue(Replicated):
         """
         return len(self.jobs)
 
-    def _unlist(self, job: Job) -> None:
-        del self.order[_order_key(job)]
+    def _cancel_timer(self, job: Job) -> None:
         if job.number in self.timers:
             unschedule(self.timers.pop(job.number))
-
-    def _store(self, job: Job) -> Job:
-        self.jobs[job.number] = job
-        self.order[_order_key(job)] = job.number
-        return job
 
 
 async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str, *, ttl: float) -> Job:
@@ -207,9 +200,3 @@ async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str
         except (NotReady, OutcomeUnknown, Overloaded) as error:  # the next watch raises if the client is closed
             logging.getLogger("bftkit").debug("could not take a job from %r, retrying: %s", queue, error)
             await anyio.sleep(RETRY_S)
-
-
-def _order_key(job: Job) -> tuple[str, int, int]:
-    if not job.deliveries:
-        return job.queue, 0, job.number
-    return job.queue, (job.due - datetime.min.replace(tzinfo=UTC)) // timedelta(microseconds=1), job.number

@@ -162,8 +162,8 @@ MUTANTS = (
         "a job that is taken leaves its queue",
         "It is lost with its worker.",
         "queue:Queue.take",
-        "self._store(Job(",
-        "(Job(",
+        "self.jobs[job.number] = taken",
+        "del self.jobs[job.number]; taken",
         _SCHEDULES,
     ),
 )
