@@ -3,17 +3,18 @@
 from contextlib import aclosing
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Annotated
+from typing import Annotated, Any, cast
 
 import anyio
 import pytest
-from msgspec.structs import replace
 
 from bftkit import Client, CommandFailed, Index, Rejected, Replicated, Table, command, query, retired
-from bftkit.admin import ChangeConditions, Operator
+from bftkit.admin import Operator
+from bftkit.app.typed import schema
 from bftkit.app.typed.indexes import backfill
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.machine import TypedMachine, interface_of
+from bftkit.host.config.genesis_schema import LimitsSection
 from tests.admin.backup.clusters import new_net, running as running_net
 from tests.app.typed.hosted import Hosted
 from tests.app.typed.test_schema import compared, running, upgrade
@@ -32,9 +33,11 @@ class AgedUser(User):
     age: int = 7
 
 
-def program(*marks, row=User, count=30):
+def program(*marks, row: Any = User, count=30):
+    table: Any = Annotated[Table[int, row], *marks] if marks else Table[int, row]
+
     class Club(Replicated, name="club"):
-        users: Annotated[Table[int, row], *marks] if marks else Table[int, row]
+        users: table
 
         def __init__(self):
             self.users = {key: row("Bern") for key in range(count)}
@@ -54,7 +57,8 @@ def program(*marks, row=User, count=30):
     return Club
 
 
-Plain, Indexed, Wider = program(), program(Index("city")), program(Index("city", "age"), row=AgedUser)
+Plain: Any = program()
+Indexed, Wider = program(Index("city")), program(Index("city", "age"), row=AgedUser)
 
 
 @pytest.fixture
@@ -154,7 +158,8 @@ def test_a_retired_table_keeps_its_index_while_it_has_rows():
 def test_an_existing_table_can_lose_a_unique_index_but_not_gain_one():
     unique, relaxed = program(Index("city", unique=True), count=1), program(Index("city"), count=1)
     for old in (Plain, Indexed):
-        assert "export the data and import it" in "".join(compared(old, unique))
+        found = schema.differences(*(interface_of(each).program.schema for each in (old, unique)))
+        assert "export the data and import it" in "".join(found)
     member = hosted(relaxed, unique)
     assert "duplicate value" in repr(member.call(relaxed.move, 1, "Bern"))
     activate(member, relaxed)
@@ -183,7 +188,7 @@ def test_a_new_table_has_no_entries_before_the_upgrade():
 
 
 def stock_of(names):
-    size = IntEnum("Size", names)
+    size: Any = cast(Any, IntEnum)("Size", names)
 
     class Stock(Replicated):
         pieces: Table[tuple[str, size], int]
@@ -215,12 +220,11 @@ def test_an_idle_cluster_completes_an_index_and_a_watch_follows_it(tmp_path, mon
 
 
 async def add_index_to_cluster(tmp_path, clock_ms):
-    net = new_net(tmp_path / "net", "pbft", 4, application="")
+    net = new_net(
+        tmp_path / "net", "pbft", 4, application="", limits=LimitsSection(checkpoint_interval=8, clock_ms=clock_ms)
+    )
     net.machines = dict.fromkeys(net.names, Plain)
     async with running_net(net), Client.open(net.directory) as client, Operator.open(net.directory) as operator:
-        await operator.change(
-            lambda old: replace(old, limits=replace(old.limits, clock_ms=clock_ms)), ChangeConditions(), timeout=WAIT_S
-        )
         calls, club = client.within(WAIT_S), Indexed()
         for key, name in enumerate(net.names):
             await net.stop(name)

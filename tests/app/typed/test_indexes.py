@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
-from typing import Annotated, Literal, NamedTuple, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -28,7 +28,7 @@ INDEXES = Index("email", unique=True), Index("city", "age"), Index("age")
 Color = Enum("Color", {"RED": "red", "BLUE": "blue"})
 
 
-def with_field(annotation):
+def with_field(annotation: Any):
     class Club(Replicated):
         users: annotation
 
@@ -39,7 +39,7 @@ def with_field(annotation):
     return Club
 
 
-def club_of(row=User, indexes=INDEXES, key=int):
+def club_of(row: Any = User, indexes=INDEXES, key: Any = int):
     return with_field(Annotated[Table[key, row], *indexes])
 
 
@@ -84,6 +84,10 @@ def test_an_invalid_lookup_is_explained(club, lookup, message):
         lookup(club.users)
 
 
+class Listed(msgspec.Struct):
+    age: list[int]
+
+
 class Plain(TypedDict):
     age: int
 
@@ -94,7 +98,7 @@ class Plain(TypedDict):
         (Annotated[Table[int, User], Index("mail")], "unknown attribute 'mail'"),
         (Annotated[Table[int, User], Index("age"), Index("age", unique=True)], "duplicate index"),
         (Annotated[Table[int, Plain], Index("age")], "must be one dataclass"),
-        (Annotated[Table[int, msgspec.defstruct("Row", [("age", list[int])])], Index("age")], "index the attribute"),
+        (Annotated[Table[int, Listed], Index("age")], "index the attribute"),
         (Table[int, Annotated[User, Index("age")]], "misplaced Index"),
         (Annotated[User, Index("age")], "misplaced Index"),
     ],

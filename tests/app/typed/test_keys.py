@@ -1,10 +1,11 @@
 """Encoded keys have the order of the keys, and ranges of them hold exactly the keys that Python would choose."""
 
-from collections.abc import Sized
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal, localcontext
 from enum import Enum, IntEnum
+from types import GenericAlias
 from typing import Annotated, Literal
 from uuid import UUID
 
@@ -64,7 +65,7 @@ def test_order_ranges_and_round_trip(kind, data):
         low, high = codec.bounds(start, stop, prefix)
         return [key for key in keys if low <= encoded[key] < high]
 
-    prefixes = [key[:length] for key in keys if isinstance(key, Sized) for length in range(len(key) + 1)]
+    prefixes = [key[:length] for key in keys if isinstance(key, Sequence) for length in range(len(key) + 1)]
     for bound in (*keys, *prefixes):
         assert within(start=bound) == [key for key in keys if key >= bound]
         assert within(stop=bound) == [key for key in keys if key < bound]
@@ -134,7 +135,7 @@ def test_a_row_is_shown_as_a_program_names_it():
     ],
 )
 def test_equal_values_have_one_short_key_and_one_group_in_any_decimal_context(key, decoded, hashed):
-    codec = KeyCodec("rows", tuple[type(key), ...], "Shop.rows")
+    codec = KeyCodec("rows", GenericAlias(tuple, (type(key), ...)), "Shop.rows")
     with localcontext(prec=1, Emax=1):
         row = codec.encode((key,))
         assert repr(codec.decode(row)) == repr((decoded,))

@@ -4,6 +4,9 @@ import json
 import shutil
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +15,14 @@ import anyio.to_thread
 import msgspec
 import pytest
 
-from bftkit import Cluster, NotProved, RowProof, blocking
+from bftkit import Cluster, NotProved, Replicated, RowProof, Table, blocking, command
 from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import join, leave
 from bftkit.admin.operator import Operator
 from bftkit.app.typed.keys import encode_key
+from bftkit.app.typed.samples import key_from_words
 from bftkit.cli.main import CHECK_FAILED, FINE, run
+from bftkit.cli.options import as_plain
 from bftkit.client.admin_messages import (
     ProveRow,
 )
@@ -234,3 +239,26 @@ def test_blocking_nodes_and_clients_prove_rows(tmp_path):
         client.within(PATIENCE_S).call(Bank.open, 1, "note")
         for prover in (node, client):
             assert prover.prove(Bank.accounts, 0, timeout=PATIENCE_S).verify(net.directory / "n0") == Account("note")
+
+
+Side = Enum("Side", {"BUY": "buy", "SELL": "sell"})
+Offer = tuple[Side, Decimal, date, datetime]
+
+
+class Exchange(Replicated):
+    offers: Table[Offer, int]
+
+    @command(shard_by="offer")
+    def place(self, offer: Offer) -> None:
+        self.offers[offer] = 1
+
+
+async def test_a_key_from_the_command_line_proves_the_row_of_an_equal_key(tmp_path):
+    offer = Side.BUY, Decimal("1.5"), date(2030, 1, 2), datetime(2030, 1, 1, tzinfo=UTC)
+    key = key_from_words(Offer, ["buy", "1.500", "2030-01-02", "2030-01-01T02:00:00+02:00"])
+    async with Cluster.in_memory(1, Exchange, engine="raft") as cluster:
+        await cluster.within(PATIENCE_S).call(Exchange.place, offer)
+        (await cluster.prove(Exchange.offers, key, timeout=PATIENCE_S)).save(tmp_path / "proof")
+    typed, plain = RowProof.load(tmp_path / "proof", Exchange.offers), RowProof.load(tmp_path / "proof")
+    assert (typed.key, typed.verify(cluster.genesis), plain.verify(cluster.genesis)) == (offer, 1, 1)
+    assert as_plain(typed.key) == as_plain(plain.key) == ["buy", "1.5", "2030-01-02", "2030-01-01T00:00:00Z"]

@@ -1,0 +1,96 @@
+"""The rules of secondary indexes and key types (decision 0113), broken on purpose."""
+
+import pytest
+
+from bftkit.app.typed.indexes import backfill
+from tests.app.typed import test_index_upgrades as upgrades, test_indexes
+from tests.app.typed.test_indexes import User
+from tests.mutants.runner import Mutant, answering, doing_nothing, fails, rewriting
+
+
+def _duplicates_are_rejected() -> None:
+    check = test_indexes.test_a_duplicate_rejects_the_command_and_changes_nothing
+    check(lambda users: users.update({5: User("ann")}))
+    check(lambda users: users.update({5: User("eve"), 6: User("eve")}))
+
+
+def _changes_are_seen() -> None:
+    test_indexes.test_a_lookup_sees_changes_in_place(User)
+
+
+def _programs_agree() -> None:
+    upgrades.test_both_programs_have_equal_roots_before_the_upgrade(upgrades.Plain, upgrades.Indexed)
+
+
+def _backfill_completes() -> None:
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(backfill, "ROWS_PER_BLOCK", 4)
+        upgrades.test_a_backfill_survives_writes_restarts_and_snapshots(None)
+
+
+MUTANTS = (
+    Mutant(
+        "index: stored duplicates are accepted",
+        "A unique value belongs to one row.",
+        "bftkit.app.typed.transaction:ObjectState._stored_under",
+        answering([]),
+        fails(_duplicates_are_rejected),
+    ),
+    Mutant(
+        "index: duplicates within a command are accepted",
+        "Two new rows cannot share a unique value.",
+        "bftkit.app.typed.indexes.entries:TableIndexes.writes",
+        rewriting("claim == previous", "False"),
+        fails(_duplicates_are_rejected),
+    ),
+    Mutant(
+        "index: assignments are not noticed",
+        "A lookup sees a row that was changed in place.",
+        "bftkit.app.typed.indexes.assignments:LoadedRows.follow",
+        doing_nothing,
+        fails(_changes_are_seen),
+    ),
+    Mutant(
+        "index: a scan returns a moved row again",
+        "A loop that moves its rows ahead ends.",
+        "bftkit.app.typed.table:Selection._scan",
+        rewriting("seen.add(row)", "pass"),
+        fails(test_indexes.test_a_loop_may_move_rows_ahead_of_its_scan),
+    ),
+    Mutant(
+        "index: entries survive their table",
+        "Clearing a table deletes its entries.",
+        "bftkit.app.typed.transaction:ObjectState.clear",
+        rewriting("prefix in self.indexes", "False"),
+        fails(test_indexes.test_clearing_a_table_leaves_no_entries),
+    ),
+    Mutant(
+        "index: the program chooses the indexes",
+        "Only the active schema determines the entries.",
+        "bftkit.app.typed.active_schema:ActiveSchema._bind",
+        rewriting("program.schema.fields | schema.fields", "program.schema.fields"),
+        fails(_programs_agree),
+    ),
+    Mutant(
+        "index: an incomplete index answers",
+        "A lookup never returns a partial answer.",
+        "bftkit.app.typed.indexes.lookup:Lookup.usable",
+        rewriting("not incomplete or", "True or"),
+        fails(_backfill_completes),
+    ),
+    Mutant(
+        "index: an existing table gains a unique index",
+        "Existing rows may have duplicates.",
+        "bftkit.app.typed.schema:differences",
+        rewriting("each.is_unique", "False"),
+        fails(upgrades.test_an_existing_table_can_lose_a_unique_index_but_not_gain_one),
+    ),
+    Mutant(
+        "index: a key has a new enum member before the upgrade",
+        "The old program can decode every stored key.",
+        "bftkit.app.typed.active_schema:_require_deployed_key",
+        doing_nothing,
+        fails(upgrades.test_an_enum_in_a_key_gains_members_at_the_upgrade),
+    ),
+)
+"""All of them."""
