@@ -57,8 +57,7 @@ def program(*marks, row: Any = User, count=30):
     return Club
 
 
-Plain: Any = program()
-Indexed, Wider = program(Index("city")), program(Index("city", "age"), row=AgedUser)
+Plain, Indexed, Wider = program(), program(Index("city")), program(Index("city", "age"), row=AgedUser)
 
 
 @pytest.fixture
@@ -168,23 +167,26 @@ def test_an_existing_table_can_lose_a_unique_index_but_not_gain_one():
 
 
 def test_a_new_table_has_no_entries_before_the_upgrade():
-    class Extended(Plain):
+    class Town(Replicated):
+        @command
+        def move(self, key: int, city: str) -> None: ...
+
+    class Extended(Town):
         mayors: Annotated[Table[int, User], Index("city", unique=True)]
 
         @command
         def move(self, key: int, city: str) -> None:
-            super().move(key, city)
             self.mayors[key] = User(city)
             assert self.mayors.filter(city=city)
 
-    old, new = running(Plain), running(Extended, Plain)
+    old, new = running(Town), running(Extended, Town)
     for sandbox in (old, new):
-        sandbox.call(Plain.move, 1, "Chur")
+        sandbox.call(Town.move, 1, "Chur")
     assert old._machine.state_root() == new._machine.state_root()
     upgrade(new)
-    new.call(Plain.move, 2, "Chur")
+    new.call(Town.move, 2, "Chur")
     with pytest.raises(Rejected, match="duplicate value"):
-        new.call(Plain.move, 3, "Chur")
+        new.call(Town.move, 3, "Chur")
 
 
 def stock_of(names):
