@@ -54,6 +54,9 @@ Batches should be short because replies are sent only after the whole batch has 
 UPKEEP_S = 0.25
 """Interval between checks for pending state maintenance."""
 
+BUSY_UPKEEP_S = 0.01
+"""Minimum interval between the steps of longer maintenance, such as the garbage collection of a cleared table."""
+
 FULL_DISK_RETRY_S = 0.5
 """Minimum delay before retrying a snapshot write on a full disk."""
 
@@ -78,6 +81,9 @@ class _SnapshotWritten(NamedTuple):
 
 class _Upkeep:
     """A job that runs `StateKeeper.upkeep`."""
+
+    has_more: bool | None = None
+    """The result, or None until the job has run."""
 
 
 class ApplyLoop:
@@ -305,9 +311,13 @@ class ApplyLoop:
         """
         while self.executor.rows is not None and not self._stopped:
             await anyio.sleep(to_next_tick_s(UPKEEP_S))
-            if self.state.has_upkeep and not any(type(job) is _Upkeep for job in self._jobs):
-                self._queue(_Upkeep())
+            while self.state.has_upkeep and not self._stopped:
+                self._queue(job := _Upkeep())
                 self._wake.set()
+                while job.has_more is None and not self._stopped:
+                    await anyio.sleep(BUSY_UPKEEP_S)
+                if not job.has_more:
+                    break
 
     def _queue(self, job: Any) -> None:
         if not self._jobs:
@@ -362,7 +372,7 @@ class ApplyLoop:
                     self.snapshot_at_ms = self._clock.now_ms()
                     result.events.append(SnapshotSaved(self.snapshot_at_ms, certificate, head))
             case _Upkeep():
-                self.state.upkeep()
+                job.has_more = self.state.upkeep()
             case StoreNodes() if isinstance(self.state, StateInDatabase):
                 result.events.append(self.state.store_nodes(job))
             case InstallSnapshot():

@@ -2,6 +2,9 @@
 
 SQLite's write-ahead log is not synced on every commit. A power failure may lose the latest commits, but never part of a
 commit. The node recovers them by replaying its consensus log.
+
+SQLite overwrites deleted blobs, but not the copies that remain in a page after it has moved blobs to another page. A
+*rewrite* removes those copies by moving all blobs to a new table (decision 0111).
 """
 
 import os
@@ -10,6 +13,7 @@ import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain
+from time import perf_counter
 from typing import Any
 from urllib.parse import quote
 
@@ -23,26 +27,34 @@ ROWS_PER_STATEMENT = 256
 Rows are batched because each statement releases the GIL, which can be slow to reacquire.
 """
 
-_SETTINGS = """
+RECLAIM_STEP_S = 0.005
+"""Time after which `reclaim` stops moving data and commits, in seconds."""
+
+SPARE_PAGES = 64
+"""Number of free pages that a busy database keeps for reuse, in addition to one for each page in use."""
+
+_CREATE = "CREATE TABLE IF NOT EXISTS blobs (number INTEGER PRIMARY KEY, data BLOB NOT NULL)"
+_SETTINGS = f"""
 PRAGMA fullfsync = ON;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
-PRAGMA secure_delete = OFF;
+PRAGMA secure_delete = ON;
 PRAGMA checkpoint_fullfsync = ON;
 PRAGMA cell_size_check = ON;
 PRAGMA cache_size = -16384;
 PRAGMA cache_spill = OFF;
 PRAGMA temp_store = MEMORY;
-PRAGMA mmap_size = 2147418112;
 PRAGMA wal_autocheckpoint = 2000;
 PRAGMA journal_size_limit = 67108864;
-CREATE TABLE IF NOT EXISTS blobs (number INTEGER PRIMARY KEY, data BLOB NOT NULL);
+{_CREATE};
+PRAGMA busy_timeout = 0;
 BEGIN;
 """
 """The script that initialises a writable connection.
 
 A transaction is always open, because otherwise every read would acquire and release a file lock. Nothing is written
-before the commit, so a full disk fails the commit, which can be retried, and never a command.
+before the commit, so a full disk fails the commit, which can be retried, and never a command. The file is not
+mapped, because mapped pages count as resident memory.
 """
 
 _DAMAGE = (
@@ -71,6 +83,7 @@ class SqliteDatabase:
         """
         self._path = path
         self._lock = threading.Lock()
+        self._wants_rewrite = False
         self._connection: sqlite3.Connection | None = None
         with self._translated():
             if read_only:
@@ -86,8 +99,12 @@ class SqliteDatabase:
             self._cursor = self._connection.cursor()
         try:
             with self._translated():
+                if not read_only and not os.path.getsize(path):  # this setting would write to an existing file
+                    self._cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 # A read transaction sees a consistent snapshot, even if a running node deletes blobs later.
                 self._cursor.executescript("BEGIN; SELECT 1 FROM blobs LIMIT 1;" if read_only else _SETTINGS)
+                self._is_rewriting = bool(self._number("SELECT count(*) FROM sqlite_master WHERE name = 'old_blobs'"))
+                """Whether some blobs are still in the table `old_blobs`."""
         except StorageError:
             self.close()
             raise
@@ -111,6 +128,8 @@ class SqliteDatabase:
         try:
             with self._lock:
                 found = self._cursor.execute("SELECT data FROM blobs WHERE number = ?", (number,)).fetchall()
+                if not found and self._is_rewriting:
+                    found = self._cursor.execute("SELECT data FROM old_blobs WHERE number = ?", (number,)).fetchall()
         except (sqlite3.Error, UnicodeDecodeError) as error:
             raise self._error(error) from error
         return found[0][0] if found and type(found[0][0]) is bytes else None
@@ -119,10 +138,66 @@ class SqliteDatabase:
         """Store and remove blobs in one transaction."""
         with self._writing():
             # Delete first, so that the new blobs reuse the freed pages.
-            self._each("DELETE FROM blobs WHERE number IN ({})", "?", sorted(removed))
+            self._each("DELETE FROM blobs WHERE number IN ({})", "?", numbers := sorted(removed))
+            if self._is_rewriting:
+                self._each("DELETE FROM old_blobs WHERE number IN ({})", "?", [*numbers, *blobs])
             self._each("INSERT OR REPLACE INTO blobs VALUES {}", "(?, ?)", list(chain.from_iterable(blobs.items())))
             self._cursor.execute("COMMIT")
             self._cursor.execute("BEGIN")
+
+    def request_rewrite(self) -> None:
+        """Make `reclaim` move all blobs to a new table, after it has finished any rewrite in progress."""
+        self._wants_rewrite = True
+
+    def reclaim(self, *, is_thorough: bool) -> bool:
+        """Continue a rewrite or truncate free pages, and return whether no work remains.
+
+        If `is_thorough` is true, the last step empties the WAL, which holds earlier versions of the pages.
+        """
+        with self._writing():
+            deadline, is_done = perf_counter() + RECLAIM_STEP_S, False
+            if self._is_rewriting or self._wants_rewrite:
+                self._rewrite(deadline)
+            else:
+                is_done = self._vacuum(deadline, is_thorough=is_thorough)
+            if is_done and is_thorough:
+                # The result is 1 while another process is reading the database.
+                is_done = not self._number("PRAGMA wal_checkpoint(TRUNCATE)")
+            self._cursor.execute("BEGIN")
+        return is_done
+
+    def _rewrite(self, deadline: float) -> None:
+        execute = self._cursor.execute
+        if not self._is_rewriting:
+            execute("ALTER TABLE blobs RENAME TO old_blobs")
+            execute(_CREATE)
+            execute("COMMIT")
+            self._is_rewriting, self._wants_rewrite = True, False
+            return
+        while numbers := execute("SELECT number FROM old_blobs ORDER BY number LIMIT 64").fetchall():
+            execute("INSERT INTO blobs SELECT * FROM old_blobs WHERE number <= ?", numbers[-1])
+            execute("DELETE FROM old_blobs WHERE number <= ?", numbers[-1])
+            if perf_counter() >= deadline:
+                break
+        else:
+            execute("DROP TABLE old_blobs")
+        execute("COMMIT")
+        self._is_rewriting = bool(numbers)
+
+    def _vacuum(self, deadline: float, *, is_thorough: bool) -> bool:
+        free, pages = self._number("PRAGMA freelist_count"), self._number("PRAGMA page_count")
+        excess = free if is_thorough else free - (pages - free) - SPARE_PAGES
+        while excess > 0:
+            # Free one page at a time, because the cost of each page grows with the number of free pages.
+            self._cursor.execute("PRAGMA incremental_vacuum(1)").fetchall()
+            excess -= 1
+            if perf_counter() >= deadline:
+                break
+        self._cursor.execute("COMMIT")
+        return excess <= 0
+
+    def _number(self, query: str) -> int:
+        return int(self._cursor.execute(query).fetchall()[0][0])
 
     def _each(self, statement: str, row: str, values: Sequence[Any]) -> None:
         """Execute a statement in batches of rows.

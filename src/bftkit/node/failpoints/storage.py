@@ -195,6 +195,8 @@ class _FailpointDatabase:
         self._path = path
         self._points = points
         self.close = database.close
+        self.reclaim = database.reclaim
+        self.request_rewrite = database.request_rewrite
 
     def blob(self, number: int) -> bytes | None:
         """Return the blob with the given number, or None if there is no such blob."""

@@ -27,6 +27,7 @@ from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.state.incoming import IncomingState
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
 from bftkit.node.state.program_file import ProgramCheck
+from bftkit.node.state.reclaimer import Reclaimer
 from bftkit.protocol.state.database import Database
 from bftkit.protocol.state.fetch import NodeMissing, StateFetch
 from bftkit.protocol.state.nodes import NodeStore
@@ -133,6 +134,7 @@ class StateInDatabase:
         self._executed_at: int | None = None
         """The time at which the oldest uncommitted batch was executed, or None if everything is committed."""
         self._scan_at = 0
+        self._reclaimer = Reclaimer(clock)
         make_durable_directory(storage, STATE_DIRECTORY)
         remove_leftovers(storage, STATE_DIRECTORY)
         self._incoming = IncomingState(storage, join(STATE_DIRECTORY, INCOMING))
@@ -287,6 +289,7 @@ class StateInDatabase:
         with self._rows.lock:
             versions.commit(executor.height, self._needed(versions), position)
         self._executed_at = None
+        self._reclaimer.on_commit()
         self._hit("application.after_commit")
 
     def _needed(self, versions: StateVersions) -> tuple[int, ...]:
@@ -351,21 +354,34 @@ class StateInDatabase:
         """Return whether a commit, garbage collection or scan is due, or the database has failed."""
         versions = self._versions
         is_due = self.is_commit_due or self._clock.now_ms() >= self._scan_at or self._rows.failure is not None
-        return versions is not None and (is_due or versions.has_garbage)
+        return versions is not None and (is_due or self._reclaimer.is_due or self._has_garbage(versions))
 
-    def upkeep(self) -> None:
-        """Commit pending changes and continue the background integrity scan.
+    def _has_garbage(self, versions: StateVersions) -> bool:
+        needed = self._needed(versions)
+        return versions.has_garbage or any(version.position not in needed for version in versions.kept)
+
+    def upkeep(self) -> bool:
+        """Commit pending changes, return free space, and continue the background integrity scan.
 
         Each commit also deletes some obsolete tree nodes.
         """
         versions = self._versions
         if versions is None:
-            return
+            return False
         with suppress(StorageFull):  # no command waits for this, and the next call tries again
-            if self._executed_at is not None or versions.has_garbage or self._rows.failure is not None:
+            if self._executed_at is not None or self._has_garbage(versions) or self._rows.failure is not None:
                 self.commit()
             if self._clock.now_ms() >= self._scan_at:
                 self._scan(versions, SCAN_BYTES)
+            if self._reclaimer.is_due and not versions.has_garbage:
+                oldest = min(version.height for version in (*versions.kept, versions.head))
+                self._reclaimer.step(self._rows.nodes.database, oldest)
+            return versions.has_garbage or self._reclaimer.is_busy
+        return False
+
+    def erase(self, height: int) -> bool:
+        """Request the erasure of the rows that were deleted up to `height`, and return whether it is complete."""
+        return self._reclaimer.erase(height)
 
     def _scan(self, versions: StateVersions, most_bytes: int) -> bool:
         is_complete = versions.scan(most_bytes)

@@ -113,8 +113,13 @@ class StateInFiles:
     def after_batch(self) -> None:
         """Do nothing, because a byte-level state needs no checks between batches."""
 
-    def upkeep(self) -> None:
-        """Do nothing, because snapshot files need no background maintenance."""
+    def upkeep(self) -> bool:
+        """Return False, because snapshot files need no background maintenance."""
+        return False
+
+    def erase(self, height: int) -> bool:
+        """Return True, because a snapshot file holds no deleted data."""
+        return True
 
     def before_replies(self, sync_log: Callable[[], None]) -> None:
         """Commit the application's own database, if there are changes that can safely be committed."""

@@ -136,8 +136,14 @@ class StateKeeper(Protocol):
         The event loop may read this property at any time.
         """
 
-    def upkeep(self) -> None:
-        """Perform a bounded amount of background maintenance."""
+    def upkeep(self) -> bool:
+        """Perform a bounded amount of background maintenance, and return whether to continue soon."""
+
+    def erase(self, height: int) -> bool:
+        """Request the erasure of the data that was deleted up to `height`, and return whether it is complete.
+
+        The event loop calls this method once both snapshots have reached that height. `upkeep` does the work.
+        """
 
     # -- snapshots --------------------------------------------------------------------------------
 

@@ -36,6 +36,22 @@ class Database(Protocol):
     def sync(self) -> None:
         """Make all commits durable."""
 
+    def reclaim(self, *, is_thorough: bool) -> bool:
+        """Spend a few milliseconds returning the space of removed blobs to the file system.
+
+        Args:
+            is_thorough: Whether to return all free space, instead of keeping some for the next commits.
+
+        Returns:
+            Whether no work remains.
+        """
+
+    def request_rewrite(self) -> None:
+        """Request the erasure of every copy of the blobs that have been removed so far.
+
+        The erasure is complete when a thorough `reclaim` returns True.
+        """
+
     def close(self) -> None:
         """Release the database.
 
@@ -64,6 +80,13 @@ class MemoryDatabase:
 
     def sync(self) -> None:
         """Do nothing, because an in-memory database has no disk to sync."""
+
+    def reclaim(self, *, is_thorough: bool) -> bool:
+        """Return True, because removed blobs use no space."""
+        return True
+
+    def request_rewrite(self) -> None:
+        """Do nothing, because removed blobs leave no copies."""
 
     def close(self) -> None:
         """Do nothing, because an in-memory database holds no resources."""

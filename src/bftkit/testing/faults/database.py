@@ -63,6 +63,8 @@ class SimulatedDatabase:
         self._after = after
         self.blob: Callable[[int], bytes | None] = content.blob
         self.close: Callable[[], None] = content.close
+        self.reclaim: Callable[..., bool] = content.reclaim
+        self.request_rewrite: Callable[[], None] = content.request_rewrite
 
     def commit(self, blobs: Mapping[int, bytes], removed: Iterable[int] = ()) -> None:
         """Commit the changes unless the disk is full."""

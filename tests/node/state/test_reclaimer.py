@@ -1,0 +1,39 @@
+"""A running member returns the space of deleted rows without an operator's help."""
+
+import pytest
+
+from bftkit import command
+from bftkit.node.state import reclaimer
+from tests.node.state.clusters import PATIENCE_S, TUNING, Bank, OnDisk, until
+
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
+
+
+class ClosingBank(Bank, name="bank"):
+    @command
+    def close_all(self) -> None:
+        self.accounts.clear()
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.mark.parametrize(("rows", "size"), [(5_000, 600), (50, 60_000)])
+async def test_an_idle_member_shrinks_its_files_two_snapshots_after_a_deletion(tmp_path, monkeypatch, rows, size):
+    monkeypatch.setattr(reclaimer, "IDLE_MS", 0)
+    monkeypatch.setattr(reclaimer, "CHECK_EVERY_MS", 0)
+
+    def stored() -> int:
+        return sum(path.stat().st_size for path in tmp_path.glob("n0/state/*"))
+
+    disks = OnDisk(tmp_path, 1, "raft", ClosingBank)
+    async with disks.cluster as cluster:
+        await disks.open(rows, "x" * size)
+        await disks.deposit(TUNING.snapshot_positions)
+        assert stored() > rows * size
+        await cluster.within(PATIENCE_S).call(ClosingBank.close_all)
+        await disks.open(1)
+        await disks.deposit(3 * TUNING.snapshot_positions)
+        await until(lambda: stored() < 200_000)
