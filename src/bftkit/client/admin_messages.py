@@ -163,6 +163,8 @@ class GetSnapshot(_Operation, frozen=True, tag=11):
     The node takes a new snapshot if it has none at or above the minimum height.
     """
     chunk: Number | None = None
+    compacts: bool = False
+    """Whether to erase the log and the states before `height` instead. The response is a `CompactionStage`."""
 
 
 class Listen(_Operation, frozen=True, tag=12):

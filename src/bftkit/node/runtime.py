@@ -437,7 +437,7 @@ class NodeRuntime(NodeTasks):
             prover=self.prover,
             blocks=BlockServer(self._history, self.apply_loop.executor, self.replica.commits),
             watches=Watches(self.apply_loop),
-            backups=BackupServer(self._parts, self.driver, disk.state, self.audit),
+            backups=BackupServer(self._parts, self.driver, disk, self.audit),
             workers=self.workers,
             changes=self.changes,
             audit=self.audit,

@@ -145,10 +145,11 @@ async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIt
         chain = Operator(client.admin, settings.genesis)
         await chain.refresh()
         request = signed_snapshot_request(chain.first, client.public_key, keys_of_operators(chain.genesis, keys)[0])
-        yield _Members(client.admin, chain, request, path, options, partial(_open_session, where, options))
+        yield _Members(client.admin, chain, request, path, options, partial(open_session, where, options))
 
 
-async def _open_session(where: Path, options: BackupOptions) -> None:
+async def open_session(where: Path, options: BackupOptions) -> None:
+    """Open and close a client session, which increases the height without changing the application's state."""
     async with Client.open(where, address=options.address, group=options.group, open_timeout_s=options.timeout_s):
         pass
 

@@ -14,7 +14,11 @@ from bftkit.cli.main import LazyGroup
 class SnapshotCommands(LazyGroup):
     """The subcommands of `bftkit snapshot`."""
 
-    verbs: ClassVar[Mapping[str, str]] = {"save": "snapshot.save:save", "restore": "snapshot.restore:restore"}
+    verbs: ClassVar[Mapping[str, str]] = {
+        "save": "snapshot.save:save",
+        "restore": "snapshot.restore:restore",
+        "compact": "snapshot.compact:compact",
+    }
 
 
 @click.group(cls=SnapshotCommands)

@@ -1,4 +1,4 @@
-"""Serve snapshots to operators for backups.
+"""Serve snapshots to operators for backups, and accept their requests for compaction.
 
 A snapshot contains the entire state, including results that clients have not fetched, so requests require an operator's
 signature. The signature covers the connection's key, which prevents other clients from replaying the request.
@@ -23,11 +23,12 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import Rejected, StorageError
 from bftkit.host.storage.snapshots.store import ServedChunk
+from bftkit.node.backup.compaction import COMPACTION_STAGES, Compaction
 from bftkit.node.components import NodeComponents
+from bftkit.node.disk import ReplicaDisk
 from bftkit.node.driver import MemberDriver
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
-from bftkit.node.state.keeper import StateKeeper
 from bftkit.protocol.wire.auth import verify
 from bftkit.protocol.wire.codec import Codec
 from bftkit.replication.replica.inputs import SnapshotFetched, SnapshotWanted
@@ -66,11 +67,12 @@ BACKUP_CHUNKS: Codec[ServedChunk] = Codec(ServedChunk)
 class BackupServer:
     """Handles operators' snapshot requests for a node."""
 
-    def __init__(self, parts: NodeComponents, driver: MemberDriver, state: StateKeeper, audit: AuditRecorder) -> None:
+    def __init__(self, parts: NodeComponents, driver: MemberDriver, disk: ReplicaDisk, audit: AuditRecorder) -> None:
         self._first = parts.first_genesis
         self._clock = parts.clock
         self._driver = driver
-        self._state = state
+        self._state = disk.state
+        self._compaction = Compaction(driver, disk, parts.clock)
         self._audit = audit
         self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
         """Client, operator and height of recent downloads that are already in the audit log."""
@@ -95,6 +97,8 @@ class BackupServer:
             if request.chunk is not None and (request.chunk == 0 or download not in self._downloads):
                 self._downloads.append(download)
                 self._audit.snapshot_read(request.height, request.operator, "", asker)
+        if request.compacts:
+            return COMPACTION_STAGES.encode(self._compaction.advance(request.height))
         if request.chunk is None:
             return SNAPSHOT_LISTS.encode(self._list(request.height))
         return BACKUP_CHUNKS.encode(await self._chunk(request.height, request.chunk))

@@ -63,7 +63,9 @@ PERMISSIONS = (
     ),
     Permission("read blocks and proofs", _READERS, ("GetBlocks", "GetBodies", "ProveBatch", "ProveRow")),
     Permission("deliver a signed reconfiguration", _CLIENTS, ("SubmitChange",), "the signatures of enough operators"),
-    Permission("fetch a backup", _CLIENTS, ("GetSnapshot",), "an operator's signature of the connection's key"),
+    Permission(
+        "fetch a backup, or compact", _CLIENTS, ("GetSnapshot",), "an operator's signature of the connection's key"
+    ),
     Permission("try a reconfiguration or move a group", (SenderRole.OPERATOR,), ("TryChange", "OfferEpochs")),
     Permission(
         "follow the group",

@@ -87,6 +87,13 @@ class SnapshotWanted(msgspec.Struct, frozen=True, gc=False):
     height: int
 
 
+class TrimWanted(msgspec.Struct, frozen=True, gc=False):
+    """An operator's request to stop keeping the log up to `position` for lagging peers."""
+
+    now: int
+    position: int
+
+
 class SnapshotFetched(msgspec.Struct, frozen=True, gc=False):
     """Notification that a snapshot chunk was read for a backup."""
 
@@ -225,6 +232,7 @@ ReplicaInput = (
     | Executed
     | SnapshotSaved
     | SnapshotWanted
+    | TrimWanted
     | SnapshotFetched
     | SnapshotInstalled
     | ChunksLost

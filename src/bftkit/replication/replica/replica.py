@@ -331,6 +331,7 @@ class Replica:
             inputs.OrderControlCommand: self.readiness.on_control_command,
             inputs.TimeWanted: self.alarm.on_time_wanted,
             inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),
+            inputs.TrimWanted: self.log_budget.on_trim_wanted,
             inputs.SnapshotFetched: lambda event: self.commits.note_fetched(),
             inputs.ChainProvided: self.next_epoch.on_chain_given,
             # results of earlier outputs

@@ -97,6 +97,8 @@ class Log:
 
         The value may be changed at any time.
         """
+        self._split_at = 0
+        """Index at or after which a new segment must start, regardless of the segment size."""
         self._io = threading.Lock()
         """Lock that serialises changes to the log's files, including syncs."""
         self._memory = threading.Lock()
@@ -312,6 +314,15 @@ class Log:
             if reader.next_index <= end:
                 raise corruption(reader, "an earlier read or a later record proves that it was durable")
 
+    def end_segment(self) -> int:
+        """Start a new segment once the records appended so far are durable, so that `trim` can remove all of them.
+
+        Returns:
+            The index of the next record.
+        """
+        self._split_at = self._next_index
+        return self._split_at
+
     def trim(self, below_index: int) -> None:
         """Remove the segments that hold only records below `below_index`.
 
@@ -416,7 +427,7 @@ class Log:
         if not batch:
             return self._durable_index
         try:
-            if self._segments[self._tail].size >= self.segment_bytes:
+            if self._segments[self._tail].size >= self.segment_bytes or self._tail < self._split_at <= batch[0].index:
                 self._roll()
             self._write(batch)
         except StorageFull:

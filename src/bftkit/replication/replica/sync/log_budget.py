@@ -11,7 +11,7 @@ from typing import NamedTuple
 from bftkit.core.batch import BatchRef
 from bftkit.core.log import MIN_LOG_BYTES
 from bftkit.replication.replica.context import ReplicaContext
-from bftkit.replication.replica.inputs import DiskMeasured
+from bftkit.replication.replica.inputs import DiskMeasured, TrimWanted
 from bftkit.replication.replica.reports import (
     DiskScarceReport,
 )
@@ -109,6 +109,8 @@ class LogBudget:
         self._saved = 0
         """This member's unused allowance in bytes, which accumulates up to the size of one batch."""
         self._kept: _Plan | None = None
+        self._unwanted = 0
+        """Position up to which an operator has asked for the log to be removed."""
 
     @property
     def limit(self) -> int:
@@ -125,7 +127,11 @@ class LogBudget:
         """Return the position up to which the log can be trimmed once the snapshot at `snapshot` is durable."""
         settings, commits, limit = self._context.settings, self._commits, self.limit
         size = 0 if self._is_exceeded(limit) else served_bytes(settings.tuning, commits.state_bytes, limit)
-        return min(snapshot - settings.window, commits.start_of_last(size, snapshot))
+        return min(snapshot - settings.window, max(self._unwanted, commits.start_of_last(size, snapshot)))
+
+    def on_trim_wanted(self, event: TrimWanted) -> None:
+        """Stop keeping the requested positions once they are more than one window before a snapshot."""
+        self._unwanted = max(self._unwanted, event.position)
 
     def _wanted(self) -> int:
         return wanted_log_bytes(self._context.settings.tuning.max_log_bytes, self._commits.state_bytes)

@@ -1,0 +1,59 @@
+"""Erase the log and the states before a height from a member's disk, at an operator's request (decision 0111).
+
+Compaction only brings forward the snapshots and trims that would happen anyway, so it never removes data that recovery
+needs. The operator polls the member and advances the log. A member that restarts begins again at the next poll.
+"""
+
+from enum import IntEnum
+
+from bftkit.host.clock import Clock
+from bftkit.node.disk import ReplicaDisk
+from bftkit.node.driver import MemberDriver
+from bftkit.protocol.wire.codec import Codec
+from bftkit.replication.replica.inputs import SnapshotWanted, TrimWanted
+
+
+class CompactionStage(IntEnum):
+    """The progress of a member's compaction."""
+
+    LOG = 0
+    """The member needs more decisions and snapshots before it can trim its log."""
+    DATABASE = 1
+    DONE = 2
+
+
+COMPACTION_STAGES: Codec[CompactionStage] = Codec(CompactionStage)
+
+
+class Compaction:
+    """The state of a member's most recent compaction."""
+
+    def __init__(self, driver: MemberDriver, disk: ReplicaDisk, clock: Clock) -> None:
+        self._driver = driver
+        self._disk = disk
+        self._clock = clock
+        self._height = 0
+        self._position = 0
+        """The position up to which commits must be discarded."""
+        self._index: int | None = None
+        """The index at which the log must start, or None while the replica still holds batches up to `_height`."""
+
+    def advance(self, height: int) -> CompactionStage:
+        """Take the next step towards erasing the commands up to `height` and the data that they deleted."""
+        replica, log, now = self._driver.replica, self._disk.log, self._clock.now_ms()
+        commits = replica.commits
+        if height > commits.height or commits.lacks_state:
+            return CompactionStage.LOG
+        if height > self._height:
+            self._height, self._position, self._index = height, commits.position, None
+        # Until the replica has discarded a batch, it may copy the body to the end of the log.
+        if self._index is None and commits.base >= self._position:
+            self._position, self._index = commits.position, log.end_segment()
+        oldest = min(self._disk.state.snapshots.heights(), default=0)
+        if self._index is not None and log.segments[0] >= self._index and oldest >= height:
+            return CompactionStage.DONE if self._disk.state.erase(height) else CompactionStage.DATABASE
+        self._driver.handle(TrimWanted(now, commits.position))
+        # An earlier snapshot would not help, because the log keeps one window before each snapshot.
+        if commits.position >= self._position + replica.settings.window:
+            self._driver.handle(SnapshotWanted(now, commits.next_height - 1))
+        return CompactionStage.LOG
