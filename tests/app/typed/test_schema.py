@@ -394,3 +394,15 @@ def test_an_upgrade_does_not_decode_the_arguments_of_timers(load):
     sandbox.call(new.deposit, "eve", 5)
     upgrade(sandbox)
     assert decode_schema(sandbox._machine.schema.encoded()).methods["later"].is_retired
+
+
+def test_a_retired_command_stays_until_its_last_timer_has_run():
+    old, sandbox = Sandbox(Reminders()), Sandbox(Retiring())
+    old.call(Reminders.plan)
+    old.advance(timedelta(hours=12))
+    old.call(Reminders.plan)
+    for stays in (True, False):
+        old.advance(timedelta(hours=13))
+        sandbox._machine.restore(old._machine.snapshot())
+        upgrade(sandbox)
+        assert ("remind" in decode_schema(sandbox._machine.schema.encoded()).methods) == stays

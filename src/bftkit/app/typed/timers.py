@@ -47,6 +47,8 @@ _TIMERS, _QUEUE, _COUNT = (LIBRARY_FIELDS + name for name in ("timers", "timers_
 _NUMBER = ValueCodec(int, _COUNT)
 _BY_NUMBER = _TIMERS, KeyCodec(_TIMERS, int, _TIMERS), ValueCodec(Timer, _TIMERS)
 _BY_TIME = _QUEUE, KeyCodec(_QUEUE, tuple[int, int], _QUEUE), _NUMBER
+_NAMES = LIBRARY_FIELDS + "timers_of"
+_BY_NAME = _NAMES, KeyCodec(_NAMES, str, _NAMES), _NUMBER
 _split = decoder_for(list[msgspec.Raw])
 _ZERO = _NUMBER.encode(0)
 
@@ -59,6 +61,8 @@ class Timers:
         self.schema: ActiveSchema = ActiveSchema(program, state, self.names)
         self._by_number: Table[int, Timer] = Table(state, *_BY_NUMBER)
         self._by_time: Table[tuple[int, int], int] = Table(state, *_BY_TIME)
+        self._counts: Table[str, int] = Table(state, *_BY_NAME)
+        """The number of timers for each command, by name."""
         self._next_due_ms: int | None = None
         self._looked_at: int | None = None
         """The `Rows.generation` for which `_next_due_ms` is valid, or None if the timers have changed."""
@@ -112,12 +116,20 @@ class Timers:
         # Write the largest row first, so that a command that catches a size limit error leaves no partial timer.
         self._by_number[number] = Timer(due_ms, context.client, call)
         self._by_time[due_ms, number] = 0
+        self._count(call, 1)
         self.state.store(field_key(_COUNT), _NUMBER, number, _ZERO)
         return number
 
     def names(self) -> set[str]:
-        """Return the names of all scheduled commands, which requires reading every timer."""
-        return {decode_plain(_split(timer.call)[0]) for timer in self._by_number.values()}
+        """Return the names of all scheduled commands."""
+        return set(self._counts)
+
+    def _count(self, call: bytes, more: int) -> None:
+        name = decode_plain(_split(call)[0])
+        if count := self._counts.get(name, 0) + more:
+            self._counts[name] = count
+        else:
+            del self._counts[name]
 
     def remove(self, number: int) -> bool:
         """Delete a timer in the current transaction and return whether it existed."""
@@ -125,6 +137,7 @@ class Timers:
         if timer is not None:
             self._looked_at = None
             del self._by_number[number], self._by_time[timer.due_ms, number]
+            self._count(timer.call, -1)
         return timer is not None
 
 
