@@ -102,3 +102,16 @@ def test_a_time_to_live_that_makes_no_sense_is_refused(ttl):
 def test_a_scan_is_bounded(limit):
     with pytest.raises(Rejected, match="scan limit must be"):
         Dict().scan("", limit)
+
+
+def test_a_scan_does_not_read_an_unlimited_number_of_expired_keys(monkeypatch):
+    monkeypatch.setattr("bftkit.batteries.dictionary.MAX_EXPIRED", 10)
+    store = Timed(Dict)
+    store.block(*(encode_call(Dict.put_for, f"crowd/{number}", "", 1) for number in range(3 * TIMERS_PER_BLOCK)))
+    store.call(Dict.put, "last", "kept")
+    store.seconds = 5
+    store.block()
+    with pytest.raises(Rejected, match="too many expired keys"):
+        store.call(Dict.scan, "", 1)
+    store.idle_until(5)
+    assert store.call(Dict.scan, "", 1) == {"last": "kept"}

@@ -11,6 +11,9 @@ from bftkit.batteries.ttl import end_of
 MAX_SCAN = 10_000
 """Maximum number of keys returned by one scan."""
 
+MAX_EXPIRED = 50_000
+"""Maximum number of expired keys that one scan skips while they await their deletion."""
+
 
 class Expiring(msgspec.Struct, frozen=True):
     """The row of a key that has a time to live."""
@@ -126,12 +129,16 @@ class Dict(Replicated):
             The matching keys and their values.
 
         Raises:
-            Rejected: `limit` is out of range.
+            Rejected: `limit` is out of range, or the scan met over 50,000 expired keys that are not deleted yet.
         """
         if not 0 <= limit <= MAX_SCAN:
             raise Rejected(f"scan limit must be between 0 and {MAX_SCAN}, got {limit}")
         rows = self.entries.items(prefix=prefix, start=None if after is None else after + "\0")
-        return dict(islice(((key, value) for key, row in rows if (value := _value_in(row)) is not None), limit))
+        examined = islice(rows, limit + MAX_EXPIRED)
+        found = dict(islice(((key, value) for key, row in examined if (value := _value_in(row)) is not None), limit))
+        if len(found) < limit and next(rows, None) is not None:
+            raise Rejected("too many expired keys in the scanned range: retry when they have been deleted")
+        return found
 
     @query
     def size(self) -> int:
