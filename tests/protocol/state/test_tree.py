@@ -95,6 +95,12 @@ def test_a_value_grows_and_shrinks_by_any_number_of_pieces():
         assert change(rows, {b"a": None}) == Rows().trees
 
 
+def test_an_unflushed_change_is_invisible_to_a_reader_that_shares_the_cache():
+    rows = rows_with(content := sample(100))
+    rows.put(dict.fromkeys(content, b"new"))
+    assert dict(tree.Tree(rows.nodes, rows.trees.application).items()) == content
+
+
 def test_other_content_has_another_root():
     contents = [{}, {b"a": b""}, {b"a": b"b"}, {b"ab": b""}, {b"b": b"b"}, {b"a": b"b", b"b": b""}]
     contents += [{b"a": NOISE}, {b"a": NOISE[:-1] + b"?"}, {b"a": NOISE[:PIECE_BYTES]}]

@@ -90,7 +90,7 @@ class Node(msgspec.Struct, eq=False):
     owner: object = None
     """Token of the only `Tree` that may change this node, or None if the node has been hashed."""
     weight: int = 0
-    """Total size of a leaf's rows, which is maintained only while the leaf has an owner."""
+    """Total size of a leaf's rows, or 0 if the leaf has not had an owner since it was decoded."""
     digest: bytes = b""
     memory: int = 0
     """Estimated size of the decoded node in bytes."""
@@ -230,6 +230,8 @@ class NodeStore:
         return node
 
     def _remember(self, number: int, node: Node) -> None:
+        if number in self._cache:
+            self._cached_bytes -= self._cache[number].memory
         self._cache[number] = node
         self._cached_bytes += node.memory
         while self._cached_bytes > CACHE_BYTES:

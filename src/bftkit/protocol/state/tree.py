@@ -14,7 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import accumulate
 
-from bftkit.core.ids import DIGEST_BYTES
+from bftkit.core.ids import DIGEST_BYTES, ZERO_DIGEST
 from bftkit.protocol.state.nodes import (
     EMPTY,
     LEAF_BYTES,
@@ -60,10 +60,10 @@ class Tree:
     """
 
     def __init__(self, nodes: NodeStore, ref: Ref = EMPTY, root: Node | None = None) -> None:
-        """Open the tree at `ref`, and read its root node unless `root` is given."""
+        """Open the tree at `ref`, or a fork of it whose current root node is `root`."""
         self._nodes = nodes
         self._ref = ref
-        self._token = object()
+        self._token, self._is_fork = object(), root is not None
         self._root = root or (nodes.read(ref) if ref.size else Node(0, [], bytearray(), []))
         self._replaced: list[int] = []
         self._detached: list[Ref] = []
@@ -241,7 +241,7 @@ class Tree:
 
     def _own_root(self) -> Node:
         if self._root.owner is not self._token:
-            self._root = self._copy(self._root)
+            self._root = self._writable(self._root)
             if self._ref.size:
                 self._replaced.append(self._ref.number)
         return self._root
@@ -252,12 +252,17 @@ class Tree:
         if node.owner is not self._token:
             if node.owner is None:
                 self._replaced.append(parent.values[place])
-            node = parent.values[place] = self._copy(node)
+            node = parent.values[place] = self._writable(node)
         return node
 
-    def _copy(self, node: Node) -> Node:
+    def _writable(self, node: Node) -> Node:
+        """Return a version of a node that this tree may change."""
         self.changed_nodes += 1
-        return Node(node.level, node.keys.copy(), node.slots.copy(), node.values.copy(), self._token, _weight(node))
+        if self._is_fork:
+            node = Node(node.level, node.keys.copy(), node.slots.copy(), node.values.copy())
+        # The stored blob preserves the old version. Without its digest, the decoded node is never found in the cache.
+        node.owner, node.digest, node.weight = self._token, ZERO_DIGEST, node.weight or _weight(node)
+        return node
 
     def _rebalance(self, path: _Path) -> None:
         """Restore the invariants after the node at the end of `path` has changed."""
