@@ -54,7 +54,7 @@ class Calls:
         self._after_scan: dict[Procedure, Callable[[bytes], Any]] = {}
         """Decoders for calls with untyped arguments, of which `_decode` reads only the method name."""
         for each in self.procedures:
-            wire = wire_type(each.schema.arguments, True)
+            wire = each.arguments if each.is_plain else wire_type(each.schema.arguments, True)
             if each.may_nest:
                 self._after_scan[each] = decoder_for(wire, is_call=True)
                 wire = msgspec.defstruct("Name", [], tag=each.name, array_like=True)
@@ -77,6 +77,8 @@ class Calls:
             return None, None
         try:
             procedure = self._by_type[type(wire := self._decode(data))]
+            if procedure.is_plain:
+                return procedure, wire
             if procedure.may_nest:
                 require_bounded(data)
                 wire = self._after_scan[procedure](data)

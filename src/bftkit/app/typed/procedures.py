@@ -278,6 +278,8 @@ class Procedure:
         self._count, self._fields = len(fields), fields
         self.layout: Layout = Layout(self.arguments, self._title, is_call=True)
         self.decode: Callable[[bytes], msgspec.Struct] = self.layout.decode
+        self.is_plain: bool = all(field[1] in (bool, bytes, float, int, str) and len(field) == 2 for field in fields)
+        """Whether all arguments are required scalars, so that the wire form of a call needs no conversion."""
         shape = self.layout.shape
         self._defaults = shape.trailing_defaults
         # `==` ignores the class of an IntEnum or a NamedTuple, and a time zone without a fixed offset.
@@ -316,6 +318,7 @@ class Procedure:
             return self
         procedure = copy(self)
         procedure._use(schema)
+        procedure.is_plain = False
         procedure.results = self.results.restricted(schema.result)
         return procedure
 
@@ -343,7 +346,8 @@ class Procedure:
         Raises:
             Rejected: A command's result is too large.
         """
-        self.require_own(arguments)
+        if self.shard_by:
+            self.require_own(arguments)
         if self._has_keywords:
             value = self.method(machine, **msgspec.structs.asdict(arguments))
         else:

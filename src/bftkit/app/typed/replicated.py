@@ -279,13 +279,13 @@ class StateField:
         own = application.__dict__
         state: ObjectState = own[STATE]
         field: StateField = own[PART].fields[self._attribute] if PART in own else self
+        if field in state.tables:
+            return state.tables[field]
         if field.keys is not None:
-            if (table := state.tables.get(field)) is None:
-                # On a node, the active schema determines the indexes.
-                if state.initial is None and (indexes := field.schema.indexes):
-                    state.indexes[field.keys.prefix] = TableIndexes(field.name, field.schema.values, indexes)
-                table = state.tables[field] = Table(state, field.name, field.keys, field.values, field.lookup)
-            return table
+            # On a node, the active schema determines the indexes.
+            if state.initial is None and (indexes := field.schema.indexes):
+                state.indexes[field.keys.prefix] = TableIndexes(field.name, field.schema.values, indexes)
+            return state.tables.setdefault(field, Table(state, field.name, field.keys, field.values, field.lookup))
         if field.part is not None:
             return field.part.of(application)
         if state.thread != get_ident():

@@ -116,7 +116,9 @@ class Table(MutableMapping[K, V]):
         return default if value is MISSING else value
 
     def __getitem__(self, key: K) -> V:
-        value: V = self.get(key, MISSING)
+        if self._state.thread != get_ident():
+            return self._state.run_outside(self.__getitem__, key)
+        value: V = self._state.load(self._row_of(key), self._rows)
         if value is MISSING:
             raise KeyError(key)
         return value

@@ -138,10 +138,8 @@ class ObjectState:
                 raise
             finally:
                 self.thread = None
-                if not keeps_objects:
-                    self._opened = {}
-                    if self._loaded:
-                        self._loaded = {}
+                if (self._opened or self._loaded) and not keeps_objects:
+                    self._opened, self._loaded = {}, {}
                 if rows.failure is not None:
                     raise StateFailure(rows.failure)
             # Report after the call: deep in a recursion, reporting could overflow the stack on this replica only.
@@ -303,10 +301,9 @@ class ObjectState:
 
         Within a command, repeated loads of a mutable value return the same object.
         """
-        opened = self._opened.get(key)
-        if opened is not None:
-            return opened[0]
-        data = self.read(key) or default
+        if key in self._opened:
+            return self._opened[key][0]
+        data = (self._written[key] if key in self._written else self.read(key)) or default
         if data is None:
             return MISSING
         try:
