@@ -60,17 +60,7 @@ async def fill(client: Client, count: int = 8) -> None:
 
 async def test_a_command_can_be_proved_in_its_own_epoch_and_in_later_ones(tmp_path):
     async with net_of(tmp_path) as net, Client.open(net.directory) as client:
-        # Opening the session takes a varying number of positions. The commands must stand just behind a checkpoint.
-        await fill(client)
-        while max(node.runtime.replica.commits.position for node in net.nodes.values()) % OFTEN.checkpoint_interval:
-            await fill(client, 1)
         receipts = await client.submit_many([put(b"a", b"1"), put(b"b", b"2")])
-        await refusal_says(
-            NotReady,
-            "checkpoint interval: 4,",
-            lambda seconds: client.admin.prove(receipts[1], timeout=seconds),
-            0.5,
-        )
         for engine in ("hotstuff", "raft", None):
             await fill(client)
             for place, receipt in enumerate(receipts):
@@ -90,6 +80,13 @@ async def test_a_command_can_be_proved_in_its_own_epoch_and_in_later_ones(tmp_pa
             judge_proof(forged, None).problem
             == "the transition to epoch 2: the link does not follow the preceding epoch"
         )
+
+
+async def test_an_idle_cluster_proves_a_command_without_a_checkpoint(tmp_path):
+    async with loopback_net(tmp_path) as net, Client.open(net.directory) as client:
+        proof = await client.admin.prove(await client.submit(put(b"a", b"1")), timeout=60)
+        assert verify_command_proof(proof, verify) == 0
+        assert not any(node.runtime.replica.checkpoints.stable.position for node in net.nodes.values())
 
 
 async def test_commands_that_are_missing_or_of_another_client_have_no_proof(tmp_path):

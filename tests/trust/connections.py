@@ -18,7 +18,7 @@ from bftkit.node.frontend.proofs import Prover
 from bftkit.node.history.waiting import Waiter
 from bftkit.node.reconfig.epoch_history import epoch_history
 from bftkit.replication.member.reads import Read
-from bftkit.replication.replica.inputs import ConfirmationsWanted
+from bftkit.replication.replica.inputs import ConfirmationsWanted, RootWanted
 from bftkit.replication.replica.outputs import EnterEpoch, SendConfirmation
 from bftkit.testing.sim.client_links import ClientLinks, Line
 from bftkit.testing.sim.node import SimulatedNode
@@ -67,7 +67,7 @@ class ServingNode(SimulatedNode):
             return function(*arguments)
 
         loop: Any = SimpleNamespace(state=self._disk.state, call=call)
-        return Prover(self.replica, self._disk.bodies, loop, anyio.sleep, ())
+        return Prover(self.replica, self._disk.bodies, loop, lambda: self.later(0, self.turn, RootWanted(0)), ())
 
 
 class Connection:

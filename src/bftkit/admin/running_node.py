@@ -42,7 +42,7 @@ def prove(node: Node, height: int) -> InclusionProof:
         A proof that `inclusion_problem` can verify.
 
     Raises:
-        NotReady: No certified checkpoint covers the height yet.
+        NotReady: No quorum has signed the height yet. The call requests the signatures, so retry shortly.
         Rejected: The height has been trimmed from the log.
     """
     return node.runtime.parts().prover.prove(height)

@@ -48,7 +48,7 @@ def prove(
     Write COMMAND as it was submitted. With --row, prove the value or the absence of KEY: pass one argument for each
     part of a tuple, and bytes in hexadecimal.
 
-    This waits for the next checkpoint, which a quorum signs. `bftkit verify` checks the proof offline.
+    A quorum signs the log and the state on request. `bftkit verify` checks the proof offline.
     """
     if table is not None:
         _write_row_proof(table, words, file, cluster, timeout, as_json=as_json)

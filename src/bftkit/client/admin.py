@@ -156,7 +156,7 @@ class ClientAdmin:
 
         Raises:
             Rejected: The command is not at that height, the height was trimmed, or this client is not a reader.
-            NotReady: No certified checkpoint covered the height in time.
+            NotReady: No quorum signed the height in time.
         """
         self._require_open()
         return await self._proofs.fetch(command, timeout)

@@ -122,12 +122,12 @@ class ProveBatch(_Operation, frozen=True, tag=6):
 
 
 class ProveRow(_Operation, frozen=True, tag=7):
-    """A request for a `RowAnswer` that proves a row at a certified checkpoint."""
+    """A request for a `RowAnswer` that proves a row in a state that a quorum has signed."""
 
     row: Payload
     """The encoded row key (see `bftkit.app.typed.keys`)."""
     height: Number
-    """Minimum height of the checkpoint."""
+    """Minimum height of the state."""
 
 
 class SubmitChange(_Operation, frozen=True, tag=8):
@@ -357,7 +357,7 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A node's stable checkpoint, and the Merkle path from its state root to a row."""
+    """A node's newest signed roots, and the Merkle path from the state root to a row."""
 
     checkpoint: CheckpointCertificate
     steps: ProofSteps

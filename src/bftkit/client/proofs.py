@@ -35,10 +35,10 @@ T = TypeVar("T")
 ANSWER_S = 2.0
 """Seconds to wait for a member's proof before asking the next member."""
 
-ROUND_S = 0.2
-"""Seconds to wait before asking all members for a proof again.
+PAUSE_S = 0.05
+"""Seconds to wait after a temporary refusal, and before asking all members again.
 
-Retries are needed because no checkpoint may cover the height yet.
+A member refuses until a quorum has signed the height. During the pause, the next member learns of that request.
 """
 
 
@@ -122,12 +122,14 @@ class ClientProofs:
                             return verified(answer.body)
                         reason = f"{name}: {answer.refusal.text}"
                         refusals += answer.is_final
+                        if not answer.is_final:
+                            await anyio.sleep(PAUSE_S)
                     except (MalformedMessage, NotProved) as error:
                         reason = f"{name}: {error}"
                 # One refusal may come from a Byzantine member; `weak` of them include a correct one.
                 if refusals >= self._queries.quorum.weak:
                     raise Rejected(reason)
-                await anyio.sleep(ROUND_S)
+                await anyio.sleep(PAUSE_S)
         raise NotReady(f"timed out waiting for a proof; {reason}")
 
     async def _query_one(self, replica: int, operation: AdminOperation) -> AdminResponse | None:

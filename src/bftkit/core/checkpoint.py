@@ -10,6 +10,9 @@ from bftkit.core.statement import Statement
 CHECKPOINT_KIND = "checkpoint"
 """Statement kind of a checkpoint vote."""
 
+ROOT_KIND = "requested-root"
+"""Statement kind of a vote for the roots between two checkpoints, which is valid only in proofs."""
+
 GENERATION_SPAN = 10**12
 """Number of block heights reserved for each cluster generation.
 

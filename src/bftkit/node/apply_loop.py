@@ -271,7 +271,7 @@ class ApplyLoop:
                     return commands
                 commands += max_commands(ref)
             # Queries run in the thread, because command timings do not predict their duration.
-            if job.roots or job.snapshot or job.reads:
+            if job.roots or job.snapshot or job.reads or job.position in job.provable:
                 return 0
         return max(1, commands)
 
@@ -437,7 +437,8 @@ class ApplyLoop:
             return True
         if job.reads:
             self._read(job, result)
-        self._report(result, job.position, self.state.checkpoint(job) if job.roots else None)
+        needs_roots = job.roots or job.position in job.provable
+        self._report(result, job.position, self.state.checkpoint(job) if needs_roots else None)
         result.executed.append(job)
         return True
 

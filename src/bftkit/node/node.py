@@ -242,7 +242,8 @@ class Node(EmbeddedNode):
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         parts, deadline = self.runtime.parts(), anyio.current_time() + timeout
-        return await parts.prover.own_proof(self._first_genesis, row, await parts.local.barrier(timeout), deadline)
+        height = await self.newest_height(timeout=timeout)
+        return await parts.prover.own_proof(self._first_genesis, row, height, deadline)
 
     async def status(self) -> NodeStatus:
         """Get the status of this node.

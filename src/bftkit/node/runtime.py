@@ -79,6 +79,7 @@ from bftkit.replication.member.handover import STOPPING
 from bftkit.replication.member.health import CATCHING_UP
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.replica import reports
+from bftkit.replication.replica.inputs import RootWanted
 from bftkit.replication.replica.outputs import EnterEpoch, LoadEngine
 from bftkit.replication.replica.recovery import LoggedRecord
 from bftkit.replication.replica.replica import Replica
@@ -414,7 +415,9 @@ class NodeRuntime(NodeTasks):
         if self.traces is not None:
             self.traces.observe(driver)
         fields = () if (typed := typed_machine_in(self._application)) is None else typed.interface.fields
-        self.prover: Prover = Prover(replica, disk.bodies, self.apply_loop, self.local.barrier, fields)
+        self.prover: Prover = Prover(
+            replica, disk.bodies, self.apply_loop, lambda: driver.handle(RootWanted(0)), fields
+        )
         self._view = self._make_view(disk)
         self._admin = AdminHandler(self._view)
         self.metrics.open(self._view)
@@ -464,7 +467,6 @@ class NodeRuntime(NodeTasks):
             self.audit.run,
             loop.save_states,
             loop.schedule_upkeep,
-            self.prover.run,
             self.reads.run,
             blocks.run,
             blocks.waiting.run,

@@ -27,8 +27,8 @@ from bftkit.client.admin_messages import (
     ProveRow,
 )
 from bftkit.client.reconfigure import ChangeConditions, SwapRequest
-from bftkit.errors import ConfigurationError, NotReady
-from bftkit.node.frontend import proofs
+from bftkit.errors import ConfigurationError
+from bftkit.replication.replica.sync import requested_roots
 from tests.admin.backup.clusters import running
 from tests.integration.tables import APPLICATION, BankNet, deposit
 from tests.node.state.clusters import ENGINES, INTERVAL, PATIENCE_S, Account, Bank, OnDisk
@@ -40,11 +40,6 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture(scope="module")
 def anyio_backend():
     return "asyncio"
-
-
-@pytest.fixture(autouse=True)
-def short_pauses(monkeypatch):
-    monkeypatch.setattr(proofs, "CHECKPOINT_PAUSE_S", 0.01)
 
 
 @pytest.mark.full
@@ -63,25 +58,25 @@ async def test_a_proof_shows_the_last_write_or_that_there_is_no_row(tmp_path, en
         proof.verify(Cluster.in_memory(4, Bank).genesis)
 
 
-async def test_an_unchanged_state_needs_no_new_checkpoint(tmp_path):
-    disks = OnDisk(tmp_path, 1, "raft", interval=32)
-    async with disks.cluster as cluster:
-        await disks.open(5)
-        heights = {(await cluster.prove(Bank.accounts, key, timeout=PATIENCE_S)).height for key in range(8)}
-        assert len(heights) == 1
-        assert disks["n0"].runtime.replica.commits.position < 2 * 32
-
-
-async def test_checkpoints_for_proofs_have_a_bounded_rate(tmp_path, monkeypatch):
-    monkeypatch.setattr(proofs, "CHECKPOINT_PAUSE_S", 3_600)
-    disks = OnDisk(tmp_path, 1, "raft", interval=32)
+async def test_an_unchanged_state_is_signed_once_and_older_signed_states_are_released(tmp_path, monkeypatch):
+    monkeypatch.setattr(requested_roots, "PAUSE_MS", 0)
+    monkeypatch.setattr(requested_roots, "RETRY_MS", (3_600_000,))
+    disks = OnDisk(tmp_path, 1, "raft", interval=128)
     async with disks.cluster as cluster:
         await disks.open(1)
-        await cluster.prove(Bank.accounts, 0, timeout=PATIENCE_S)
+        runtime = disks["n0"].runtime
+        for balance in range(1, 7):
+            await disks.deposit()
+            before = runtime.replica.commits.position
+            for _ in range(3):
+                proof = await disks["n0"].prove(Bank.accounts, 0, timeout=PATIENCE_S)
+                assert proof.verify(cluster.genesis).balance == balance
+            assert runtime.replica.commits.position == before + 1
+        assert len(runtime.apply_loop.state._versions.kept) <= 3
         await disks.deposit()
-        with pytest.raises(NotReady):
-            await cluster.prove(Bank.accounts, 0, timeout=0.2)
-        assert disks["n0"].runtime.replica.checkpoints.stable.position == 32
+        await runtime.apply_loop.call(runtime.apply_loop.state.commit)
+        answer = await runtime.prover.prove_row(ProveRow(Bank.accounts.row_of(0), proof.height))
+        assert answer.checkpoint.checkpoint.height == proof.height
 
 
 async def test_only_a_table_has_rows():

@@ -8,8 +8,15 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.log import CommitEntry, CommitProof, extend_log_root
 from bftkit.core.statement import statement_bytes
-from bftkit.protocol.reconfig.inclusion_proof import InclusionPath, InclusionProof, inclusion_problem
+from bftkit.protocol.reconfig import inclusion_proof
+from bftkit.protocol.reconfig.inclusion_proof import (
+    InclusionPath,
+    InclusionProof,
+    inclusion_problem,
+    root_statement,
+)
 from bftkit.protocol.wire.auth import verify
+from bftkit.replication.replica.messages import checkpoint_problem
 from bftkit.replication.replica.sync.commit_log import CommitLog
 from tests.replication.replica.parts import KEYS, genesis_of
 
@@ -122,3 +129,16 @@ def test_a_path_leads_across_the_end_of_an_epoch():
             root = extend_log_root(root, number, digest)
         assert root == log.log_root
     assert log.path(5, Checkpoint(8, 9, log.log_root, ROOT, ROOT)) is None
+
+
+def test_roots_signed_on_request_are_valid_only_in_proofs():
+    proof = proof_of(3)
+    roots = proof.checkpoint.checkpoint
+    statement = root_statement(roots)
+    votes = {index: KEYS[index].sign(statement_bytes(GENESIS.domain(), statement)) for index in (0, 2, 3)}
+    signed = CheckpointCertificate(roots, QuorumCertificate.of(statement, votes, 4))
+    assert inclusion_problem(GENESIS, changed(proof, checkpoint=signed), verify) is None
+    assert inclusion_proof.certification_problem(GENESIS, signed, verify)
+    assert checkpoint_problem(GENESIS.config.membership(), signed)
+    other = changed(signed, checkpoint=changed(roots, state_root=bytes(32)))
+    assert inclusion_proof.certification_problem(GENESIS, other, verify, in_proof=True)

@@ -131,9 +131,9 @@ class RowProofs(Routed, ABC):
     async def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
         """Fetch a proof of a row's value or absence: ``await client.prove(Bank.accounts, "eve")``.
 
-        The proof reflects every command acknowledged before the call. Members sign their state only at checkpoints, so
-        this may wait for the next checkpoint. An idle cluster creates one on request, at most once per second per
-        member. In a sharded cluster, the group that owns the key answers.
+        The proof reflects every command acknowledged before the call. A quorum signs the state on request, about
+        four times per second at most, and concurrent proofs share the signatures. In a sharded cluster, the group that
+        owns the key answers.
 
         Args:
             table: The table, accessed on the class. For a table in a part, write `App.bank.accounts`.

@@ -1,7 +1,7 @@
 """Proofs of a table row's value or absence, which can be verified using only the cluster's trust anchor.
 
 Verification takes three steps: follow the signed epoch transitions from the first genesis to the members of an epoch,
-verify their signatures on a checkpoint, and follow the hashes from its state root to the row.
+verify their signatures on a state root, and follow the hashes from that root to the row.
 """
 
 from contextlib import suppress
@@ -71,7 +71,7 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             if problem is None:
                 verify_epoch_chain(self.genesis, self.links, verify)
                 signers = genesis_for_checkpoint(self.genesis, self.links, self.checkpoint)
-                problem = certification_problem(signers, self.checkpoint, verify)
+                problem = certification_problem(signers, self.checkpoint, verify, in_proof=True)
             if problem is None:
                 anchor = anchor or TrustAnchor.of(self.genesis)
                 problem = anchor.proof_problem(self.genesis, self.links, self.checkpoint)

@@ -214,11 +214,10 @@ class MemberClient(LocalClient):
             client, timeout = await self._open(timeout, spent=anyio.current_time() - began)
             return await client.query(request, timeout=timeout)
 
-    async def barrier(self, timeout: float) -> int:
-        """Order a no-op request through consensus (see `ClientAdmin.changed_height`)."""
+    async def _barrier(self, timeout: float) -> None:
         with self._explained():
             client, timeout = await self._open(timeout)
-            return await client.admin.changed_height(timeout=timeout)
+            await client.admin.barrier(timeout=timeout)
 
     async def ready(self) -> None:
         """Wait until the member reports that it is ready and a probe read succeeds."""
@@ -232,7 +231,7 @@ class MemberClient(LocalClient):
         try:
             with timeout.attempt() as seconds:
                 if await self._reads.answer(READY_QUERY, seconds) is None:
-                    await self.barrier(seconds)
+                    await self._barrier(seconds)
         except NotReady:
             return False
         return True

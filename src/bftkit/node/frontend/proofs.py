@@ -1,7 +1,6 @@
 """Batch inclusion proofs and row proofs for light clients, which store neither the log nor the state."""
 
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 
 import anyio
 
@@ -11,10 +10,11 @@ from bftkit.client.admin_messages import (
     ProveRow,
     RowAnswer,
 )
+from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES
 from bftkit.core.limits import excess, longest_reply
-from bftkit.errors import ClientError, NotReady, Rejected, StorageError
+from bftkit.errors import NotReady, Rejected, StorageError
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.state.in_database import StateInDatabase
@@ -25,14 +25,8 @@ from bftkit.replication.replica.replica import Replica
 CERTIFICATE_BYTES = 64 * 1024
 """Space reserved in a reply for the proof's certificate."""
 
-CHECKPOINT_PAUSE_S = 1.0
-"""Minimum delay between checkpoints that are forced in order to serve proofs.
-
-Forcing a checkpoint can consume a whole checkpoint interval of log positions.
-"""
-BARRIER_S = 5.0
 POLL_S = 0.02
-"""Polling interval while an in-process proof request is waiting for a stable checkpoint."""
+"""Polling interval while an in-process proof request is waiting for signed roots."""
 
 
 class Prover:
@@ -43,13 +37,13 @@ class Prover:
         replica: Replica | ObservedChain,
         payloads: BodyCache,
         apply_loop: ApplyLoop,
-        barrier: Callable[[float], Awaitable[object]],
+        want_root: Callable[[], None],
         fields: Iterable[str],
     ) -> None:
         """Initialize the prover.
 
-        `fields` lists the application's field names, including those of nested parts. `barrier` takes a timeout in
-        seconds and makes the group decide one more position, or raises ClientError.
+        `fields` lists the application's field names, including those of nested parts. `want_root` asks the
+        members to sign their current roots.
         """
         names = list(fields)
         self._in_parts = {
@@ -61,10 +55,17 @@ class Prover:
         self._replica = replica
         self._payloads = payloads
         self._apply_loop = apply_loop
-        self._barrier = barrier
-        self._wanted_height = 0
-        self._wanted = anyio.Event()
-        """Set when a row proof is waiting for a checkpoint."""
+        self._want_root = want_root
+
+    def _signed_roots(self, height: int) -> CheckpointCertificate:
+        """Return the newest signed roots, or request newer roots and raise NotReady if they do not cover `height`."""
+        signed = self._replica.requested_roots.newest(self._replica.checkpoints.stable)
+        if signed.position and signed.checkpoint.height >= height:
+            return signed
+        if height > self._replica.commits.height:
+            raise NotReady(f"the log has not reached height {height} yet")
+        self._want_root()
+        raise NotReady(f"no quorum has signed height {height} yet")
 
     def prove(self, height: int) -> InclusionProof:
         """Return an inclusion proof for the batch at `height`.
@@ -72,18 +73,13 @@ class Prover:
         Use `inclusion_problem` to verify the proof.
 
         Raises:
-            NotReady: No certified checkpoint covers the height yet.
+            NotReady: No quorum has signed the height yet.
             Rejected: The batch has been trimmed or cannot be read, or the proof is too large to send.
         """
-        commits, stable = self._replica.commits, self._replica.checkpoints.stable
         if height < 1:
             raise Rejected(f"height must be at least 1, not {height}")
-        if height > stable.checkpoint.height:
-            raise NotReady(
-                f"no certified checkpoint covers height {height} yet: retry after the next checkpoint "
-                f"(checkpoint interval: {commits.interval}, current log position: {commits.position})"
-            )
-        path = commits.path(height, stable.checkpoint)
+        signed = self._signed_roots(height)
+        path = self._replica.commits.path(height, signed.checkpoint)
         try:
             body = None if path is None else self._payloads.get(path.digest)
         except StorageError as error:
@@ -91,35 +87,32 @@ class Prover:
         if path is None or body is None:
             raise Rejected(f"cannot prove the batch: height {height} has been trimmed from the log")
         self._require_room(f"the proof of height {height}", len(body[1]) + len(path.behind) * (DIGEST_BYTES + 2))
-        return InclusionProof(path, stable, body[0], bytes(body[1]))
+        return InclusionProof(path, signed, body[0], bytes(body[1]))
 
     async def prove_row(self, request: ProveRow) -> RowAnswer:
-        """Return a proof for a row at the stable checkpoint.
+        """Return a proof for a row in the newest signed state.
 
         Raises:
-            NotReady: The stable checkpoint is older than the requested height, or its state is unavailable.
+            NotReady: No quorum has signed the requested height yet, or the signed state is unavailable.
             Rejected: The application is not typed, the table name is not fully qualified, or the proof is too large.
         """
-        state, stable, height = self._apply_loop.state, self._replica.checkpoints.stable, request.height
+        state = self._apply_loop.state
         if not isinstance(state, StateInDatabase):
             raise Rejected("cannot prove a row: the application is not a typed class, so it has no rows")
         # With an unqualified table name, every key would get a valid but misleading proof of absence.
         if name := self._in_parts.get(request.row.partition(b"\x00")[0]):
             raise Rejected(f"unqualified table name: a table in a nested part requires its full name, `App.{name}`")
-        if stable.checkpoint.height < height or not stable.position:
-            if height <= self._replica.commits.height:
-                self._wanted_height = max(self._wanted_height, height)
-                self._wanted.set()
-            raise NotReady(f"no certified checkpoint covers height {height} yet")
+        signed = self._signed_roots(request.height)
         try:
-            steps = await self._apply_loop.call(state.prove, stable.checkpoint, request.row)
-            schema = await self._apply_loop.call(state.prove, stable.checkpoint, schema_row_of(request.row))
+            steps = await self._apply_loop.call(state.prove, signed.checkpoint, request.row)
+            schema = await self._apply_loop.call(state.prove, signed.checkpoint, schema_row_of(request.row))
         except StorageError as error:
             raise NotReady(f"cannot read the node's state: {error}") from error
         if steps is None or schema is None:
-            raise NotReady(f"state unavailable at height {stable.checkpoint.height}: try another member")
+            self._want_root()
+            raise NotReady(f"state unavailable at height {signed.checkpoint.height}: try another member")
         self._require_room("the proof of this row", sum(map(len, steps + schema)))
-        return RowAnswer(stable, tuple(steps), tuple(schema))
+        return RowAnswer(signed, tuple(steps), tuple(schema))
 
     def _require_room(self, what: str, size: int) -> None:
         """Raise Rejected if a proof exceeds the reply size limit.
@@ -146,20 +139,3 @@ class Prover:
                 if anyio.current_time() >= deadline:
                     raise
             await anyio.sleep(POLL_S)
-
-    async def run(self) -> None:
-        """Advance the log to the next checkpoint whenever a proof is waiting for a checkpoint.
-
-        This task runs until cancelled.
-        """
-        while True:
-            await self._wanted.wait()
-            commits = self._replica.commits
-            last = commits.position - commits.position % commits.interval
-            height, *_ = commits.roots_at(last) or (0,)
-            if not last or max(height, self._replica.checkpoints.stable.checkpoint.height) < self._wanted_height:
-                with suppress(ClientError):  # the requesting client retries and receives the reason
-                    while self._replica.commits.position < last + commits.interval:
-                        await self._barrier(BARRIER_S)
-                await anyio.sleep(CHECKPOINT_PAUSE_S)
-            self._wanted = anyio.Event()

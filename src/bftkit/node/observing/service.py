@@ -1,16 +1,12 @@
 """Serve queries, blocks, watches, proofs and epochs from an observer's local state."""
 
-import secrets
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
-import anyio
-
-from bftkit.app.execution.requests import NONCE_BYTES, OBSERVERS_HOLDER, OVERLOADED, ReadRequest, Reason, read_statement
+from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.app.typed.machine import typed_machine_in
 from bftkit.client import admin_messages
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
-from bftkit.core.ids import canonical
 from bftkit.errors import NotReady, Rejected
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
@@ -24,54 +20,9 @@ from bftkit.node.history.store import BlockStore
 from bftkit.node.history.waiting import MAX_WAITING, Waiter
 from bftkit.node.history.watches import Watches
 from bftkit.node.reconfig.epoch_history import links_after
-from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.member.effects import RunQueries
 from bftkit.replication.member.reads import Read
 from bftkit.replication.observer.machine import ObserverMachine
-
-FIRST_BARRIER_PAUSE_S = 0.005
-"""Initial delay between barrier requests.
-
-The delay doubles until the log advances.
-"""
-
-
-class _Barriers:
-    """An internal client `Connection` that advances the group's log to the checkpoint that a proof needs."""
-
-    holder = OBSERVERS_HOLDER
-
-    def __init__(self, machine: ObserverMachine, wake: Callable[[], None]) -> None:
-        self._machine, self._wake, self._key = machine, wake, SigningKey.generate()
-        self.public_key = self._key.public_key
-        machine.requests.connect(self)
-
-    def send(self, buffers: Sequence[bytes | memoryview]) -> None:
-        """Discard replies, because only the log position matters."""
-
-    def pause_reading(self) -> None:
-        """Do nothing, because barriers are sent one at a time."""
-
-    resume_reading = pause_reading
-
-    async def barrier(self, timeout: float) -> None:
-        """Send empty reads until the log advances.
-
-        Raises:
-            NotReady: The log did not advance within `timeout` seconds.
-        """
-        chain, requests, pause_s = self._machine.chain, self._machine.requests, FIRST_BARRIER_PAUSE_S
-        position = chain.commits.position
-        with anyio.move_on_after(timeout):
-            while chain.commits.position == position:
-                nonce = secrets.token_bytes(NONCE_BYTES)
-                signature = self._key.sign(read_statement(requests.domain, self.public_key, nonce, None))
-                requests.receive(self, [canonical(ReadRequest(self.public_key, nonce, None, signature))])
-                self._wake()
-                await anyio.sleep(pause_s)
-                pause_s *= 2
-            return
-        raise NotReady(f"timed out after {timeout:g} s waiting for the log to advance")
 
 
 class ObserverService:
@@ -89,11 +40,12 @@ class ObserverService:
         wake: Callable[[], None],
     ) -> None:
         self._machine, self._loop, self._executor = machine, loop, loop.executor
+        self._wake = wake
         self.reads: LocalReads = LocalReads(loop, self._on_read, lambda queried: None)
         self.blocks: BlockServer = BlockServer(history, loop.executor, machine.chain.commits)
         self.watches: Watches = Watches(loop)
         fields = () if (typed := typed_machine_in(loop.executor.application)) is None else typed.interface.fields
-        self.prover: Prover = Prover(machine.chain, bodies, loop, _Barriers(machine, wake).barrier, fields)
+        self.prover: Prover = Prover(machine.chain, bodies, loop, self._want_root, fields)
         self._reading = Counter[bytes]()
         """The total weight of pending reads, by client name."""
         self._is_new = not machine.chain.commits.position
@@ -116,6 +68,10 @@ class ObserverService:
         self.reads.close(reason)
         self.blocks.waiting.refuse_all(Reason.unavailable(reason))
         self.watches.waiting.refuse_all(Reason.unavailable(reason))
+
+    def _want_root(self) -> None:
+        self._machine.roots.want()
+        self._wake()
 
     def _on_read(self, read: Read) -> None:
         self.reads.on_due(RunQueries([read.reader]))

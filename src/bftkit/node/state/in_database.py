@@ -128,6 +128,11 @@ class StateInDatabase:
 
         The state version at this position must be kept even before the snapshot file exists.
         """
+        self._provable: tuple[int, ...] = ()
+        """The positions of the versions that are retained only for proofs.
+
+        These positions are stored negated, so that such a version never counts as a checkpoint, even after a restart.
+        """
         self._stable = 0
         self._durable = 0
         """The log position of the newest snapshot written or installed since startup."""
@@ -242,7 +247,7 @@ class StateInDatabase:
             executor.read_library(versions.head.trees)
             self._remove(self._other_name)
             if not commits.lacks_state:
-                self._incoming.reached(versions.kept[-1].position)
+                self._incoming.reached(max(version.position for version in versions.kept))
         if not self.must_replay_first:
             self._program.record()
 
@@ -298,7 +303,8 @@ class StateInDatabase:
         snapshots = [manifest.certificate.position for manifest in self._saved.values()]
         # Without two snapshots, the first state takes the place of the older one.
         first = [FIRST] if len(snapshots) < SNAPSHOTS_KEPT else []
-        return (self._stable, *unstable[1 - VERSIONS_KEPT :], *self._held, *self._saving, *snapshots, *first)
+        pinned = (*self._held, *self._saving, *self._provable)
+        return (self._stable, *unstable[1 - VERSIONS_KEPT :], *pinned, *snapshots, *first)
 
     def after_batch(self) -> None:
         """Verify the state after a batch and commit any large changes.
@@ -321,13 +327,14 @@ class StateInDatabase:
         """Do nothing, because uncommitted changes can be replayed from the log."""
 
     def checkpoint(self, job: Execute) -> Roots:
-        """Commit the state as a checkpoint version and return its roots.
+        """Commit the state as the version for a checkpoint or a root request, and return its roots.
 
         Versions older than the stable checkpoint are released unless a snapshot needs them.
         """
         self._stable = job.stable
         self._incoming.reached(job.position)
-        self.commit(job.position)
+        self._provable = tuple(-position for position in job.provable)
+        self.commit(job.position if job.roots else -job.position)
         return self._rows.trees.roots
 
     def roots_at(self, position: int) -> Roots | None:
@@ -340,7 +347,7 @@ class StateInDatabase:
 
     def prove(self, checkpoint: Checkpoint, key: bytes) -> list[bytes] | None:
         """Return a proof for a row at a checkpoint, or None if the checkpoint's state was not retained."""
-        version = self._version_at(checkpoint.position)
+        version = self._version_at(checkpoint.position) or self._version_at(-checkpoint.position)
         if version is None or not version.trees.are_of(checkpoint):
             return None
         try:

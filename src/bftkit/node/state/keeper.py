@@ -121,9 +121,9 @@ class StateKeeper(Protocol):
         """Perform any writes required before replies to the executed batches are sent."""
 
     def checkpoint(self, job: Execute) -> Roots:
-        """Return the state's roots at the checkpoint that was just executed.
+        """Return the state's roots at the checkpoint or root request that was just executed.
 
-        The state at this checkpoint is retained for as long as it is needed.
+        The state at this position is retained for as long as it is needed.
         """
 
     def roots_at(self, position: int) -> Roots | None:

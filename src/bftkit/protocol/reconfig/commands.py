@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from bftkit.core.bounds import Digest, Number, PublicKey
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
-from bftkit.core.checkpoint import CHECKPOINT_KIND
+from bftkit.core.checkpoint import CHECKPOINT_KIND, ROOT_KIND
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex, canonical
 from bftkit.core.membership import Names
@@ -38,7 +38,7 @@ READY_KIND = "ready"
 """Statement kind that a next-epoch member signs when it is ready to enter that epoch."""
 
 # The signing guard allows any content for these kinds, and a replica signs them without a record in its log.
-UNGUARDED_KINDS = (READY_KIND, REQUEST_KIND)
+UNGUARDED_KINDS = (READY_KIND, REQUEST_KIND, ROOT_KIND)
 """Statement kinds without equivocation protection, because a correct member may sign several of each."""
 
 MAX_CLOSED = 64

@@ -1,9 +1,9 @@
 """Proof for light clients that a batch is in the log.
 
-The log root is a hash chain over all batch digests, and a quorum signs it at each checkpoint. A proof consists of the
-root before the batch, the batch itself, and the later digests up to a checkpoint. The epoch chain determines whose
-signatures are valid for that checkpoint (see `bftkit.protocol.reconfig.epoch_chain`). Each epoch transition also serves
-as a signed checkpoint.
+The log root is a hash chain over all batch digests, and a quorum signs it at each checkpoint and on request. A proof
+consists of the root before the batch, the batch itself, and the later digests up to a signed root. The epoch chain
+determines whose signatures are valid for that root (see `bftkit.protocol.reconfig.epoch_chain`). Each epoch transition
+also serves as a signed checkpoint.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,10 +15,11 @@ from msgspec import Meta
 from bftkit.core.batch import EncodedHeader, parse_body
 from bftkit.core.bounds import MAX_RESULT_BYTES, Digest, Payload, Positive
 from bftkit.core.certificate import certificate_problem
-from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.checkpoint import ROOT_KIND, Checkpoint, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES
 from bftkit.core.log import extend_log_root
+from bftkit.core.statement import Statement, VerifySignature
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition, certificate_claims, links_to
 
 
@@ -86,18 +87,27 @@ def inclusion_problem(
         root = extend_log_root(root, height, digest)
     if (height, root) != (checkpoint.height, checkpoint.log_root):
         return "the proof's hash chain does not lead to the checkpoint"
-    return certification_problem(genesis, proof.checkpoint, verify)
+    return certification_problem(genesis, proof.checkpoint, verify, in_proof=True)
+
+
+def root_statement(roots: Checkpoint) -> Statement:
+    """Return the statement that members sign when these roots are requested for a proof."""
+    return Statement(ROOT_KIND, 0, roots.position, roots.content)
 
 
 def certification_problem(
-    genesis: Genesis, checkpoint: CheckpointCertificate, verify: Callable[[bytes, bytes, bytes], bool]
+    genesis: Genesis, checkpoint: CheckpointCertificate, verify: VerifySignature, *, in_proof: bool = False
 ) -> str | None:
-    """Return why a checkpoint is not validly certified in the epoch of `genesis`, or None if it is."""
+    """Return why a checkpoint is not validly certified in the epoch of `genesis`, or None if it is.
+
+    With `in_proof`, roots that were signed on request are valid too. No replica can start from such roots.
+    """
     certificate = checkpoint.certificate
     # The start is part of the genesis. The caller trusts that, or has verified the signed transition that leads to it.
     if certificate is None and checkpoint.checkpoint == genesis.start:
         return None
-    if certificate is None or not checkpoint.matches_checkpoint():
+    requested = root_statement(checkpoint.checkpoint) if in_proof else None
+    if certificate is None or not (checkpoint.matches_checkpoint() or certificate.statement == requested):
         return "the checkpoint is not certified"
     membership = genesis.config.membership()
     problem = certificate_problem(certificate, membership, membership.quorum.quorum)

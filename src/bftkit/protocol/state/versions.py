@@ -45,7 +45,10 @@ class Version(msgspec.Struct, frozen=True, array_like=True):
     """An immutable, committed version of the state."""
 
     position: int
-    """Position of the version's checkpoint, or -1 for the head version."""
+    """Position of the version's checkpoint, or -1 for the head version.
+
+    A version that is retained only for proofs has its position negated.
+    """
     height: int
     trees: Trees
     last_number: int = 0
@@ -249,7 +252,7 @@ class StateVersions:
         old = self._catalogue
         change = _Change(self._rows.nodes.database, old)
         # Later versions come from a log that was discarded, and their positions will be used again.
-        change.release([kept.position for kept in old.kept if kept.position < position and kept.height <= height])
+        change.release([kept.position for kept in old.kept if 0 <= kept.position < position and kept.height <= height])
         if first:
             change.released.append((old.head.last_number, first))
         head = Version(-1, height, trees, old.head.last_number + old.spare_nodes + 1)

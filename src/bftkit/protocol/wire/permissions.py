@@ -70,7 +70,7 @@ PERMISSIONS = (
     Permission(
         "follow the group",
         (SenderRole.OBSERVER,),
-        ("BeginVisit", "ClaimSlot", "FetchSupply", "FetchConfirmations", "PassOn"),
+        ("BeginVisit", "ClaimSlot", "FetchSupply", "FetchConfirmations", "WantRoot", "PassOn"),
     ),
     Permission("fetch a snapshot", (SenderRole.OBSERVER, *_REPLICAS), ("FetchSnapshot",)),
     Permission(
@@ -91,7 +91,7 @@ PERMISSIONS = (
     Permission(
         "vote",
         (SenderRole.MEMBER,),
-        (ENGINE_MESSAGES, "CheckpointVote", "ChangeVote", "ClockReading", "EpochConfirmation"),
+        (ENGINE_MESSAGES, "CheckpointVote", "RootVote", "ChangeVote", "ClockReading", "EpochConfirmation"),
         "the signatures in them",
     ),
 )

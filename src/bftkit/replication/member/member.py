@@ -44,7 +44,7 @@ from bftkit.replication.member.signing import SigningQueue
 from bftkit.replication.member.skip_gate import ApplyJob, SkipGate
 from bftkit.replication.replica import outputs, reports
 from bftkit.replication.replica.engine_io import ENGINE_TIMER
-from bftkit.replication.replica.inputs import ConfirmationsWanted, LinkDown, LinkUp, ReplicaInput
+from bftkit.replication.replica.inputs import ConfirmationsWanted, LinkDown, LinkUp, ReplicaInput, RootWanted
 from bftkit.replication.replica.messages import Ping
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.signer.messages import SignAnswer
@@ -131,7 +131,7 @@ class MemberMachine:
         self.pauses: Pauses = Pauses(context, replica, self.leadership)
         served = MemberLog(context, replica, self.egress)
         self.observers: GossipServer = GossipServer(
-            context, served, MEMBER_SLOTS, self.requests.on_passed, self._on_nonce
+            context, served, MEMBER_SLOTS, self.requests.on_passed, self._on_nonce, self.want_root
         )
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
@@ -208,6 +208,11 @@ class MemberMachine:
     def done(self, *results: effects.Result | GossipChunkRead | ReplicaInput) -> None:
         """Queue effect results and other replica inputs for the next call to `turn`."""
         self._done.extend(results)
+
+    def want_root(self) -> None:
+        """Request newer signed roots in the next turn, if the rate limit allows it."""
+        if not self._done or type(self._done[-1]) is not RootWanted:
+            self._done.append(RootWanted(0))
 
     def hand_over(self) -> None:
         """Begin a graceful shutdown, which always ends with `HandedOver`.

@@ -19,7 +19,7 @@ from bftkit.protocol.reconfig.change import keeps_final_state
 from bftkit.protocol.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, decode_control
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition, through_last_upgrade
 from bftkit.protocol.reconfig.trust import last_true_height, needs_certified_log
-from bftkit.replication.member.gossip.messages import CommitRun, FetchSupply, Reached, Supply
+from bftkit.replication.member.gossip.messages import CommitRun, FetchSupply, Reached, SignedRoot, Supply
 from bftkit.replication.observer.evidence import KnownEpochs
 from bftkit.replication.replica import reports
 from bftkit.replication.replica.inputs import Executed, SnapshotInstalled, SnapshotSaved
@@ -32,6 +32,7 @@ from bftkit.replication.replica.sync.certified_log import CertifiedLog
 from bftkit.replication.replica.sync.checkpoints import PendingSnapshots
 from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog, SnapshotSchedule
 from bftkit.replication.replica.sync.log_budget import served_bytes
+from bftkit.replication.replica.sync.requested_roots import RequestedRoots
 
 MAX_UNMATCHED = 64
 """Maximum number of unmatched local checkpoints, and of unmatched checkpoint certificates."""
@@ -118,6 +119,10 @@ class ObservedChain:
         """The durable snapshots, newest first."""
         self.bodies: dict[bytes, LoggedBody] = {}
         self.changes: ChangeStateMachine = ChangeStateMachine()
+        self.signed_root: SignedRoot | None = None
+        """The newest verified root certificate, whose position may not have been executed yet."""
+        self.now: int = 0
+        """The time of the current turn, in monotonic milliseconds."""
         self._next_index = 0
 
     def recover(
@@ -207,6 +212,7 @@ class ObservedChain:
         self.changes.restart(ChangeState.at_start(genesis.config))
         self._missing: dict[BatchRef, int] = {}
         """The log position of each batch whose body is missing, in log order."""
+        self.requested_roots: RequestedRoots = RequestedRoots(self.commits)
         self._is_sealed = False
         self._certified: CertifiedLog | None = None
         """The commits being verified against the epoch handoff, or None if no such verification is needed."""
@@ -454,6 +460,7 @@ class ObservedChain:
             is_aligned=settings.needs_equal_offers,
         )
         job = commits.execute_next(schedule, epoch, self.trusts_members(epoch), self.stable.position)
+        job = self.requested_roots.accept(job, settings, self.now)
         if job.snapshot:
             self._pending.add(job.position)
         self.outputs.append(msgspec.structs.replace(job, reads=()))
@@ -478,6 +485,7 @@ class ObservedChain:
             return
         commits.note_executed(position)
         self._pending.executed(position)
+        self.requested_roots.on_executed(event)
         if (checkpoint := commits.checkpoint_after(event)) is not None:
             self.checkpoints.add_own(checkpoint)
             self._compare(position)

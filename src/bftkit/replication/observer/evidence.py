@@ -5,7 +5,8 @@ An observer never trusts its sources.
 
 from collections.abc import Iterable
 
-from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.certificate import QuorumCertificate, certificate_problem
+from bftkit.core.checkpoint import ROOT_KIND, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.membership import Membership
 from bftkit.core.statement import MemberSignature, VerifySignature, statement_bytes
@@ -58,6 +59,14 @@ class KnownEpochs:
         epoch = epoch_at(self.links, certificate.position)
         problem = checkpoint_problem(self._signers[epoch][0], certificate)
         return problem or self._claims_problem(epoch, certificate.certificate.claims())
+
+    def root_problem(self, certificate: QuorumCertificate) -> str | None:
+        """Return why a certificate does not hold root votes from a quorum of the newest epoch, or None."""
+        if certificate.statement.kind != ROOT_KIND:
+            return "root certificate contains votes of another kind"
+        members = self._signers[-1][0]
+        problem = certificate_problem(certificate, members, members.quorum.quorum)
+        return problem or self._claims_problem(len(self.links), certificate.claims())
 
     def proofs_problem(self, settings: ReplicaSettings, run: CommitRun) -> str | None:
         """Return why a commit run is malformed or has an invalid proof, or None.

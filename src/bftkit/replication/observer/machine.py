@@ -26,6 +26,7 @@ from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.observer.fetching import Fetcher
 from bftkit.replication.observer.lease import ObserverLease
 from bftkit.replication.observer.relay import RelayedRequests
+from bftkit.replication.observer.roots import ObserverRoots
 from bftkit.replication.observer.sources import TICK_MS, ObserverEnvironment, Sources
 from bftkit.replication.replica.epochs.commit_gate import NO_LEASE
 from bftkit.replication.replica.inputs import ChunksLost, Executed, NodesStored, SnapshotInstalled, SnapshotSaved
@@ -50,12 +51,13 @@ class ObserverMachine:
         self.sources: Sources = Sources(context, chain, world)
         self.lease: ObserverLease = ObserverLease(context, chain, self.sources, world)
         self._fetcher = Fetcher(context, chain, self.sources, self.lease)
+        self.roots: ObserverRoots = ObserverRoots(context, chain, self.sources)
         self._checks = Checks(context, None)
         self.requests: RelayedRequests = RelayedRequests(
             context, executor, world.verifier, self._checks, chain, self.sources
         )
         self.observers: GossipServer = GossipServer(
-            context, chain, OBSERVER_SLOTS, self.requests.on_passed, self.lease.relay
+            context, chain, OBSERVER_SLOTS, self.requests.on_passed, self.lease.relay, self.roots.want
         )
         self._done: deque[Any] = deque()
         context.call_later(0, self._tick)
@@ -106,7 +108,7 @@ class ObserverMachine:
         See `MemberMachine.turn` for the arguments.
         """
         context = self.context
-        context.now = now
+        context.now = self.chain.now = now
         self.counters.turns += 1
         while self._done and not self.chain.halted:
             self._on_result(self._done.popleft())
@@ -131,6 +133,7 @@ class ObserverMachine:
     def _work(self, *, only_results: bool) -> None:
         context = self.context
         self._fetcher.take_answers()
+        self.roots.update()
         for name, confirmation in self.lease.update():
             self.observers.send_confirmation(name, confirmation)
         if not only_results:

@@ -79,7 +79,7 @@ class RelayedRequests(ClientRequests):
         return 0
 
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
-        if isinstance(request, ReadRequest) and request.request is not None:
+        if isinstance(request, ReadRequest):
             return Reason.invalid("an observer cannot serve ordered reads; send this query to a member")
         if problem := self._chain.why_unavailable() or (
             "" if self._sources.neighbours else "the observer cannot reach any member or other observer"

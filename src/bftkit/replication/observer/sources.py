@@ -30,6 +30,7 @@ from bftkit.replication.member.gossip.messages import (
     Have,
     Reached,
     Referral,
+    SignedRoot,
     SlotState,
     Supply,
 )
@@ -124,6 +125,8 @@ class Neighbour:
     address: str
     heard_at: int | None = None
     """Time of the neighbour's last message, or None if that message arrived after the last tick."""
+    root: SignedRoot | None = None
+    """The last root certificate received, until it is verified."""
     have: Have | None = None
     has_slot: bool = False
     has_claimed: bool = False
@@ -326,6 +329,8 @@ class Sources:
         match message:
             case Have():
                 self._on_have(neighbour, message)
+            case SignedRoot():
+                neighbour.root = message
             case EpochConfirmation():
                 if neighbour.owed_confirmations:  # a surplus is not a fault: a later epoch may have more members
                     neighbour.owed_confirmations -= 1

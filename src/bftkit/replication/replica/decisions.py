@@ -17,6 +17,7 @@ from bftkit.replication.replica.records import RecordKind
 from bftkit.replication.replica.sync.checkpoints import Checkpoints, PendingSnapshots
 from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.log_budget import LogBudget
+from bftkit.replication.replica.sync.requested_roots import RequestedRoots
 
 
 @dataclass(eq=False)
@@ -32,6 +33,7 @@ class Decisions:
     _pending_snapshots: PendingSnapshots
     _budget: LogBudget
     _checkpoints: Checkpoints
+    _roots: RequestedRoots
 
     def __post_init__(self) -> None:
         self._old_reads = {ref.digest for ref in self._bodies.held if ref.reads}
@@ -95,6 +97,7 @@ class Decisions:
             # After a restart, states older than the stable checkpoint are never certified. Save this state instead.
             is_overdue = position == stable and self._pending_snapshots.has_before(stable)
             execute = commits.execute_next(self._budget.schedule(), epoch, trusted, stable, is_overdue=is_overdue)
+            execute = self._roots.accept(execute, settings, self._context.now)
             if execute.snapshot:
                 self._pending_snapshots.add(execute.position)
             self._mempool.on_executing(execute.refs + execute.reads)

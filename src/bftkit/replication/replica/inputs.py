@@ -170,6 +170,15 @@ class ChainProvided(msgspec.Struct, frozen=True):
     """The transitions since the first epoch of the group."""
 
 
+class RootWanted(msgspec.Struct, frozen=True):
+    """A proof needs newer signed roots.
+
+    The replica ignores requests that exceed its rate limit, so the caller must repeat the request.
+    """
+
+    now: int
+
+
 class TimeWanted(msgspec.Struct, frozen=True):
     """Request that the agreed time advance to `time_ms` once the clocks reach it, even if the group is idle."""
 
@@ -240,6 +249,7 @@ ReplicaInput = (
     | OrderControlCommand
     | EngineLoaded
     | ChainProvided
+    | RootWanted
     | TimeWanted
     | ConfirmationsWanted
     | DiskMeasured

@@ -9,7 +9,7 @@ from msgspec import Meta
 from bftkit.core.batch import BatchBody, BatchRef, ReadingMs, SignedReading, reading_statement, ref_problem
 from bftkit.core.bounds import Digest, Integer, Number, OptionalDigest, Payload, Positive, RunSignature, Signature
 from bftkit.core.certificate import certificate_problem
-from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
+from bftkit.core.checkpoint import ROOT_KIND, Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext, EngineSpec
 from bftkit.core.ids import MAX_MEMBERS, ZERO_DIGEST, ReplicaIndex, canonical, digest_of
 from bftkit.core.log import CommitEntry
@@ -113,6 +113,21 @@ class CheckpointVote(
     def statement(self) -> Statement:
         """Return the checkpoint's statement."""
         return self.checkpoint.statement()
+
+
+class RootVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="root"):
+    """A vote for the sender's roots at the position of a root request."""
+
+    origin: ReplicaIndex
+    """The member that ordered the request."""
+    position: Number
+    content: Digest
+    """The `Checkpoint.content` of the roots."""
+    signature: Signature = b""
+
+    def statement(self) -> Statement:
+        """Return the `root_statement` of the roots."""
+        return Statement(ROOT_KIND, 0, self.position, self.content)
 
 
 class StableCheckpoint(ReplicaMessage, frozen=True, tag="stable"):
@@ -347,6 +362,7 @@ AnyReplicaMessage = (
     | VotedPosition
     | Ping
     | CheckpointVote
+    | RootVote
     | StableCheckpoint
     | PeerStatus
     | FetchCommits
@@ -394,7 +410,7 @@ BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
 def message_claims(spec: EngineSpec, sender: ReplicaIndex, message: Any) -> Iterator[MemberSignature]:
     """Return the signed statements in a message, for verification."""
     match message:
-        case CheckpointVote() | ReadyVote() | ChangeVote() | TransitionVote():
+        case CheckpointVote() | RootVote() | ReadyVote() | ChangeVote() | TransitionVote():
             yield MemberSignature(sender, message.statement(), message.signature)
         case ClockReading():
             yield MemberSignature(sender, reading_statement(message.time_ms), message.signature)
@@ -449,6 +465,8 @@ def message_problem(context: EngineContext, spec: EngineSpec, message: Any) -> s
                     return problem
         case ClockReading() if len(message.others) >= len(context.membership):
             return "too many clock readings"
+        case RootVote() if message.origin >= len(context.membership):
+            return f"root request origin {message.origin} is not a member"
         case CheckpointVote():
             interval = context.limits.checkpoint_interval
             # `Checkpoints` opens a tally for each position that is voted for. Votes between two checkpoints would

@@ -88,6 +88,11 @@ class Execute(msgspec.Struct, frozen=True, gc=False):
 
     They are answered after the batches in `refs` are executed.
     """
+    provable: tuple[int, ...] = ()
+    """The positions between checkpoints whose typed states must be retained for proofs.
+
+    If this job's position is among them, `Executed` must contain the roots.
+    """
 
 
 class SendBody(msgspec.Struct, frozen=True, gc=False):

@@ -68,6 +68,7 @@ from bftkit.replication.replica.messages import (
     NoProgress,
     PeerStatus,
     ReadyVote,
+    RootVote,
     SnapshotChunk,
     StableCheckpoint,
     TransitionVote,
@@ -88,6 +89,8 @@ from bftkit.replication.replica.sync.checkpoints import Checkpoints, PendingSnap
 from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.log_budget import LogBudget
 from bftkit.replication.replica.sync.peers import Peers
+from bftkit.replication.replica.sync.requested_roots import RequestedRoots
+from bftkit.replication.replica.sync.root_signing import RootSigning
 from bftkit.replication.replica.sync.serving import SyncServer
 from bftkit.replication.replica.sync.state_transfer import StateTransfer
 from bftkit.replication.replica.sync.timers import CHUNKS_TIMER, PROGRESS_TIMER, SYNC_TIMER, arm, arm_progress, arm_sync
@@ -127,6 +130,7 @@ class Replica:
         self.mempool: Mempool = Mempool(settings)
         self.tracks: Tracks = Tracks(context, commits)
         self.pending_snapshots: PendingSnapshots = PendingSnapshots()
+        self.requested_roots: RequestedRoots = RequestedRoots(commits)
         self.stall: StallDetector = StallDetector(len(settings.membership), settings.tuning.progress_ms)
         self._places: list[ReplicaIndex | None] = []
         """Maps each replica index of the previous epoch to its current index, or to None if the replica was removed."""
@@ -146,9 +150,10 @@ class Replica:
         self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination, self.readings)
         self.governing: Governing = Governing(context, host, commits, changes, bodies, self.dissemination)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
-        pending = self.pending_snapshots
+        pending, roots, batches = self.pending_snapshots, self.requested_roots, self.dissemination
+        self.root_signing: RootSigning = RootSigning(context, host, roots, self.tracks, batches)
         self.decisions: Decisions = Decisions(
-            context, commits, bodies, self.mempool, self.dissemination, self.epoch_end, pending, budget, checkpoints
+            context, commits, bodies, self.mempool, batches, self.epoch_end, pending, budget, checkpoints, roots
         )
         self.confirmations: Confirmations = Confirmations(context, incarnations, self.serving)
         gate = CommitGate(context, host, commits, self.confirmations, self.epoch_end, self.decisions)
@@ -329,6 +334,7 @@ class Replica:
             SuspectLeader: self.host.queue,
             inputs.SetAway: self.peers.set_away,
             inputs.OrderControlCommand: self.readiness.on_control_command,
+            inputs.RootWanted: lambda event: self.root_signing.on_wanted(self.checkpoints.stable.position),
             inputs.TimeWanted: self.alarm.on_time_wanted,
             inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),
             inputs.TrimWanted: self.log_budget.on_trim_wanted,
@@ -356,6 +362,7 @@ class Replica:
             SnapshotChunk: self.state_transfer.on_snapshot_chunk,
             CheckpointVote: self.checkpointing.on_vote,
             StableCheckpoint: lambda sender, message: self.checkpointing.on_certificate(message.certificate),
+            RootVote: self.root_signing.on_vote,
             ReadyVote: self.readiness.on_ready_vote,
             ChangeVote: self.governing.on_vote,
             ClockReading: self._on_clock_reading,
@@ -436,6 +443,8 @@ class Replica:
                     self.next_epoch.discard_invalid_log()
             if self.checkpointing.wanted > self.commits.position:
                 self.checkpointing.approach_wanted()
+            if self.root_signing.is_due:  # before client batches, which would take every free slot under load
+                self.root_signing.order()
             if self.dissemination.has_news:
                 if self.context.now >= self.confirmations.renew_at and self.tracks.closed:
                     self.confirmations.renew()  # the confirmations travel while the new batch is being ordered
@@ -500,6 +509,7 @@ class Replica:
                 self.next_epoch.on_end_executed(checkpoint)
             else:
                 self.checkpointing.vote(checkpoint)
+        self.root_signing.on_executed(event)
         self.checkpointing.on_executed()
         # After skipping epochs, later positions wait until the replica has executed up to the start of the epoch.
         self.decisions.execute_ready()
@@ -569,6 +579,8 @@ class Replica:
             self.voted_positions,
             self.readings,
             self.dissemination,
+            self.requested_roots,
+            self.root_signing,
             self.alarm,
             self.readiness,
             self.epoch_end,

@@ -11,7 +11,7 @@ from bftkit.core.quorum import FaultModel
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.replication.member.context import MemberContext
 from bftkit.replication.member.egress import Egress
-from bftkit.replication.member.gossip.messages import CommitRun
+from bftkit.replication.member.gossip.messages import CommitRun, SignedRoot
 from bftkit.replication.member.gossip.server import SUPPLY_POSITIONS
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog
@@ -41,6 +41,12 @@ class MemberLog:
     def snapshots(self) -> Sequence[tuple[CheckpointCertificate, MerkleRoot]]:
         """The durable snapshots, newest first."""
         return list(filter(None, (self._replica.serving.snapshot, self._replica.serving.older_snapshot)))
+
+    @property
+    def signed_root(self) -> SignedRoot | None:
+        """The newest certificate for roots that were signed on request in this epoch, if any."""
+        signed, epoch = self._replica.requested_roots.signed, self._replica.settings.epoch
+        return SignedRoot(epoch, signed.certificate) if signed and signed.certificate else None
 
     def why_unavailable(self) -> str:
         """Return why this replica must not serve its log, or an empty string if the log is available."""

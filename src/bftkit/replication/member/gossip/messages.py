@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from bftkit.core.batch import EncodedHeader
 from bftkit.core.bounds import Digest, Number, Payload, RunSignature
+from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, digest_of
 from bftkit.core.log import CommitEntry
@@ -114,6 +115,13 @@ class FetchConfirmations(GossipMessage, frozen=True, tag="fetch-confirmations"):
     """Number of observers that have relayed the request."""
 
 
+class WantRoot(GossipMessage, frozen=True, tag="want-root"):
+    """Request a newer `SignedRoot`.
+
+    An observer treats the request like one of its own, so its rate limit also ends any forwarding loop.
+    """
+
+
 class PassOn(GossipMessage, frozen=True, tag="pass-on"):
     """Forwards encoded client requests towards a member.
 
@@ -165,8 +173,20 @@ class Supply(GossipMessage, frozen=True, tag="supply"):
     """The commit hash that precedes the commit run, if the request specified `through`."""
 
 
-ToSource = BeginVisit | ClaimSlot | FetchSupply | FetchSnapshot | FetchConfirmations | PassOn
-ToObserver = Referral | Have | Supply | SnapshotChunk | EpochConfirmation
+class SignedRoot(GossipMessage, frozen=True, tag="signed-root"):
+    """The newest root certificate, which a source sends once to each observer that holds a serving slot."""
+
+    epoch: Number
+    certificate: QuorumCertificate
+
+    @property
+    def position(self) -> int:
+        """Return the position of the signed roots."""
+        return self.certificate.statement.position
+
+
+ToSource = BeginVisit | ClaimSlot | FetchSupply | FetchSnapshot | FetchConfirmations | WantRoot | PassOn
+ToObserver = Referral | Have | Supply | SnapshotChunk | EpochConfirmation | SignedRoot
 
 TO_SOURCE: Codec[Any] = Codec(ToSource)
 TO_OBSERVER: Codec[Any] = Codec(ToObserver)

@@ -31,8 +31,10 @@ from bftkit.replication.member.gossip.messages import (
     PassOn,
     Reached,
     Referral,
+    SignedRoot,
     SlotState,
     Supply,
+    WantRoot,
 )
 from bftkit.replication.replica.messages import MAX_LISTED, EpochConfirmation, FetchSnapshot, first_links
 from bftkit.replication.replica.outputs import SendSnapshotChunk
@@ -96,6 +98,10 @@ class ServedLog(Protocol):
     def snapshots(self) -> Sequence[tuple[CheckpointCertificate, MerkleRoot]]:
         """The durable snapshots, newest first."""
 
+    @property
+    def signed_root(self) -> SignedRoot | None:
+        """The newest certificate for roots that were signed on request, if any."""
+
     def why_unavailable(self) -> str:
         """Return why the log must not be served, or an empty string if the log is available."""
 
@@ -112,6 +118,7 @@ class _Visitor:
     records: Sequence[bytes]
     announced: Have | None = None
     request: FetchSupply | FetchSnapshot | None = None
+    sent_root: SignedRoot | None = None
     wants_records: bool = False
     received_bytes: int = 0
     next_answer_at: int = 0
@@ -129,7 +136,9 @@ class GossipServer:
         slots: int,
         pass_on: Callable[[Connection, PassOn], None],
         relay_nonce: Callable[[bytes, FetchConfirmations], None],
+        want_root: Callable[[], None],
     ) -> None:
+        self._want_root = want_root
         self._relay_nonce = relay_nonce
         self._context = context
         self._log = log
@@ -205,6 +214,8 @@ class GossipServer:
                 visitor.request = message
             case FetchConfirmations():
                 self._relay_nonce(visitor.connection.holder, message)
+            case WantRoot():
+                self._want_root()
             case PassOn(requests):
                 visitor.received_bytes += ITEM_BYTES * len(requests)
                 self._pass_on(visitor.connection, message)
@@ -243,6 +254,9 @@ class GossipServer:
             if is_due or (has_slot and have != visitor.announced):
                 visitor.announced = have
                 context.effects.append(SendGossip(visitor.connection, have))
+            if has_slot and (root := self._log.signed_root) is not None and root != visitor.sent_root:
+                visitor.sent_root = root
+                context.effects.append(SendGossip(visitor.connection, root))
             if has_slot and visitor.request is not None:
                 self._answer(visitor, visitor.request, reached)
         if len(context.effects) > before:

@@ -178,14 +178,14 @@ class Dissemination:
         """Return whether any batch created by this replica is undecided."""
         return any(ref.origin == self._context.settings.own for ref in self._tracks.undecided)
 
-    def order_empty(self) -> BatchRef | None:
-        """Broadcast an empty batch to advance the agreed time.
+    def order_empty(self, *, reads: bool = False) -> BatchRef | None:
+        """Broadcast an empty batch, which advances the agreed time or, with `reads`, is a root request.
 
         Returns:
             The batch reference, or None if no batch can be created now.
         """
         number = 0 if self._host.guard.epoch_closed else self._tracks.free_number()
-        return self._make(number, [], 0) if number else None
+        return self._make(number, [], 0, reads) if number else None
 
     def order(self, command: AnyControl) -> bytes:
         """Broadcast a control command in its own batch.

@@ -234,6 +234,11 @@ class CommitLog:
         """Return the height of the next batch to execute."""
         return self._waiting[0].height + 1 if self._waiting else self.height + 1
 
+    @property
+    def executing_root(self) -> bytes:
+        """Return the log root before the next position to execute."""
+        return self._waiting[0].log_root if self._waiting else self.log_root
+
     def truncate_at_epoch_end(self, position: int, height: int) -> tuple[BatchRef, ...]:
         """Truncate the log after `height`, which lies in `position`, and return the removed batches.
 
