@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from bftkit.errors import StorageFull
-from bftkit.protocol.state import fetch, versions as versions_module
+from bftkit.protocol.state import fetch, staging, versions as versions_module
 from bftkit.protocol.state.database import MemoryDatabase
 from bftkit.protocol.state.fetch import MAX_FILL, NodeMissing, Salvage
 from bftkit.protocol.state.nodes import NodeStore
@@ -37,7 +37,7 @@ def expect_no_leak(database, versions):
 
 
 def staged_bytes(scratch):
-    return sum(len(blob) for number, blob in scratch.blobs.items() if number > 0)
+    return sum(len(blob) for number, blob in scratch.blobs.items() if number >= staging.FIRST_NODE)
 
 
 def test_the_cost_depends_only_on_what_differs():
@@ -85,7 +85,9 @@ def test_a_version_from_a_discarded_log_is_released():
     assert [version.position for version in versions.kept] == [0, 1]
 
 
-def test_the_transfer_converges_in_bounded_space_although_no_snapshot_lasts_long_enough():
+@pytest.mark.parametrize("batch", [20, staging.INDEX_BATCH])
+def test_the_transfer_converges_in_bounded_space_although_no_snapshot_lasts_long_enough(monkeypatch, batch):
+    monkeypatch.setattr(staging, "INDEX_BATCH", batch)
     (_, rows, versions), source, scratch, fetched = stored({}), rows_with(ROWS), MemoryDatabase(), []
     share = len(list(source.stream())) // 3
     for mark in range(40):

@@ -1,14 +1,17 @@
 """Keep fetched tree nodes in a scratch database until their state is installed.
 
-Nodes are stored by digest, so a node that was fetched for one snapshot also serves later snapshots. The database is
+Nodes are found by digest, so a node that was fetched for one snapshot also serves later snapshots. The database is
 never synced: each node is verified when it is read, and a lost node is fetched again.
 
-Blob 0 holds a header. Blobs with negative numbers form a journal of the stored nodes, which pruning needs.
+Blob 0 holds a header. Nodes are appended under rising blob numbers, and an index of small blobs maps digests to those
+numbers. Blobs with negative numbers form a journal of the stored nodes, for pruning and for recovering the newest part
+of the index.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import sha256
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +21,15 @@ from bftkit.protocol.state.database import Database
 from bftkit.protocol.state.nodes import Node, open_node
 from bftkit.protocol.state.subtrees import Subtree
 from bftkit.protocol.state.versions import sealed, unsealed
+
+INDEX_BATCH = 16_384
+"""Number of index entries that are written together.
+
+The entries are in random order, so a small batch would rewrite one database page for each entry.
+"""
+
+FIRST_NODE = 1 << 62
+"""Blob number of the first node, which is higher than the numbers of the index."""
 
 _HEADER = 0
 
@@ -34,11 +46,19 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
     stored_bytes: int = 0
     first_part: int = 1
     next_part: int = 1
+    unindexed_part: int = 1
+    """The first journal part whose index entries have not been written."""
+    next_node: int = FIRST_NODE
+
+
+class _Entry(NamedTuple):
+    subtree: Subtree
+    length: int
+    number: int
 
 
 class _JournalPart(msgspec.Struct, frozen=True, array_like=True):
-    nodes: list[tuple[Subtree, int]]
-    """The subtree and the length of each node."""
+    entries: list[_Entry]
 
 
 @contextmanager
@@ -63,6 +83,9 @@ class StagedNodes:
         self._database = database
         with _as_staging_damage():
             self._header = unsealed(database, _HEADER, _Header) if salt is None else _Header(salt)
+        self._unindexed: dict[int, bytes] = {}
+        for part in range(self._header.unindexed_part, self._header.next_part):
+            self._unindexed |= self._index_of(self._entries(part))
 
     @property
     def position(self) -> int:
@@ -83,13 +106,22 @@ class StagedNodes:
         """Record the position and the verified size of the snapshot that is being fetched."""
         self._header = replace(self._header, position=position, largest=max(size, self._header.largest))
 
-    def _number(self, subtree: Subtree) -> int:
-        return 1 + (int.from_bytes(sha256(self._header.salt + subtree.ref.digest).digest()[:8]) >> 2)
+    def _slot(self, subtree: Subtree) -> int:
+        return 1 + int.from_bytes(sha256(self._header.salt + subtree.ref.digest).digest()) % (FIRST_NODE - 1)
+
+    def _index_of(self, entries: list[_Entry]) -> dict[int, bytes]:
+        return {self._slot(entry.subtree): entry.number.to_bytes(8) for entry in entries}
+
+    def _entries(self, part: int) -> list[_Entry]:
+        with _as_staging_damage():
+            return unsealed(self._database, -part, _JournalPart).entries
 
     def read(self, subtree: Subtree) -> Node | None:
         """Return the top node of a subtree, or None if the node is missing or corrupt."""
+        slot = self._slot(subtree)
         with _as_staging_damage():
-            blob = self._database.blob(self._number(subtree))
+            number = int.from_bytes(self._unindexed.get(slot) or self._database.blob(slot) or b"")
+            blob = self._database.blob(number) if FIRST_NODE <= number < self._header.next_node else None
         try:
             return None if blob is None else open_node(subtree.ref.digest, blob)
         except StateDamaged:
@@ -97,30 +129,45 @@ class StagedNodes:
 
     def add(self, nodes: Sequence[tuple[Subtree, bytes]]) -> None:
         """Store verified nodes in one commit."""
-        if nodes:
-            blobs = {self._number(subtree): data for subtree, data in nodes}
-            self._commit(self._header, [(subtree, len(data)) for subtree, data in nodes], blobs, ())
+        if not nodes:
+            return
+        first = self._header.next_node
+        entries = [_Entry(subtree, len(data), number) for number, (subtree, data) in enumerate(nodes, first)]
+        blobs = {number: data for number, (_, data) in enumerate(nodes, first)}
+        self._commit(replace(self._header, next_node=first + len(nodes)), entries, blobs)
+        self._unindexed |= self._index_of(entries)
+        if len(self._unindexed) >= INDEX_BATCH:
+            self._write_index()
+
+    def _write_index(self) -> None:
+        self._commit(replace(self._header, unindexed_part=self._header.next_part), [], self._unindexed)
+        self._unindexed = {}
 
     def prune(self, is_needed: Callable[[Subtree], bool]) -> None:
         """Delete the unneeded nodes of the oldest journal part, and move the other nodes to a new part."""
+        if self._unindexed:
+            self._write_index()
         old = self._header
-        with _as_staging_damage():
-            entries = unsealed(self._database, -old.first_part, _JournalPart).nodes
-        kept, removed = [], [-old.first_part]
-        for subtree, length in entries:
-            if is_needed(subtree):
-                kept.append((subtree, length))
+        entries, kept, removed = self._entries(old.first_part), [], [-old.first_part]
+        for entry in entries:
+            if is_needed(entry.subtree):
+                kept.append(entry)
             else:
-                removed.append(self._number(subtree))
-        stored_bytes = old.stored_bytes - sum(length for _, length in entries)
-        self._commit(replace(old, first_part=old.first_part + 1, stored_bytes=stored_bytes), kept, {}, removed)
+                removed += (self._slot(entry.subtree), entry.number)
+        header = replace(
+            old,
+            first_part=old.first_part + 1,
+            unindexed_part=old.next_part + bool(kept),
+            stored_bytes=old.stored_bytes - sum(entry.length for entry in entries),
+        )
+        self._commit(header, kept, {}, removed)
 
     def _commit(
-        self, header: _Header, entries: list[tuple[Subtree, int]], blobs: dict[int, bytes], removed: Iterable[int]
+        self, header: _Header, entries: list[_Entry], blobs: dict[int, bytes], removed: Iterable[int] = ()
     ) -> None:
         if entries:
             blobs[-header.next_part] = sealed(-header.next_part, _JournalPart(entries))
-            stored_bytes = header.stored_bytes + sum(length for _, length in entries)
+            stored_bytes = header.stored_bytes + sum(entry.length for entry in entries)
             header = replace(header, next_part=header.next_part + 1, stored_bytes=stored_bytes)
         with _as_staging_damage():
             self._database.commit({**blobs, _HEADER: sealed(_HEADER, header)}, removed)

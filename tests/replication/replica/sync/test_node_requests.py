@@ -53,12 +53,12 @@ class Absence:
         author = Author()
         self.world = world = World(0, WRITES, engine=engine, byzantine=byzantine or {}, workload=Workload(Book, author))
         self.node, self.chunks = world.nodes[3], list[SnapshotChunk]()
-        world.watchers.messages.append(self._overhear)
         world.start()
         self.until(lambda: self.node.replica.commits.state_bytes > PAGES * PAGE_BYTES)
         world.members.switch_off(self.node)
         author.edition = edition
         self.move_on()
+        world.watchers.messages.append(self._overhear)
 
     def _overhear(self, sender, receiver, message):
         if isinstance(message, SnapshotChunk):
