@@ -13,6 +13,7 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import load_engine
 from tests.admin.lost_volume import bind_a_second_volume, start_on_an_empty_volume
+from tests.app.export.shop import END, HEADER, write_lines
 
 
 @pytest.fixture
@@ -28,6 +29,14 @@ def test_secrets_are_private_and_lack_the_keys_of_operator_and_authority(prod):
         text, stays = b64encode(key.read_bytes()).decode(), ("operator", "authority", "client")
         assert secrets.read_text().count(text) == (key.relative_to(prod).parts[0] not in stays), key
         assert text not in values.read_text()
+
+
+@pytest.mark.parametrize(("rows", "copies"), [(1, 4), (30, 0)])
+def test_only_a_small_initial_state_is_in_the_secrets(tmp_path, rows, copies):
+    lines = ({"table": "entries", "key": str(number), "value": "x" * 50_000} for number in range(rows))
+    file = write_lines(tmp_path / "file", [HEADER, *lines, END])
+    assert run(["cluster", "new", str(tmp_path / "prod"), "--kubernetes", "--initial-state", str(file)]) == FINE
+    assert (tmp_path / "prod/kubernetes/secrets.yaml").read_text().count("start.backup") == copies
 
 
 def test_a_member_that_has_run_refuses_an_empty_volume():
@@ -70,7 +79,7 @@ def test_a_cluster_that_cannot_run_is_not_written(tmp_path, capsys, options, wor
     [
         (lambda prod: shutil.rmtree(prod / "n1"), "would remove its pod"),
         (lambda prod: (prod / "n1/keys/consensus.key").unlink(), "does not support remote signers"),
-        (lambda prod: (prod / "n1/start.backup").write_bytes(bytes(SECRET_BYTES)), "start.backup is too large"),
+        (lambda prod: (prod / "n1/keys/notes").write_bytes(bytes(SECRET_BYTES)), "notes is too large"),
         (lambda prod: new_observer(prod / "o1", prod, ["a:1"], address="b:1"), "prod-o1-0.prod.shop.svc:27101"),
         (lambda prod: new_observer(prod / "o1", prod, ["a:1"], address="prod-n0-0.prod.shop.svc:27101"), "both"),
     ],

@@ -35,3 +35,16 @@ def test_the_page_about_backups(page: Page) -> None:
     assert not (page.directory / "rescue" / "n1" / "bftkit.toml").exists()
     page.shell("bftkit down rescue")
     assert document("snapshot save late.backup --from-dir rescue/n4 --replay")["epoch"] >= 1
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.page("docs/operate/export-and-import.md")
+def test_the_page_about_exports(page: Page) -> None:
+    page.run()
+    # A member that joins later gets the imported rows from its peer.
+    page.shell("bftkit up net --detach && bftkit cluster add n1 && bftkit up net/n1 --detach")
+    assert not (page.directory / "net/n1/start.backup").exists()
+    wait_until(lambda: json.loads(page.shell("bftkit engine history --json 2>/dev/null"))["epoch"] >= 2, "n1 votes")
+    assert "21" in page.shell("bftkit call deposit eve 1")
+    page.shell("bftkit down net")

@@ -39,6 +39,7 @@ from bftkit.host.config.loader import NODE_FILE, GenesisConfig, epoch_config, lo
 from bftkit.host.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.host.network.credentials import read_private_key
 from bftkit.host.storage.plain_file import reading_files, replace_file, writing_private_file
+from bftkit.node.backup.progress import ShowProgress, log_progress
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.safety.data_dir import prepare_data_dir
 from bftkit.node.safety.first_start import FirstStart
@@ -48,6 +49,11 @@ KUBERNETES_DIR = "kubernetes"
 """Subdirectory of the cluster directory that holds the chart, its values and the secrets."""
 SECRET_BYTES = 1 << 20
 """Maximum size of a Kubernetes secret."""
+START_FILE_BYTES = SECRET_BYTES // 2
+"""Maximum size of a start file in a member's secret.
+
+A larger file must be part of the image.
+"""
 
 _HELM = Path(__file__).parent / "deploy" / "helm"
 _NAME = "[a-z](?:[a-z0-9-]{0,23}[a-z0-9])?"
@@ -104,7 +110,9 @@ def _check_names(names: Iterable[str]) -> None:
             )
 
 
-def new_on_kubernetes(directory: Path, cluster: NewCluster, names: Sequence[str], namespace: str) -> GenesisConfig:
+def new_on_kubernetes(
+    directory: Path, cluster: NewCluster, names: Sequence[str], namespace: str, show: ShowProgress = log_progress
+) -> GenesisConfig:
     """Create the directory for a new cluster on Kubernetes, like `write_testnet`.
 
     If `names` is empty, the cluster gets `cluster.replicas` members with default names.
@@ -118,7 +126,7 @@ def new_on_kubernetes(directory: Path, cluster: NewCluster, names: Sequence[str]
         )
     place = _Deployment(cluster.cluster_id, namespace)
     machines = parse_members(f"{name}={place.address(name)}" for name in names or member_names(cluster.replicas))
-    genesis = write_testnet(directory, msgspec.structs.replace(cluster, machines=machines))
+    genesis = write_testnet(directory, msgspec.structs.replace(cluster, machines=machines), show)
     add_client(directory, "gateway", is_reader=True)
     add_client(directory, "backup")
     page = Template((_HELM / "page.md").read_text(encoding="utf-8"))
@@ -178,7 +186,9 @@ def write_chart_files(directory: Path) -> dict[str, Any]:
     secrets = [_client_secret(directory, place, "gateway", "tokens.json"), _client_secret(directory, place, "backup")]
     for name in members.values():
         path = directory / name
-        files = [path / file for file in (NODE_FILE, GENESIS_FILE, CHAIN_FILE, START_FILE)]
+        files = [path / file for file in (NODE_FILE, GENESIS_FILE, CHAIN_FILE)]
+        if (start := path / START_FILE).is_file() and start.stat().st_size <= START_FILE_BYTES:
+            files.append(start)
         texts = {"has-run": str(has_run(path)).lower()}
         secrets.append(place.secret(f"node-{name}", [*files, *(path / KEYS_DIR).iterdir()], texts))
     for path in filter(is_observer, sorted(directory.iterdir())):

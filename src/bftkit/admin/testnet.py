@@ -22,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.admin.backup.initial_state import import_initial_state, move_start_files
 from bftkit.admin.deploy import write_instructions
 from bftkit.admin.node_dir import listen_for, write_identity, write_node
 from bftkit.admin.placement import Placement, choose_leaders, place_groups
@@ -58,6 +59,7 @@ from bftkit.host.network.credentials import (
     write_signing_key,
 )
 from bftkit.host.storage.plain_file import create_file
+from bftkit.node.backup.progress import ShowProgress, log_progress
 from bftkit.node.load_application import name_at, try_genesis
 from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SigningKey
@@ -124,6 +126,8 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """
     genesis_arguments: dict[str, Any] = {}
     """Keyword arguments for the application's `@genesis` method, as TOML values."""
+    initial_state: Path | None = None
+    """An export that holds the cluster's first state, instead of the `@genesis` methods."""
     application_governs: bool = False
     """Whether the application may change the members and the engine."""
     cluster_id: str = "testnet"
@@ -140,8 +144,10 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """Number of operators that must sign a change, or 0 to require all."""
 
 
-def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
+def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log_progress) -> GenesisConfig:
     """Write the files for a new cluster, and return the cluster's genesis.
+
+    `show` receives the progress of importing the initial state.
 
     Raises:
         ConfigurationError: The directory exists and is not empty, or the cluster description is invalid.
@@ -181,10 +187,10 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
         ),
         groups=_groups(cluster, list(machines)),
     )
-    governed = epoch_config(group_genesis(genesis, 0), spec, 0) if cluster.application_governs else None
-    try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits(), governed)
-    text = render_genesis(genesis)
-    checked = _write_genesis(directory, text, {cluster.engine: spec})
+    if cluster.initial_state is None:
+        governed = epoch_config(group_genesis(genesis, 0), spec, 0) if cluster.application_governs else None
+        try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits(), governed)
+    text, checked = _write_genesis(directory, genesis, spec, cluster.initial_state, show)
     authority = create_authority(cluster.cluster_id)
     write_authority(authority, _directory(directory / AUTHORITY_DIR))
     for number, operator in enumerate(operators, 1):
@@ -200,6 +206,8 @@ def write_testnet(directory: Path, cluster: NewCluster) -> GenesisConfig:
     credentials = issue(authority, "client", CLIENT_NAME, is_reader=True)
     record_issued(directory / AUTHORITY_DIR, CLIENT_NAME, credentials)
     write_client(directory / "client", CLIENT_NAME, credentials, text, insecure=cluster.insecure)
+    if cluster.initial_state is not None:
+        move_start_files(directory, checked)
     write_instructions(directory, checked)
     return checked
 
@@ -280,21 +288,34 @@ def size_problem(spec: EngineSpec, replicas: int) -> str | None:
     return f"{spec.name} needs at least {spec.min_members} members, not {replicas}"
 
 
-def _write_genesis(directory: Path, text: str, engines: Mapping[str, EngineSpec]) -> GenesisConfig:
-    """Write the genesis file, and validate it by loading it as a node would.
+def _write_genesis(
+    directory: Path, genesis: GenesisConfig, spec: EngineSpec, initial_state: Path | None, show: ShowProgress
+) -> tuple[str, GenesisConfig]:
+    """Import the initial state, if any, and write the genesis file.
+
+    Returns:
+        The file's content, and the settings that a node loads from it.
 
     Raises:
-        ConfigurationError: The genesis is invalid. The file is removed in that case.
+        ConfigurationError: The genesis or the initial state is invalid. No files are left in that case.
     """
     was_there = directory.exists()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = directory / GENESIS_FILE
-    path.write_text(text, encoding="utf-8")
+
+    def write(settings: GenesisConfig) -> tuple[str, GenesisConfig]:
+        path.write_text(text := render_genesis(settings), encoding="utf-8")
+        return text, load_genesis(path, {settings.cluster.engine: spec})
+
     try:
-        return load_genesis(path, engines)
-    except ConfigurationError:
-        path.unlink()
-        if not was_there:
+        written = write(genesis)
+        if initial_state is None:
+            return written
+        path.unlink()  # a killed import must not leave the genesis of an empty cluster
+        return write(import_initial_state(initial_state, genesis, spec, directory, show))
+    except BaseException:
+        path.unlink(missing_ok=True)
+        if not was_there and not any(directory.iterdir()):
             directory.rmdir()
         raise
 

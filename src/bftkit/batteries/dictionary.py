@@ -2,6 +2,7 @@
 
 from datetime import datetime
 from itertools import islice
+from typing import ClassVar
 
 import msgspec
 
@@ -31,6 +32,8 @@ class Dict(Replicated):
     """
 
     entries: Table[str, str | Expiring]
+
+    __bftkit_placement__: ClassVar[dict[str, str]] = {"entries": "key", "expire_key()": "rebuilt"}
 
     @command(shard_by="key")
     def put(self, key: str, value: str) -> None:
@@ -148,6 +151,13 @@ class Dict(Replicated):
             The number of keys. If many keys expire together, some are still counted for a few blocks.
         """
         return len(self.entries)
+
+    def __bftkit_move__(self, key: str, row: str | Expiring) -> str:
+        """Store an entry that is imported into another number of groups, with a new timer."""
+        if isinstance(row, Expiring):
+            row = Expiring(row.value, row.until, schedule(row.until, Dict.expire_key, key))
+        self.entries[key] = row
+        return key
 
 
 async def scan(client: TypedCalls, prefix: str = "", limit: int = 100, after: str | None = None) -> dict[str, str]:

@@ -4,6 +4,7 @@ Use `bftkit.batteries.lock` to hold a lock around a block of code.
 """
 
 from datetime import datetime
+from typing import ClassVar
 
 import msgspec
 
@@ -37,6 +38,11 @@ class Locks(Replicated):
     timers: Table[str, int]
     """The ID of each lease's expiry timer, by lock name."""
     last_token: int = 0
+
+    __bftkit_placement__: ClassVar[dict[str, str]] = {
+        "leases": "key",
+        **dict.fromkeys(("timers", "last_token", "expire_lease()"), "rebuilt"),
+    }
 
     @command(shard_by="name")
     def acquire(self, name: str, holder: str, ttl: float) -> Lease | None:
@@ -123,6 +129,14 @@ class Locks(Replicated):
         lease = self.leases.get(name)
         # A block runs a bounded number of scheduled commands, so a row may remain after it expires.
         return lease if lease is not None and now() < lease.until else None
+
+    def __bftkit_move__(self, name: str, lease: Lease) -> str:
+        """Store a lease that is imported into another number of groups.
+
+        The new generation keeps later tokens above those of leases that have ended.
+        """
+        self.last_token = max(self.last_token, self._grant(name, lease).token)
+        return name
 
     def _grant(self, name: str, lease: Lease) -> Lease:
         self.expire_lease(name)

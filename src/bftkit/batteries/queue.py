@@ -6,7 +6,7 @@ A job is redelivered until a worker acknowledges it.
 import logging
 from contextlib import aclosing
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import anyio
 import msgspec
@@ -61,6 +61,11 @@ class Queue(Replicated):
     """The timer for each taken job's visibility timeout, by job number."""
     last_number: int = 0
 
+    __bftkit_placement__: ClassVar[dict[str, str]] = {
+        "jobs": "value.queue",
+        **dict.fromkeys(("timers", "last_number", "expire_job()"), "rebuilt"),
+    }
+
     @command(shard_by="queue")
     def push(self, queue: str, payload: str) -> int:
         """Add a job to a queue.
@@ -72,12 +77,9 @@ class Queue(Replicated):
         Returns:
             The job number.
         """
-        self.last_number = next_number(self.last_number)
-        # Use only numbers that this group owns, so that they are unique and `ack` is routed to this group.
-        while not shard().owns(self.last_number):
-            self.last_number += 1
-        self.jobs[self.last_number] = Job(self.last_number, queue, payload, now())
-        return self.last_number
+        number = self._new_number()
+        self.jobs[number] = Job(number, queue, payload, now())
+        return number
 
     @command(shard_by="queue")
     def take(self, queue: str, ttl: float) -> Job | None:
@@ -165,6 +167,21 @@ class Queue(Replicated):
             The number of jobs in all queues, including jobs that workers have taken.
         """
         return len(self.jobs)
+
+    def __bftkit_move__(self, number: int, job: Job) -> int:
+        """Store a job that is imported into another number of groups, under a number that its new group owns."""
+        job = msgspec.structs.replace(job, number=self._new_number())
+        self.jobs[job.number] = job
+        if job.deliveries:
+            self.timers[job.number] = schedule(job.due, Queue.expire_job, job.number)
+        return job.number
+
+    def _new_number(self) -> int:
+        self.last_number = next_number(self.last_number)
+        # Use only numbers that this group owns, so that they are unique and `ack` is routed to this group.
+        while not shard().owns(self.last_number):
+            self.last_number += 1
+        return self.last_number
 
     def _cancel_timer(self, job: Job) -> None:
         if job.number in self.timers:

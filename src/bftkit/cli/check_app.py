@@ -100,7 +100,8 @@ def check_app(
 
 def _comparison_lines(name: str, found: "ProgramComparison") -> list[str]:
     if found.differences:
-        return [f"{name} does not match the schema in force:", *(f"  {printable(each)}" for each in found.differences)]
+        lines = [f"{name} does not match the schema in force:", *(f"  {printable(each)}" for each in found.differences)]
+        return [*lines, "To migrate the data to a new cluster, use `bftkit snapshot export`."]
     if not found.changes:
         return [f"{name} has the schema in force"]
     lines = [f"{name} extends the schema in force. An upgrade", *(f"  {printable(each)}" for each in found.changes)]

@@ -7,6 +7,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.new import new_cluster_options, print_cluster
 from bftkit.cli.main import CommandGroup
+from bftkit.cli.options import print_progress
 
 
 @click.group(cls=CommandGroup)
@@ -32,4 +33,5 @@ def new(directory: Path, base_port: int | None, as_json: bool, **settings: Any) 
         base_port=usual_base_port(settings["replicas"] * settings["groups"]) if base_port is None else base_port,
         **settings,
     )
-    print_cluster(directory, write_testnet(directory, cluster), f"bftkit up {directory}", as_json=as_json)
+    genesis = write_testnet(directory, cluster, print_progress)
+    print_cluster(directory, genesis, f"bftkit up {directory}", as_json=as_json)

@@ -292,7 +292,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     parent: Digest = ZERO_DIGEST
     """Digest of the previous epoch's genesis, or all zeros for the first epoch.
 
-    In a restored cluster, the first epoch refers to the backup's epoch instead.
+    In a restored cluster, the first epoch refers to the backup's epoch instead, or to the SHA-256 of an export.
     """
     arguments: Payload | msgspec.UnsetType = msgspec.UNSET
     """Arguments for the application's `genesis`, as a canonical msgpack map.

@@ -31,7 +31,8 @@ def encode_arguments(arguments: Mapping[str, Any] | None) -> EncodedArguments:
         raise ConfigurationError(f"cannot encode the genesis arguments: {error}") from None
     if len(data) > MAX_ARGUMENTS_BYTES:
         raise ConfigurationError(
-            f"the genesis arguments are too large: {len(data):,} bytes, but the maximum is {MAX_ARGUMENTS_BYTES:,}"
+            f"the genesis arguments are too large: {len(data):,} bytes, but the maximum is {MAX_ARGUMENTS_BYTES:,}; "
+            "put a large state into a file, and pass it as --initial-state or `initial_state`"
         )
     return data
 

@@ -17,6 +17,9 @@ FIXED = {
 }
 """Limits that cannot be reconfigured, mapped to the reason."""
 
+RAISE_COMMAND = "`bftkit cluster raise-limits`"
+"""The remedy that `excess` names, which applies only to a running cluster."""
+
 _REPLY_OVERHEAD_BYTES = 2 << 20
 """Allowance in a reply for encoding overhead and for the proof of a maximum-size batch."""
 
@@ -32,7 +35,7 @@ def excess(what: str, size: int, limits: Limits, setting: str) -> str:
     """
     return (
         f"{what} has {size:,} bytes, and the limit is {getattr(limits, setting):,}: "
-        f"`bftkit cluster raise-limits` raises the setting {setting}"
+        f"{RAISE_COMMAND} raises the setting {setting}"
     )
 
 

@@ -1,8 +1,13 @@
 """An in-process cluster for application tests and experiments."""
 
+import os
+import shutil
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from datetime import datetime, timedelta
+from pathlib import Path
+from tempfile import mkdtemp
 from types import TracebackType
 from typing import Any, Self, cast
 
@@ -35,6 +40,8 @@ from bftkit.host.embedding.lifetime import Openable
 from bftkit.host.network.memory import MemoryNetwork
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.memory import MemoryStorage
+from bftkit.node.backup.from_export import import_export, imported_file
+from bftkit.node.backup.progress import log_progress
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.history.own_feed import own_feed
 from bftkit.node.node import Node
@@ -90,6 +97,26 @@ class _SignedCalls(TypedCalls):
         await self._node()._require_schema(procedure, call, timeout)
 
 
+def _require_arguments(members: int, factory: Callable[[], Application], groups: int) -> None:
+    if callable(members):
+        raise ConfigurationError(
+            "`members` must be an integer, got a callable: pass the count first, e.g. Cluster.in_memory(4, Counter)"
+        )
+    if (hasattr(factory, "__bftkit_name__") or hasattr(factory, "apply")) and not isinstance(factory, type):
+        kind = type(factory).__name__
+        raise ConfigurationError(f"`factory` must be a class, not an instance: pass {kind}, not {kind}()")
+    if not 1 <= groups <= MAX_GROUPS:
+        raise ConfigurationError(f"`groups` must be between 1 and {MAX_GROUPS}, got {groups}")
+
+
+class _StartFiles:
+    """A temporary directory that is removed when no group refers to it any longer."""
+
+    def __init__(self) -> None:
+        self.path = Path(mkdtemp(prefix="bftkit-"))
+        weakref.finalize(self, shutil.rmtree, self.path, ignore_errors=True)
+
+
 class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     """A cluster of real nodes that run in one process, with an in-memory network and storage.
 
@@ -130,6 +157,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._storages: dict[str, Storage] = {name: MemoryStorage() for name in keys}
         self._home: Home | None = None
         self._ahead = timedelta()
+        self._start_files: _StartFiles | None = None
         self.tuning: ReplicaTuning | None = None
         self.operator: SigningKey | None = None
         """The operator key that the nodes use to request reconfigurations."""
@@ -150,6 +178,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         options: dict[str, Any] | None = None,
         limits: Limits | None = None,
         genesis_arguments: Mapping[str, Any] | None = None,
+        initial_state: str | os.PathLike[str] | None = None,
         application_governs: bool = False,
         adapt: CustomizeComponents | None = None,
     ) -> Self:
@@ -164,6 +193,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             limits: The cluster's limits, or None for the defaults.
             genesis_arguments: Arguments for the application's `@genesis` method. If that method fails, starting the
                 cluster raises ConfigurationError.
+            initial_state: A JSON Lines file with the first state, as written by `bftkit snapshot export`.
             application_governs: Whether the application may call `change_members` and `change_engine`.
             adapt: Replaces or wraps a node's storage, transport or clock each time the node starts, for example
                 ``lambda parts: msgspec.structs.replace(parts, clock=MyClock())``.
@@ -172,15 +202,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             The cluster, not yet running. Start it with ``async with``.
 
         Raises:
-            ConfigurationError: The factory, options, limits, or number of members or groups is invalid.
+            ConfigurationError: The factory, options, limits, initial state, or number of members or groups is invalid.
         """
-        if callable(members):
-            raise ConfigurationError(
-                "`members` must be an integer, got a callable: pass the count first, e.g. Cluster.in_memory(4, Counter)"
-            )
-        if (hasattr(factory, "__bftkit_name__") or hasattr(factory, "apply")) and not isinstance(factory, type):
-            kind = type(factory).__name__
-            raise ConfigurationError(f"`factory` must be a class, not an instance: pass {kind}, not {kind}()")
+        _require_arguments(members, factory, groups)
         spec = load_engine(engine)
         if members < spec.min_members:
             raise ConfigurationError(f"too few members: {engine} needs at least {spec.min_members}, got {members}")
@@ -216,23 +240,27 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         genesis = Genesis(config, EMPTY_CHECKPOINT, arguments=encode_arguments(genesis_arguments))
         cluster = cls(genesis, chosen, keys, factory, [machine])
         cluster.operator, cluster.adapt = operator, adapt
-        return cluster if groups == 1 else cluster._divided(groups)
+        return cluster._divided(groups, initial_state)
 
-    def _divided(self, count: int) -> Self:
-        """Split this cluster into `count` groups on the same machines.
+    def _divided(self, count: int, initial_state: str | os.PathLike[str] | None) -> Self:
+        """Split this cluster into `count` groups on the same machines, and import their initial state.
 
         The cluster must never have been started.
         """
-        if not 1 <= count <= MAX_GROUPS:
-            raise ConfigurationError(f"`groups` must be between 1 and {MAX_GROUPS}, got {count}")
         replace, first = msgspec.structs.replace, self.genesis
         alone = [replace(first, config=replace(first.config, group=number)) for number in range(count)]
+        if initial_state is not None:
+            self._start_files, machine = _StartFiles(), state_machine_of(self._factory())
+            alone = import_export(Path(initial_state), machine, alone, self._start_files.path, log_progress)
+        if count == 1:
+            self.genesis = alone[0]
+            return self
         digests = tuple(each.cluster_digest() for each in alone)
         self._groups = [
             type(self)(replace(each, groups=digests), self._options, self._keys, self._factory, ()) for each in alone
         ]
         for number, group in enumerate(self._groups):
-            group._number, group._count = number, count
+            group._number, group._count, group._start_files = number, count, self._start_files
         self.genesis, self._count = self._groups[0].genesis, count
         return self
 
@@ -328,6 +356,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             storage=self._storages[name],
             transport=self.network.transport(name),
             operators=(self.operator,) if self.operator is not None else (),
+            start_file=None if self._start_files is None else imported_file(self._start_files.path, self._number),
         )
         machine = self._first.pop() if self._first else self._factory()
         parts = parts if self.adapt is None else self.adapt(parts)

@@ -19,7 +19,7 @@ from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.addresses import address_hints, own_addresses
 from bftkit.host.config.chain_file import GENESIS_FILE, ChainFile, read_proved_chain
 from bftkit.host.config.comparison import KEPT_SETTINGS
-from bftkit.host.config.groups import GroupGenesis, group_dir, group_genesis
+from bftkit.host.config.groups import GroupGenesis, group_genesis
 from bftkit.host.config.hosts import host_key
 from bftkit.host.config.loader import (
     NODE_FILE,
@@ -50,7 +50,7 @@ from bftkit.host.platform import cores
 from bftkit.host.storage.atomic_write import replace_file
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.plain_file import reading_files
-from bftkit.node.backup.start_state import START_FILE
+from bftkit.node.backup.start_state import start_file_of
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.frontend.client_listener import ClientListener
 from bftkit.node.reconfig.rotated_keys import KeyFiles, read_rotated_keys
@@ -145,7 +145,7 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         first_start=first_start,
         operators=(read_signing_key(Path(config.keys.operator)),) if config.keys.operator else (),
         audit=_audit(config),
-        start_file=group_dir(Path(config.node.genesis).parent, config.genesis) / START_FILE,
+        start_file=start_file_of(config),
     )
 
 

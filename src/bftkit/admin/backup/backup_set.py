@@ -110,7 +110,8 @@ class BackupSet:
         if groups not in (None, len(self._list.groups)):
             raise ConfigurationError(
                 f"group count mismatch: {self.directory} has {len(self._list.groups)} groups, but the new cluster has "
-                f"{groups}; create the cluster with --groups {len(self._list.groups)}"
+                f"{groups}; create the cluster with --groups {len(self._list.groups)}, or use `bftkit snapshot "
+                "export` and --initial-state"
             )
         if self.missing:
             raise ConfigurationError(

@@ -19,7 +19,7 @@ from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.host.clock import SystemClock
-from bftkit.host.config.groups import group_dir, group_dirs, group_genesis
+from bftkit.host.config.groups import group_dirs, group_genesis
 from bftkit.host.config.loader import NODE_FILE, NodeConfig, first_genesis, group_config, load_genesis, load_node_config
 from bftkit.host.storage.atomic_write import join, make_durable_directory, replace_file
 from bftkit.host.storage.existing import open_existing
@@ -32,7 +32,7 @@ from bftkit.host.storage.sqlite import SqliteDatabase
 from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.backup.file import BackupManifest
-from bftkit.node.backup.start_state import START_FILE
+from bftkit.node.backup.start_state import start_file_of
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.from_files import FIRST_GENESIS_FILE, links_until_joined, own_chain
 from bftkit.node.load_application import load_application
@@ -171,7 +171,7 @@ def replay_dir(
         log = Log.open(copy, LOG_DIRECTORY, identity, indexed_kinds=bodies, replaceable_kinds=bodies, create=False)
         with closing(log):
             records = (LoggedRecord(each.index, each.kind, each.epoch, each.payload) for each in log.records())
-            start_file = group_dir(Path(config.node.genesis).parent, config.genesis) / START_FILE
+            start_file = start_file_of(config)
             replica = recover_replica(
                 settings, executor, state, records, log.next_index, load_engine, node.links, start_file
             )

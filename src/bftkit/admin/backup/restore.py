@@ -89,14 +89,11 @@ def restore_backup(
             or the disk is full. No files are changed.
     """
     genesis, backup = _new_cluster(directory), BackupFile(path)
-    if backup.manifest.first.groups:
-        raise ConfigurationError(
-            f"incomplete backup: {path} holds only one group of a sharded cluster; pass the whole backup directory"
-        )
+    require_whole(backup)
     if genesis.groups:
         raise ConfigurationError(
             f"group count mismatch: {path} has one group, but the new cluster has {len(genesis.groups)}; create the "
-            "new cluster without --groups"
+            "new cluster without --groups, or use `bftkit snapshot export` and --initial-state"
         )
     return _restore([backup], genesis, directory, allow_uncertified, generation, reset_time)[0]
 
@@ -119,6 +116,23 @@ def restore_groups(
     return _restore(backups, genesis, directory, allow_uncertified, generation, reset_time)
 
 
+def require_whole(backup: BackupFile) -> None:
+    """Raise ConfigurationError if a backup holds only one group of a sharded cluster."""
+    if backup.manifest.first.groups:
+        raise ConfigurationError(
+            f"incomplete backup: {backup.path} holds only one group of a sharded cluster; pass the whole backup "
+            "directory"
+        )
+
+
+def require_certified(backup: BackupFile) -> None:
+    """Raise ConfigurationError unless a quorum has signed a backup."""
+    if not backup.manifest.is_certified:
+        raise ConfigurationError(
+            f"uncertified backup: {backup.path} was made with --replay; pass --allow-uncertified if you trust it"
+        )
+
+
 def _new_cluster(directory: Path) -> GenesisConfig:
     if not (directory / GENESIS_FILE).is_file():
         raise ConfigurationError(
@@ -138,10 +152,8 @@ def _restore(
     """Validate the backups of all groups, and then write them into the new cluster."""
     genesis_files = {member.name: _genesis_of_unused(directory / member.name) for member in genesis.members}
     for backup in backups:
-        if not backup.manifest.is_certified and not allow_uncertified:
-            raise ConfigurationError(
-                f"uncertified backup: {backup.path} was made with --replay; pass --allow-uncertified if you trust it"
-            )
+        if not allow_uncertified:
+            require_certified(backup)
         _require_new_keys(backup, genesis, directory)
         _require_application(backup, genesis, directory)
         _require_limits(backup, genesis, directory)
@@ -213,7 +225,7 @@ def _restored(backup: BackupFile, block: LastBlock, start: StartSection, genesis
         origin=backup.manifest.first.config.cluster,
         origin_genesis=backup.manifest.first.digest().hex(),
         is_certified=backup.manifest.is_certified,
-        has_dropped_change=backup.changes.open is not None or bool(backup.changes.governance.requests),
+        has_dropped_change=backup.has_pending_change,
     )
 
 

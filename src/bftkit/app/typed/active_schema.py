@@ -153,7 +153,8 @@ class Program:
         if found := list(differences(schema, self.schema, is_sharded=is_sharded)):
             raise ConfigurationError(
                 f"incompatible program: {self.name} does not match the schema of its state: {'; '.join(found)}. Run "
-                "the cluster's current program, or keep these definitions and add new ones"
+                "the cluster's current program, or keep these definitions and add new ones. To migrate the data to a "
+                "new cluster, use `bftkit snapshot export`"
             )
 
 

@@ -106,9 +106,11 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_call = msgspec.msgpack.Decoder(KeyedCall).decode
 decode_outcome: Callable[[bytes], KeyedOutcome] = msgspec.msgpack.Decoder(KeyedOutcome).decode
 
-_ROWS, _QUEUE, _USED, _TOTAL = (LIBRARY_FIELDS + name for name in ("keys", "keys_by_time", "keys_of", "keys_bytes"))
+KEYS_TABLE, _QUEUE, _USED, _TOTAL = (
+    LIBRARY_FIELDS + name for name in ("keys", "keys_by_time", "keys_of", "keys_bytes")
+)
 _NUMBER = ValueCodec(int, _TOTAL)
-_BY_NAME = _ROWS, KeyCodec(_ROWS, bytes, _ROWS), ValueCodec(_Row, _ROWS)
+_BY_NAME = KEYS_TABLE, KeyCodec(KEYS_TABLE, bytes, KEYS_TABLE), ValueCodec(_Row, KEYS_TABLE)
 _BY_TIME = _QUEUE, KeyCodec(_QUEUE, tuple[int, bytes], _QUEUE), _NUMBER
 _BY_CALLER = _USED, KeyCodec(_USED, bytes, _USED), _NUMBER
 _ZERO = _NUMBER.encode(0)
@@ -155,6 +157,23 @@ class IdempotencyKeys:
             raise
         run(self._keep, name, result, may_write=True)
         return _encode(KeyedOutcome(KeyState.EXECUTED, block().height, result))
+
+    def insert(self, name: bytes, encoded: bytes) -> None:
+        """Store an imported row in the current transaction.
+
+        If merged groups have the same idempotency key, the row that expires last is kept. It refuses the other call.
+
+        Raises:
+            DECODE_ERRORS: The row is malformed.
+        """
+        row = msgspec.msgpack.decode(encoded, type=_Row)
+        if (present := self._rows.get(name)) is not None:
+            if present.until_ms >= row.until_ms:
+                return
+            self._remove(name)
+        self._rows[name] = row
+        self._by_time[row.until_ms, name] = 0
+        self._count(row.client, ROW_BYTES + (0 if row.result is None else len(row.result)))
 
     def _claim(self, name: bytes, keyed: KeyedCall) -> KeyedOutcome | None:
         """Try to claim the call's idempotency key.

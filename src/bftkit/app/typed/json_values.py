@@ -136,6 +136,15 @@ def _plain(value: Any, shape: Shape, path: str, in_hex: bool) -> Any:
         return tuple(_plain(item, shapes[index], f"{path}[{index}]", in_hex) for index, item in enumerate(value))
     if isinstance(value, dict):
         return _plain_map(value, shape.alternative_for(value), path, in_hex)
+    return scalar_from_json(value, shape, path, in_hex=in_hex)
+
+
+def scalar_from_json(value: Any, shape: Shape, path: str, *, in_hex: bool) -> Any:
+    """Convert a JSON value other than an array or object to a msgpack type.
+
+    Raises:
+        ValueError: The conversion would lose data. The message names `path`.
+    """
     kinds = {each.kind for each in shape.alternatives}
     try:
         if isinstance(value, str):

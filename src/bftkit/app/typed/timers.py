@@ -18,6 +18,7 @@ from bftkit.app.typed.procedures import Procedure, procedure_of
 from bftkit.app.typed.table import Table
 from bftkit.app.typed.transaction import ObjectState
 from bftkit.app.typed.values import ValueCodec
+from bftkit.errors import Rejected
 
 P = ParamSpec("P")
 
@@ -43,9 +44,9 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
     call: bytes
 
 
-_TIMERS, _QUEUE, _COUNT = (LIBRARY_FIELDS + name for name in ("timers", "timers_by_time", "timers_made"))
+TIMERS_TABLE, _QUEUE, _COUNT = (LIBRARY_FIELDS + name for name in ("timers", "timers_by_time", "timers_made"))
 _NUMBER = ValueCodec(int, _COUNT)
-_BY_NUMBER = _TIMERS, KeyCodec(_TIMERS, int, _TIMERS), ValueCodec(Timer, _TIMERS)
+_BY_NUMBER = TIMERS_TABLE, KeyCodec(TIMERS_TABLE, int, TIMERS_TABLE), ValueCodec(Timer, TIMERS_TABLE)
 _BY_TIME = _QUEUE, KeyCodec(_QUEUE, tuple[int, int], _QUEUE), _NUMBER
 _NAMES = LIBRARY_FIELDS + "timers_of"
 _BY_NAME = _NAMES, KeyCodec(_NAMES, str, _NAMES), _NUMBER
@@ -112,13 +113,27 @@ class Timers:
         known.require_own(arguments)
         require_time(context.limits)
         number: int = next_number(self.state.load(field_key(_COUNT), _NUMBER, _ZERO))
+        self._store(number, Timer(due_ms, context.client, call), number)
+        return number
+
+    def insert(self, number: int, timer: Timer) -> None:
+        """Store an imported timer under its original number, to which the application's rows may refer.
+
+        Raises:
+            Rejected: The number is in use, or the cluster has no agreed time.
+        """
+        require_time(self.state.limits)
+        if number in self._by_number:
+            raise Rejected(f"duplicate timer number {number}")
+        self._store(number, timer, max(number, self.state.load(field_key(_COUNT), _NUMBER, _ZERO)))
+
+    def _store(self, number: int, timer: Timer, last_number: int) -> None:
         self._looked_at = None
         # Write the largest row first, so that a command that catches a size limit error leaves no partial timer.
-        self._by_number[number] = Timer(due_ms, context.client, call)
-        self._by_time[due_ms, number] = 0
-        self._count(call, 1)
-        self.state.store(field_key(_COUNT), _NUMBER, number, _ZERO)
-        return number
+        self._by_number[number] = timer
+        self._by_time[timer.due_ms, number] = 0
+        self._count(timer.call, 1)
+        self.state.store(field_key(_COUNT), _NUMBER, last_number, _ZERO)
 
     def names(self) -> set[str]:
         """Return the names of all scheduled commands."""

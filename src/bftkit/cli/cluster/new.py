@@ -13,6 +13,7 @@ from bftkit.cli.options import (
     genesis_argument_option,
     json_option,
     named_values,
+    print_progress,
     refuse_options,
     table,
     timeout_option,
@@ -44,7 +45,7 @@ def new_cluster_options(function: F) -> F:
             default=1,
             show_default=True,
             type=click.IntRange(1),
-            help="Number of groups to shard the keys across. Cannot be changed later.",
+            help="Number of groups to shard the keys across. Changing it later requires `snapshot export`.",
         ),
         click.option(
             "--replication",
@@ -62,6 +63,11 @@ def new_cluster_options(function: F) -> F:
             help="A machine's rack or zone. Each group is spread over as many domains as possible.",
         ),
         genesis_argument_option,
+        click.option(
+            "--initial-state",
+            type=click.Path(path_type=Path, exists=True, dir_okay=False),
+            help="Start with the data in this JSON Lines file; see `snapshot export`.",
+        ),
         click.option(
             "--application-governs",
             is_flag=True,
@@ -138,11 +144,11 @@ def new(
     if in_pods:
         from bftkit.admin.kubernetes import new_on_kubernetes
 
-        genesis = new_on_kubernetes(directory, cluster, members, namespace or cluster_id)
+        genesis = new_on_kubernetes(directory, cluster, members, namespace or cluster_id, print_progress)
     elif namespace or not members:
         raise click.UsageError("--namespace needs --kubernetes" if namespace else "Missing option '--member'.")
     else:
-        genesis = write_testnet(directory, cluster)
+        genesis = write_testnet(directory, cluster, print_progress)
     print_cluster(directory, genesis, f"follow {directory / PAGE_FILE}", as_json=as_json)
 
 

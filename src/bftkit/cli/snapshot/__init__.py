@@ -17,10 +17,11 @@ class SnapshotCommands(LazyGroup):
     verbs: ClassVar[Mapping[str, str]] = {
         "save": "snapshot.save:save",
         "restore": "snapshot.restore:restore",
+        "export": "snapshot.export:export",
         "compact": "snapshot.compact:compact",
     }
 
 
 @click.group(cls=SnapshotCommands)
 def snapshot() -> None:
-    """Back up a cluster, or restore a backup into a new cluster."""
+    """Back up a cluster, restore a backup into a new cluster, or export a backup."""

@@ -1,24 +1,36 @@
 """`bftkit snapshot restore`: restore a backup into a new cluster."""
 
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any, TypeVar
 
 import msgspec
 import rich_click as click
 
-from bftkit.cli.options import Integer, emit, json_option, refuse_options
+from bftkit.cli.options import Integer, add_options, emit, json_option, refuse_options
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def backup_options(function: F) -> F:
+    """Add the options shared by `snapshot restore` and `snapshot export`."""
+    options = (
+        click.option("--allow-uncertified", is_flag=True, help="Accept a backup that was made with --replay."),
+        click.option("--allow-mixed", is_flag=True, help="Accept group files that come from different backups."),
+        click.option(
+            "--generation",
+            type=Integer(1),
+            show_default="the backup's plus one",
+            help="Generation of the new cluster. It must exceed that of every earlier restore.",
+        ),
+    )
+    return add_options(function, options)
 
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path, exists=True))
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
-@click.option("--allow-uncertified", is_flag=True, help="Accept a backup that was made with --replay.")
-@click.option("--allow-mixed", is_flag=True, help="Accept group files that come from different backups.")
-@click.option(
-    "--generation",
-    type=Integer(1),
-    show_default="the backup's plus one",
-    help="Generation of the new cluster. It must exceed that of every earlier restore.",
-)
+@backup_options
 @click.option("--reset-time", is_flag=True, help="If the agreed time is ahead, reset it to when the backup was saved.")
 @json_option
 def restore(

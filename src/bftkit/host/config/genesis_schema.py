@@ -307,9 +307,9 @@ _NO_DIGEST = ZERO_DIGEST.hex()
 
 
 class StartSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[start]`: the initial state of a restored cluster.
+    """`[start]`: the initial state of a restored or imported cluster.
 
-    Only `bftkit snapshot restore` writes this table.
+    Only `bftkit snapshot restore` and the `--initial-state` option write this table.
     """
 
     height: Annotated[int, key("Height of the backup, in the new generation.", CLUSTER_CHANGE, ge=0)] = 0
@@ -318,7 +318,7 @@ class StartSection(msgspec.Struct, frozen=True, kw_only=True):
     sessions_root: Annotated[str, key("Digest of the client sessions.", CLUSTER_CHANGE, _digest_rule)] = _NO_DIGEST
     application_version: Annotated[int, key("Active application version.", CLUSTER_CHANGE, ge=1)] = 1
     origin: Annotated[
-        str, key("Genesis digest of the epoch in which the backup was made.", CLUSTER_CHANGE, _digest_rule)
+        str, key("Genesis digest of the backup's epoch, or SHA-256 of the export.", CLUSTER_CHANGE, _digest_rule)
     ] = _NO_DIGEST
 
     def checkpoint(self) -> Checkpoint:

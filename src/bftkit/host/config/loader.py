@@ -455,8 +455,11 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
         return None
     settings = msgspec.convert(values, NodeFile)
     data = str(directory / settings.node.data)
+    start_dir = settings.node.start_dir and str(directory / settings.node.start_dir)
     sections = {field: getattr(settings, field) for field in NodeFile.__struct_fields__}
-    sections["node"] = msgspec.structs.replace(settings.node, genesis=str(genesis_path), chain=chain, data=data)
+    sections["node"] = msgspec.structs.replace(
+        settings.node, genesis=str(genesis_path), chain=chain, data=data, start_dir=start_dir
+    )
     sections["keys"] = KeysSection(**keys)
     sections["signer"] = msgspec.structs.replace(
         signer, address=signer_address_in(directory, signer.address), certificates=str(directory / signer.certificates)

@@ -106,6 +106,10 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = ""
     data: Annotated[str, key("Directory for the log and snapshots.", RESTART, file_rule)] = DATA_DIR
+    start_dir: Annotated[
+        str,
+        key("Directory that holds `start.backup`, if not the genesis file's directory.", RESTART, _optional_file_rule),
+    ] = ""
     has_run: Annotated[
         bool, key("Refuse to start with an empty data directory. Not supported in sharded clusters.", RESTART)
     ] = False

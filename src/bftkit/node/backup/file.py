@@ -63,7 +63,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     is_certified: bool = True
     """Whether a quorum signed the checkpoint.
 
-    This is false if the state was rebuilt from a single member's log.
+    This is false if the state was rebuilt from a single member's log, or imported.
     """
 
     @property
@@ -151,20 +151,26 @@ class BackupFile:
         try:
             self.changes: ChangeState
             self.sessions: SessionTable
-            self.changes, self.sessions, self._last_block = self.manifest.library_state(self.chunks())
+            self.last_block: LastBlock
+            self.changes, self.sessions, self.last_block = self.manifest.library_state(self.chunks())
             if self.manifest.is_typed:
                 verify_stream(self.chunks(), self.manifest.checkpoint)
         except StorageError as error:
             raise self._unusable(str(error)) from error
+
+    @property
+    def has_pending_change(self) -> bool:
+        """Return whether a reconfiguration was pending, which a new cluster discards."""
+        return self.changes.open is not None or bool(self.changes.governance.requests)
 
     def start_block(self, height: int, *, reset_time: bool) -> LastBlock:
         """Return the backup's last block, renumbered to the starting height of the restored cluster.
 
         If `reset_time` is true, the block's time is capped at the time when the backup was saved.
         """
-        header = self._last_block.header
+        header = self.last_block.header
         time_ms = min(header.time_ms, milliseconds_of(self.manifest.saved_at)) if reset_time else header.time_ms
-        return LastBlock(msgspec.structs.replace(header, height=height, time_ms=time_ms), self._last_block.hash)
+        return LastBlock(msgspec.structs.replace(header, height=height, time_ms=time_ms), self.last_block.hash)
 
     def sessions_root_with(self, changes: ChangeState, last_block: LastBlock) -> bytes:
         """Compute the sessions root after replacing the pending reconfigurations and the last block."""

@@ -10,11 +10,18 @@ from bftkit.app.execution.state_machine import application_name
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
+from bftkit.host.config.groups import group_dir
+from bftkit.host.config.loader import NodeConfig
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.state.keeper import Restored, StateKeeper
 
 START_FILE = "start.backup"
-"""Name of the backup file, which is stored next to the member's genesis file."""
+"""Name of the backup file, which is stored next to the member's genesis file or in `node.start_dir`."""
+
+
+def start_file_of(config: NodeConfig) -> Path:
+    """Return the path of the backup from which a member of one group starts."""
+    return group_dir(Path(config.node.start_dir or Path(config.node.genesis).parent), config.genesis) / START_FILE
 
 
 def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path: Path) -> Restored:
@@ -28,8 +35,15 @@ def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path
     """
     start = genesis.start
     if not path.is_file():
-        raise ConfigurationError(f"cannot start from a backup: {path} is missing; copy the backup to that path")
+        raise ConfigurationError(
+            f"cannot start from a backup: {path} is missing; copy the backup to that path, or set node.start_dir"
+        )
     backup, certificate = BackupFile(path), CheckpointCertificate(start, None)
+    if backup.manifest.first.start == start and backup.manifest.first.parent != genesis.parent:
+        raise ConfigurationError(
+            f"export mismatch: {path} was imported from a file with the SHA-256 {backup.manifest.first.parent.hex()}, "
+            f"but the genesis file names {genesis.parent.hex()}; use the files that were created together"
+        )
     is_same_kind = backup.manifest.is_typed == (executor.rows is not None)
     # The sessions root in the genesis covers the time, so it shows whether the operator has reset the time.
     last_block = backup.start_block(start.height, reset_time=False)

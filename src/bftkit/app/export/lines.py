@@ -1,0 +1,132 @@
+"""The lines of an export, each of which is a JSON object.
+
+::
+
+    {"format": "bftkit export 1", "generation": 1}
+    {"field": "deposits", "value": 7}
+    {"table": "accounts", "key": "eve", "value": 5}
+    {"end": true}
+
+The last line holds no count or checksum, so that a filter can add and remove lines.
+"""
+
+from datetime import datetime
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta
+
+from bftkit.app.execution.blocks import UNIX_EPOCH
+from bftkit.app.typed.json_values import parse_json
+from bftkit.core.bounds import Digest, PublicKey
+from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
+from bftkit.core.epoch import Limits
+from bftkit.core.ids import MAX_GROUPS
+from bftkit.core.limits import limits_problems
+
+EXPORT_FORMAT: Final = "bftkit export 1"
+SIZE_LIMITS = tuple(name for name in Limits.__struct_fields__ if name.endswith("_bytes"))
+
+_Moment = Annotated[datetime, Meta(tz=True)]
+
+
+class ExportHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The first line."""
+
+    format: Literal["bftkit export 1"]
+    generation: Annotated[int, Meta(ge=0, le=LAST_GENERATION)] = 0
+    """The generation of the new cluster."""
+    blocks: Annotated[int, Meta(ge=0, le=GENERATION_SPAN // 2)] = 0
+    """The highest block count of the exported groups, from which the new cluster continues."""
+    time: _Moment = UNIX_EPOCH
+    """The latest agreed time of the exported groups."""
+    application_version: Annotated[int, Meta(ge=1, lt=1 << 31)] = 1
+    groups: Annotated[int, Meta(ge=1, le=MAX_GROUPS)] = 1
+    """The number of groups in the exported cluster."""
+    placement: dict[str, str] = {}
+    """The placement rule for each field or scheduled command (see `placement.py`)."""
+    limits: dict[str, int] = {}
+    """The lowest acceptable value of each limit in `SIZE_LIMITS` whose default may be too low for the data."""
+
+    def raised(self, limits: Limits) -> Limits:
+        """Return `limits`, raised to the values in this header.
+
+        Raises:
+            ValueError: A limit is unknown, too high, or inconsistent with the others.
+        """
+        for name, value in self.limits.items():
+            if name not in SIZE_LIMITS:
+                raise ValueError(f"unknown limit {name!r}; expected one of {', '.join(SIZE_LIMITS)}")
+            limits = msgspec.structs.replace(limits, **{name: max(value, getattr(limits, name))})
+        for name, problem in limits_problems(limits):
+            raise ValueError(f"invalid limit {name}: {problem}")
+        return limits
+
+
+class _FromGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    group: Annotated[int, Meta(ge=0)] | None = None
+    """The group that stored the data, if the exported cluster was sharded."""
+
+
+class RowLine(_FromGroup, frozen=True):
+    """A row of a table."""
+
+    table: str
+    key: Any
+    value: Any
+
+
+class FieldLine(_FromGroup, frozen=True):
+    """The value of a plain field."""
+
+    field: str
+    value: Any
+
+
+class TimerLine(_FromGroup, frozen=True):
+    """A scheduled command."""
+
+    timer: Annotated[int, Meta(ge=1, lt=(LAST_GENERATION + 1) * GENERATION_SPAN)]
+    due: _Moment
+    command: str
+    arguments: dict[str, Any]
+    caller: PublicKey | None = None
+
+
+class IdempotencyLine(_FromGroup, frozen=True):
+    """The digest of an idempotency key, and the outcome of its call."""
+
+    idempotency_key: Digest
+    outcome: bytes
+
+
+class EndLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The last line, which shows that the file is complete."""
+
+    end: bool
+
+
+DataLine = RowLine | FieldLine | TimerLine | IdempotencyLine
+ExportLine = ExportHeader | DataLine | EndLine
+
+_BY_MEMBER: dict[str, type[ExportLine]] = {
+    "table": RowLine,
+    "field": FieldLine,
+    "timer": TimerLine,
+    "idempotency_key": IdempotencyLine,
+    "format": ExportHeader,
+    "end": EndLine,
+}
+
+
+def parse_line(text: bytes) -> ExportLine:
+    """Parse one line.
+
+    Raises:
+        DECODE_ERRORS: The line is malformed.
+    """
+    value = parse_json(text)
+    for member, kind in _BY_MEMBER.items():
+        if isinstance(value, dict) and member in value:
+            return msgspec.convert(value, kind)
+    raise ValueError(f"unknown kind of line: expected an object with one of {', '.join(_BY_MEMBER)}")

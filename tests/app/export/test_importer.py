@@ -1,0 +1,116 @@
+"""Handwritten files: what they create, and what is refused."""
+
+from uuid import UUID
+
+import pytest
+
+from bftkit import Cluster, ConfigurationError, command
+from bftkit.core.epoch import Limits
+from bftkit.core.shard_router import group_of
+from bftkit.node.backup import from_export
+from tests.app.export.shop import END, HEADER, PLACEMENT, Shop, cluster_from, order, write_lines
+from tests.machines import KeyValue
+
+LATER = "2999-01-01T00:00:00Z"
+SOLD, CURRENCY = {"field": "sold", "value": 0}, {"field": "currency", "value": "EUR"}
+TIMER = {"timer": 5, "due": LATER, "command": "remind", "arguments": {"name": "ann"}}
+ENTRY = {"table": "entries", "key": "a", "value": "b"}
+JOB = {"table": "queue.jobs", "key": 99, "value": {"number": 99, "queue": "q", "payload": "", "due": LATER}}
+OF_TWO = HEADER | {"groups": 2, "placement": PLACEMENT}
+
+REFUSED = {
+    "empty": (1, [], "1: missing header"),
+    "no header": (1, [order(1), END], "1: missing header"),
+    "other format": (1, [{"format": "bftkit export 2"}], "1: .*export 2"),
+    "truncated": (1, [HEADER, order(1)], "2: truncated file"),
+    "cut line": (1, [HEADER, "", '{"table": "or'], "3: invalid or truncated JSON"),
+    "after the end": (1, [HEADER, END, order(1)], "3: unexpected line"),
+    "two headers": (1, [HEADER, HEADER], "2: unexpected second header"),
+    "no object": (1, [HEADER, "[]"], "2: unknown kind of line"),
+    "deep": (1, [HEADER, "[" * 100_000], "2: "),
+    "unknown member": (1, [HEADER, order(1, grup=1)], "2: .*unknown field `grup`"),
+    "unknown table": (1, [HEADER, order(1, table="bftkit.timers")], "2: unknown table 'bftkit.timers'"),
+    "table as field": (1, [HEADER, SOLD | {"field": "orders"}], "2: unknown plain field 'orders'"),
+    "unknown attribute": (1, [HEADER, order(1, value={"x": 1})], "2: invalid value for orders: .*`x`"),
+    "wrong key": (1, [HEADER, order(1, key=1.5)], "2: invalid key for orders"),
+    "duplicate key": (1, [HEADER, order(1), order(2, key="1"), END], "3: duplicate key 1 in orders"),
+    "unique index": (1, [HEADER, order(1), order(1, key=2), END], "3: .*unique index on orders"),
+    "duplicate entry": (2, [HEADER, ENTRY, ENTRY, END], "3: duplicate key 'a' in entries"),
+    "duplicate job": (2, [HEADER, JOB, JOB, END], "3: duplicate or unsorted key 99"),
+    "duplicate field": (1, [HEADER, SOLD, SOLD, END], "3: duplicate value for the field sold"),
+    "duplicate timer": (1, [HEADER, TIMER, TIMER, END], "3: duplicate timer number 5"),
+    "large row": (1, [HEADER, ENTRY | {"value": "x" * 1_000}], "2: .*header.*max_row_bytes"),
+    "high limit": (1, [HEADER | {"limits": {"max_row_bytes": 2**40}}], "1: invalid limit max_row_bytes"),
+    "large key": (1, [HEADER, ENTRY | {"key": "x" * Limits().max_key_bytes}], "2: .*max_key_bytes"),
+    "unknown command": (1, [HEADER, TIMER | {"command": "totals"}], "2: unknown or retired command"),
+    "wrong argument": (1, [HEADER, TIMER | {"arguments": {}}], "2: .*`name`"),
+    "no rule": (2, [HEADER, SOLD, END], "2: no placement rule for sold"),
+    "timer without key": (2, [HEADER, TIMER | {"command": "sweep", "arguments": {}}], r"2: no .* for sweep\(\)"),
+    "unknown rule": (2, [HEADER | {"placement": {"order": "key"}}], "1: unexpected placement rule"),
+    "dropping rule": (2, [HEADER | {"placement": {"orders": "rebuilt"}}], "1: invalid placement rule"),
+    "wrong path": (2, [HEADER | {"placement": {"orders": "key.1"}}, order(1)], "2: cannot find the shard key"),
+    "wrong shard key": (4, [OF_TWO, order(1, group=1 - group_of(UUID(int=1), 2)), END], "2: wrong shard key"),
+    "unknown group": (4, [OF_TWO, SOLD | {"group": 2}], "2: unknown group 2"),
+    "lost group": (2, [OF_TWO | {"groups": 4}, SOLD | {"group": 3}], "2: cannot keep the group"),
+    "moved job": (2, [OF_TWO, JOB, END], '2: missing "group"'),
+    "merged timers": (1, [OF_TWO, TIMER | {"group": 0}, END], "2: ambiguous timer number"),
+    "merged sums": (1, [OF_TWO, SOLD | {"group": 0}, SOLD | {"group": 1}, END], "3: .*groups are merged"),
+    "unequal copies": (3, [OF_TWO, CURRENCY, CURRENCY | {"value": "USD"}, END], "3: .*groups are merged"),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_bad_file_is_refused_with_its_line_number(case):
+    groups, lines, words = REFUSED[case]
+    with pytest.raises(ConfigurationError, match=f"shop.jsonl, line {words}"):
+        cluster_from(lines, groups, limits=Limits(max_row_bytes=1_000))
+
+
+def test_an_endless_line_is_not_read(monkeypatch):
+    monkeypatch.setattr(from_export, "MIN_LINE_BYTES", 100)
+    monkeypatch.setattr(from_export, "LINE_EXPANSION", 0)
+    with pytest.raises(ConfigurationError, match="line 2: line too long"):
+        cluster_from([HEADER, "x" * 200])
+
+
+def test_only_a_typed_application_without_genesis_arguments_takes_a_file(tmp_path):
+    with pytest.raises(ConfigurationError, match="@genesis methods do not run"):
+        cluster_from([HEADER, END], genesis_arguments={"currency": "USD"})
+    with pytest.raises(ConfigurationError, match="cannot read"):
+        Cluster.in_memory(4, Shop, initial_state=tmp_path / "file")
+    with pytest.raises(ConfigurationError, match="not a `Replicated` class"):
+        Cluster.in_memory(4, KeyValue, initial_state=write_lines(tmp_path / "file", [HEADER, END]))
+
+
+def test_the_roots_depend_on_the_file_and_not_on_the_commits(monkeypatch):
+    lines = [HEADER, *(order(number * 7 % 300) for number in range(300)), END]
+    start = cluster_from(lines).genesis.start
+    monkeypatch.setattr(from_export, "COMMIT_LINES", 11)
+    assert cluster_from(lines).genesis.start == start
+
+
+@pytest.mark.anyio
+async def test_the_file_is_the_whole_first_state():
+    async with cluster_from([HEADER, order(2), order(1), TIMER, END]) as cluster:
+        calls = cluster.within(60)
+        assert await calls.call(Shop.totals) == (2, 0, "")
+        assert await calls.call(Shop.plan, "eve") == 6
+        await cluster.stop("n0")
+        await cluster.start("n0")
+        assert await calls.call(Shop.cancel, "ann", 5)
+        assert await calls.call(Shop.orders_of, UUID(int=2)) == [2]
+
+
+class Stocked(Shop):
+    def __init__(self):
+        self.sold = 5
+
+    @command(retired=True)
+    def restock(self) -> None: ...
+
+
+@pytest.mark.anyio
+async def test_values_from_init_are_not_added(tmp_path):
+    file = write_lines(tmp_path / "file", [HEADER, END])
+    async with Cluster.in_memory(1, Stocked, engine="raft", initial_state=file) as cluster:
+        assert await cluster.within(60).call(Shop.totals) == (0, 0, "")

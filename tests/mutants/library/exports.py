@@ -1,0 +1,35 @@
+"""The checks that keep an import from losing or misplacing data, broken on purpose."""
+
+from tests.app.export.test_importer import test_a_bad_file_is_refused_with_its_line_number as refuses
+from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
+
+MUTANTS = (
+    Mutant(
+        "import: a truncated export is accepted",
+        "A cluster starts only from a complete file (decision 0114).",
+        "bftkit.node.backup.from_export:_ExportReader.lines",
+        rewriting("line != EndLine(True)", "False"),
+        fails(refuses, "truncated"),
+    ),
+    Mutant(
+        "import: a second line overwrites a row",
+        "An import drops no line (decision 0114).",
+        "bftkit.app.export.importer:RowImporter._require_new",
+        doing_nothing,
+        fails(refuses, "duplicate key"),
+    ),
+    Mutant(
+        "import: a placement rule may contradict the old groups",
+        "A row reaches the group to which its calls are routed (decision 0114).",
+        "bftkit.app.export.placement:LinePlacement._owner",
+        rewriting("if line.group not in", "if False and line.group not in"),
+        fails(refuses, "wrong shard key"),
+    ),
+    Mutant(
+        "import: merged groups keep their timer numbers",
+        "A timer number in a row never refers to another group's timer (decision 0114).",
+        "bftkit.app.export.placement:LinePlacement.groups_of",
+        rewriting("self.merges and", "False and"),
+        fails(refuses, "merged timers"),
+    ),
+)
