@@ -18,7 +18,7 @@ from bftkit.host.config.genesis_schema import LimitsSection
 from tests.admin.backup.clusters import new_net, running as running_net
 from tests.app.typed.hosted import Hosted
 from tests.app.typed.test_schema import compared, running, upgrade
-from tests.protocol.state.states import CountingDatabase
+from tests.protocol.state.states import CountingDatabase, small_nodes
 
 WAIT_S = 120
 
@@ -88,6 +88,19 @@ def test_both_programs_have_equal_roots_before_the_upgrade(old, new):
         assert member.call(old.move, 1, "Chur") is member.call(old.leave, 2) is None
         assert old is Plain or member.call(old.living_in, "Chur") == [1]
     assert members[0].machine.state_root() == members[1].machine.state_root()
+
+
+def test_a_newer_program_rebuilds_an_initial_tree_of_several_levels():
+    with small_nodes():
+        assert hosted(Wider, Indexed).machine.state_root() == hosted(Indexed, Indexed).machine.state_root()
+
+
+def test_discarded_initial_rows_do_not_return_with_the_first_schema():
+    machine = TypedMachine(club := Wider())
+    machine.schema.first = TypedMachine(Indexed()).schema.first
+    machine.rows.clear()  # as before an import
+    machine.schema.begin()
+    assert not club.users
 
 
 def test_a_backfill_survives_writes_restarts_and_snapshots(short_steps):

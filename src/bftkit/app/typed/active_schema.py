@@ -35,6 +35,7 @@ from bftkit.app.typed.values import ValueCodec, refuse_decimal_nan
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.protocol.reconfig.change import MAX_SCHEMA_BYTES
+from bftkit.protocol.state.rows import Rows
 
 ReadRow = Callable[[bytes], bytes | None]
 """A function that returns the encoded row for a key, or None if there is no such row."""
@@ -278,15 +279,10 @@ class ActiveSchema:
         Raises:
             ConfigurationError: The program does not extend the initial schema.
         """
-        first, initial = decode_schema(self.first), self._state.initial or {}
-        if initial and first != self.program.schema:
-            # `__init__` has filled this program's indexes, but the tree must be the one that the first program built.
+        first = decode_schema(self.first)
+        if first.fields != self.program.schema.fields:
             self._require(first)
-            rows = {key: data for key, data in initial.items() if not key.startswith(INDEX_ROWS)}
-            for table, indexes in _indexes_of(first.fields).items():
-                rows |= indexes.writes((key, None, data) for key, data in initial.items() if key.startswith(table))
-            self._state.rows.put(dict.fromkeys(initial))
-            self._state.rows.put(rows)
+            self._change_entries(_index_initial_rows, _indexes_of(first.fields))
         self._write(first)
 
     def upgrade(self, data: bytes) -> None:
@@ -313,6 +309,16 @@ class ActiveSchema:
 def _indexes_of(fields: Mapping[str, FieldSchema]) -> dict[bytes, TableIndexes]:
     tables = (TableIndexes(name, each.values, each.indexes) for name, each in fields.items() if each.indexes)
     return {each.table_prefix: each for each in tables}
+
+
+def _index_initial_rows(rows: Rows, indexes: Mapping[bytes, TableIndexes]) -> None:
+    """Rebuild the tree that `__init__` has filled, as a program with `indexes` would have built it."""
+    initial = dict(rows.application.items())
+    new: dict[bytes, bytes | None] = {key: data for key, data in initial.items() if not key.startswith(INDEX_ROWS)}
+    for table, each in indexes.items():
+        new |= each.writes((key, None, data) for key, data in initial.items() if key.startswith(table))
+    rows.put(dict.fromkeys(initial))
+    rows.put(new)
 
 
 def _require_deployed_key(shape: Shape, row: bytes) -> None:
