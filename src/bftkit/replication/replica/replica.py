@@ -137,8 +137,7 @@ class Replica:
         # Each part uses only parts that are built before it.
         host = EngineHost(context, engine, guard, incarnations, self.stall, commits, self._request_handlers())
         self.host: EngineHost = host
-        budget = LogBudget(context, commits)
-        self.log_budget: LogBudget = budget
+        self.log_budget: LogBudget = (budget := LogBudget(context, commits))
         self.peers: Peers = Peers(context, host, commits, checkpoints, incarnations)
         self.voted_positions: VotedPositions = VotedPositions(context, host, commits)
         self.serving: SyncServer = SyncServer(context, commits, self.peers)
@@ -159,16 +158,7 @@ class Replica:
         gate = CommitGate(context, host, commits, self.confirmations, self.epoch_end, self.decisions)
         self.gate: CommitGate = gate
         self.checkpointing: Checkpointing = Checkpointing(
-            context,
-            host,
-            commits,
-            checkpoints,
-            pending,
-            self.peers,
-            self.serving,
-            self.dissemination,
-            gate,
-            self.log_budget,
+            context, host, commits, checkpoints, pending, self.peers, self.serving, batches, gate, budget
         )
         self.state_transfer: StateTransfer = StateTransfer(
             context, self.peers, commits, bodies, gate, self.confirmations
