@@ -23,6 +23,9 @@ RAISE_COMMAND = "`bftkit cluster raise-limits`"
 _REPLY_OVERHEAD_BYTES = 2 << 20
 """Allowance in a reply for encoding overhead and for the proof of a maximum-size batch."""
 
+_PATH_KEYS = 12 * 32
+"""Number of keys in twelve full levels of the state's tree, which a backup chunk or a proof of absence may include."""
+
 
 def excess(what: str, size: int, limits: Limits, setting: str) -> str:
     """Format the error message for a value that exceeds a size limit.
@@ -43,7 +46,7 @@ def longest_reply(limits: Limits) -> int:
     """Return an upper bound on the size of any message that a correct replica sends to a client, in bytes."""
     # A row proof contains a tree path for each piece of the row, and is less than twice the size of the row.
     results, proof = limits.session_reply_bytes + limits.max_result_bytes, 2 * limits.max_row_bytes
-    return max(results, proof, limits.max_answer_bytes) + _REPLY_OVERHEAD_BYTES
+    return max(results, proof, _PATH_KEYS * limits.max_key_bytes, limits.max_answer_bytes) + _REPLY_OVERHEAD_BYTES
 
 
 def limits_problems(limits: Limits) -> list[tuple[str, str]]:

@@ -21,7 +21,7 @@ MAX_PATH = 64
 ChunkPath = Annotated[tuple[Payload, ...], Meta(max_length=MAX_PATH)]
 """The proof that a chunk belongs to a snapshot.
 
-The proof consists of the sibling digests up to the root or, for a typed state, the tree nodes around the chunk.
+The proof consists of the sibling digests up to the root.
 """
 
 

@@ -5,10 +5,14 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from bftkit.core.epoch import Limits
+from bftkit.core.limits import longest_reply
 from bftkit.errors import StateDamaged
+from bftkit.host.storage.snapshots.store import ServedChunk
+from bftkit.node.backup.server import BACKUP_CHUNKS
 from bftkit.protocol.state.database import MemoryDatabase
-from bftkit.protocol.state.nodes import PIECE_BYTES
-from bftkit.protocol.state.stream import chunk_of, load, rows_in_stream, verify_chunk, verify_stream
+from bftkit.protocol.state.nodes import MAX_CHILDREN, MAX_KEY_BYTES, PIECE_BYTES, SLOT, Node, NodeStore
+from bftkit.protocol.state.stream import Trees, chunk_of, load, rows_in_stream, verify_chunk, verify_stream
 from tests.protocol.state.states import (
     CountingDatabase,
     checkpoint_of,
@@ -132,3 +136,17 @@ def test_the_rows_of_a_stream_come_in_key_order_with_all_their_pieces():
     content = sample(100) | {key: key * PIECE_BYTES for key in (b"a", b"ab", b"z")}
     source = Source(content)
     assert list(rows_in_stream(lambda: [source.stream])) == sorted(content.items())
+
+
+def test_a_chunk_below_full_nodes_with_the_longest_keys_fits_in_a_reply():
+    nodes, key = NodeStore(MemoryDatabase()), bytes(MAX_KEY_BYTES)
+    ref = nodes.add(Node(0, [key], bytearray(32), [b""]))
+    for level in range(1, 7):  # all children are the same node, which keeps a huge state small
+        slots = bytearray(SLOT.pack(ref.digest, ref.size) * MAX_CHILDREN)
+        ref = nodes.add(Node(level, [key] * MAX_CHILDREN, slots, [ref.number] * MAX_CHILDREN))
+    trees = Trees(application=ref)
+    head = trees.head(1 << 18)
+    reply = BACKUP_CHUNKS.encode(ServedChunk(*chunk_of(nodes, trees, 99 << 18, 100 << 18)))
+    small = dict.fromkeys(["max_row_bytes", "max_result_bytes", "max_answer_bytes", "session_reply_bytes"], 1 << 16)
+    assert len(reply) < longest_reply(Limits(max_key_bytes=MAX_KEY_BYTES, **small))
+    assert verify_chunk(checkpoint_of(trees), head, 99, *BACKUP_CHUNKS.decode(reply))

@@ -10,12 +10,13 @@ import hashlib
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
+from msgspec import Meta
 
-from bftkit.core.bounds import Payload
-from bftkit.core.merkle import ChunkPath, MerkleRoot, MerkleTree
+from bftkit.core.bounds import MAX_RESULT_BYTES, Payload
+from bftkit.core.merkle import MAX_PATH, MerkleRoot, MerkleTree
 from bftkit.errors import StorageError, StorageFull
 from bftkit.host.storage.atomic_write import (
     join,
@@ -51,8 +52,11 @@ class ServedChunk(NamedTuple):
     """A snapshot chunk with its Merkle inclusion proof."""
 
     data: Payload
-    path: ChunkPath
-    """The chunk's Merkle path, as returned by `bftkit.core.merkle.MerkleTree.path`."""
+    path: Annotated[tuple[Annotated[bytes, Meta(max_length=MAX_RESULT_BYTES)], ...], Meta(max_length=MAX_PATH)]
+    """The chunk's Merkle path or, for a typed state, the tree nodes around the chunk.
+
+    With long keys, these nodes exceed the size of a `Payload`.
+    """
 
 
 class SnapshotStore:
