@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from cProfile import Profile
 from dataclasses import dataclass, field
 from functools import partial
 from threading import Event
@@ -437,3 +438,20 @@ def test_any_name_can_be_a_command_or_a_field(name):
         hosted.restart()
         assert hosted.call(getattr(owner, names[0])) == 2
         assert (hosted.machine.interface.name, hosted.machine.application_version) == ("Named", 1)
+
+
+def test_the_work_of_a_loop_of_writes_and_clears_is_linear():
+    def calls_for(count):
+        def script(self):
+            for number in range(count):
+                self.numbers[number] = 0
+                self.accounts.clear()
+                self.accounts.setdefault(str(number), Account()).balance = 1
+
+        node = OnNode()
+        with Profile() as profile:
+            node.run(script)
+        assert dict(node.hosted.application.accounts) == {str(count - 1): Account(1)}
+        return sum(each.callcount for each in profile.getstats())
+
+    assert calls_for(400) < 5 * calls_for(100)

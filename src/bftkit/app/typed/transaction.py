@@ -226,19 +226,22 @@ class ObjectState:
         if not self.may_write:
             return
         self._save_loaded(table)
-        if not (self._written if self._unindexed is None else self._unindexed):
-            return
+        if self._written if self._unindexed is None else self._unindexed:
+            self._update_scratch_entries()
+
+    def _update_scratch_entries(self) -> None:
         try:
             scratch = self._updated_scratch()
             if self._unindexed is None:
                 self._unindexed = {key: self._stored(key) for key in self._written if _table_of(key) in self.indexes}
-            for key, old in self._unindexed.items():
+            for key, old in list(self._unindexed.items()):
                 for entry, value in self.indexes[_table_of(key)].writes([(key, old, self._written[key])]).items():
                     scratch.put(entry, value)
                     self.page_version += 1
+                del self._unindexed[key]  # immediately, because decoding the next row may overflow the stack
         except StorageError as error:
             self.fail(error)
-        self._unindexed = {}
+        self._unindexed = {}  # an emptied dictionary is as slow to iterate as it was when full
 
     # -- within a call ----------------------------------------------------------------------------
 
@@ -335,17 +338,17 @@ class ObjectState:
             if codec in self.key_checks:
                 self.key_checks[codec](key)
             codec, default = self.restricted[codec]
-        data = codec.encode(value)
+        self._write(key, codec.encode(value), default, table)
         # After `row = table[key]` and `table[key] = row`, later changes to `row` are still saved.
         if key in self._opened and self._opened[key][0] is not value:
             del self._opened[key]
-        self._write(key, data, default, table)
 
     def delete(self, key: bytes, table: bytes) -> bool:
         """Delete a table row and return whether it existed."""
         self._require_writable()
+        existed = self._write(key, None, None, table)
         self._opened.pop(key, None)
-        return self._write(key, None, None, table)
+        return existed
 
     def clear(self, prefix: bytes, table: bytes) -> None:
         """Delete all rows of a table, and their index entries, without reading them."""
@@ -353,15 +356,22 @@ class ObjectState:
         if not self.length(table):
             return
         prefixes = (prefix, *self.indexes[prefix].by_prefix) if prefix in self.indexes else (prefix,)
+        if self._unindexed:
+            self._update_scratch_entries()
         try:
+            scratch = self._updated_scratch()
+            # Search the whole transaction only once. Afterwards, the table has only rows that the transaction wrote.
+            if prefix in self._cleared:
+                used = [key for key, _ in scratch.items(prefix, after_prefix(prefix))]
+            else:
+                used = [key for key in (*self._opened, *self._written) if key.startswith(prefix)]
             for each in prefixes:
-                self._updated_scratch().delete_prefix(each)
+                scratch.delete_prefix(each)
         except StorageError as error:
             self.fail(error)
-        self._opened = {key: each for key, each in self._opened.items() if not key.startswith(prefix)}
-        self._written = {key: data for key, data in self._written.items() if not key.startswith(prefix)}
-        if self._unindexed:
-            self._unindexed = {key: old for key, old in self._unindexed.items() if not key.startswith(prefix)}
+        for key in used:
+            self._opened.pop(key, None)
+            self._written.pop(key, None)
         self._written[table], self._last_read = None, _NOTHING_READ
         self.page_version += 1
         if prefix not in self._cleared:
