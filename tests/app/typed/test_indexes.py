@@ -1,9 +1,11 @@
 """Declaring indexes, looking rows up, and keeping indexes correct within a command."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
+from functools import reduce
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
@@ -13,6 +15,7 @@ import pytest
 from bftkit import ConfigurationError, Index, Rejected, Replicated, Table, command, genesis, renamed_from
 from bftkit.app.typed.indexes.entries import INDEX_ROWS, MAX_ATTRIBUTES
 from bftkit.app.typed.machine import TypedMachine, interface_of
+from bftkit.app.typed.transaction import nest
 from bftkit.protocol.state.nodes import MAX_KEY_BYTES
 from bftkit.testing import Sandbox
 
@@ -278,3 +281,66 @@ def test_the_initial_rows_of_a_part_are_indexed():
     sandbox = Sandbox(society := Society())
     assert sandbox.call(Members.join) == keys(society.members.users.order_by("age")) == [1, 2, 3]
     assert b"people[9]" in dict(sandbox._machine.digests())
+
+
+def test_an_index_does_not_change_how_subclasses_of_its_rows_assign():
+    @dataclass
+    class Row:
+        age: int
+
+    class Clamping:
+        def __setattr__(self, name, value):
+            super().__setattr__(name, max(0, value))
+
+    class Clamped(Row, Clamping): ...
+
+    base = msgspec.defstruct("Base", [("age", int)])
+    frozen: Any = msgspec.defstruct("Frozen", [], bases=(base,), frozen=True)(1)
+    for row in (Row, base):
+        interface_of(club_of(row, [Index("age")]))
+    assert Clamped(-1).age == 0
+    with pytest.raises(AttributeError, match="immutable"):
+        frozen.age = 2
+
+
+def test_a_lookup_sees_that_a_deleted_attribute_has_its_default(club):
+    def reset(users):
+        held = users[2]
+        assert users.filter(city="Chur")
+        del held.city
+        assert not users.filter(city="Chur")
+
+    club.run(reset)
+
+
+def test_a_lookup_that_overflows_the_stack_leaves_no_entries_behind():
+    @dataclass
+    class Nested:
+        age: int
+        notes: Any = None
+
+    def look_up_near_the_limit(users):
+        with suppress(RecursionError):
+            look_up_near_the_limit(users)
+            return
+        nest(45)
+        with suppress(RecursionError):
+            bool(users.filter(age=1))
+
+    def change(users):
+        users[1], users[2] = Nested(1), Nested(2, reduce(lambda inner, _: [inner], range(60), list[Any]()))
+        look_up_near_the_limit(users)
+        del users[1]
+        assert keys(users.order_by("age")) == [2]
+
+    club_of(Nested, [Index("age")])().run(change)
+
+
+def test_a_refused_assignment_keeps_the_changes_in_place(club):
+    def change(users):
+        users[1].age = 41
+        with pytest.raises(Rejected, match="max_row_bytes"):
+            users[1] = User(city="x" * (9 << 20))
+
+    club.run(change)
+    assert keys(club.users.filter(age=41)) == [1]

@@ -3,7 +3,7 @@
 import pytest
 
 from bftkit.app.typed.indexes import backfill
-from tests.app.typed import test_index_upgrades as upgrades, test_indexes
+from tests.app.typed import test_equal_roots, test_index_upgrades as upgrades, test_indexes
 from tests.app.typed.test_indexes import User
 from tests.mutants.runner import Mutant, answering, doing_nothing, fails, rewriting
 
@@ -91,6 +91,41 @@ MUTANTS = (
         "bftkit.app.typed.active_schema:_require_deployed_key",
         doing_nothing,
         fails(upgrades.test_an_enum_in_a_key_gains_members_at_the_upgrade),
+    ),
+    Mutant(
+        "index: the first state keeps newer attributes",
+        "A newer program rebuilds the same first state.",
+        "bftkit.app.typed.active_schema:_restrict_initial_rows",
+        rewriting("normalized(data, field.values)", "data"),
+        fails(test_equal_roots.test_a_newer_init_builds_the_first_state_without_its_additions, "attribute"),
+    ),
+    Mutant(
+        "index: a search refuses an undeclared Literal value",
+        "Old and new programs give the same answer.",
+        "bftkit.app.typed.keys:_literal_encoder",
+        rewriting("type(value) not in open_classes", "True"),
+        fails(test_equal_roots.test_both_programs_treat_a_new_value_of_a_literal_alike, "get"),
+    ),
+    Mutant(
+        "index: the first lookup decodes the schema",
+        "A restart does not change where the stack overflows.",
+        "bftkit.app.typed.active_schema:ActiveSchema._prepare_lookups",
+        rewriting("indexes_in(canonical(field))", "pass"),
+        fails(test_equal_roots.test_the_first_use_needs_no_more_stack_than_later_uses, "lookup"),
+    ),
+    Mutant(
+        "index: the first access creates the table",
+        "A restart does not change where the stack overflows.",
+        "bftkit.app.typed.machine:TypedMachine.__init__",
+        rewriting("field.__get__(part.of(application))", "pass"),
+        fails(test_equal_roots.test_the_first_use_needs_no_more_stack_than_later_uses, "table"),
+    ),
+    Mutant(
+        "index: a class stays wrapped after its index is dropped",
+        "A restart does not change where the stack overflows.",
+        "bftkit.app.typed.active_schema:stop_reporting",
+        doing_nothing,
+        fails(test_equal_roots.test_an_index_that_the_program_drops_leaves_no_trace_in_the_process),
     ),
 )
 """All of them."""

@@ -5,6 +5,7 @@ schema's wire types, so that it agrees with members that still run the old progr
 """
 
 import operator
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial, reduce
@@ -15,6 +16,7 @@ import msgspec
 from bftkit.app.execution.shard import shard
 from bftkit.app.execution.user_code import is_local
 from bftkit.app.typed.encoding import decoder_for, dump, require_bounded
+from bftkit.app.typed.indexes.assignments import report_assignments, stop_reporting
 from bftkit.app.typed.indexes.backfill import BACKFILL_ROW, change_indexes, fill_some
 from bftkit.app.typed.indexes.entries import INDEX_ROWS, TableIndexes
 from bftkit.app.typed.keys import decode_key, field_key
@@ -29,7 +31,8 @@ from bftkit.app.typed.schema import (
     method_conflicts,
     schema_row_of,
 )
-from bftkit.app.typed.shapes import Shape, wire_type
+from bftkit.app.typed.shapes import Shape, normalized, wire_type
+from bftkit.app.typed.table import indexes_in
 from bftkit.app.typed.transaction import ObjectState
 from bftkit.app.typed.values import ValueCodec, refuse_decimal_nan
 from bftkit.core.ids import DECODE_ERRORS, canonical
@@ -180,6 +183,7 @@ class ActiveSchema:
         """
         self._binding = program.own
         self._generation: int | None = None
+        self._indexed_classes: list[type] = []
         self._has_backfill: tuple[int, bool] | None = None
         """The result of `has_backfill`, with the `Rows.generation` for which it is valid."""
 
@@ -214,7 +218,20 @@ class ActiveSchema:
             if (keys := schema.fields.get(name, field.schema).keys) and keys != field.schema.keys
         }
         state.indexes = _indexes_of(program.schema.fields | schema.fields)
+        self._prepare_lookups(schema)
         self._generation = state.rows.generation
+
+    def _prepare_lookups(self, schema: Schema) -> None:
+        """Do the work that would otherwise make the first lookup after a restart need more stack than later lookups."""
+        previous, self._indexed_classes = self._indexed_classes, []
+        for name, field in schema.fields.items():
+            indexes_in(canonical(field))  # fills the cache
+            # The active schema may have an index that this program no longer declares.
+            if field.indexes and (owner := self.program.fields[name].lookup.columns.owner):
+                report_assignments(owner)
+                self._indexed_classes.append(owner)
+        for owner in previous:
+            stop_reporting(owner)
 
     def has_backfill(self) -> bool:
         """Return whether an index still lacks rows that existed at its upgrade."""
@@ -282,7 +299,7 @@ class ActiveSchema:
         first = decode_schema(self.first)
         if first.fields != self.program.schema.fields:
             self._require(first)
-            self._change_entries(_index_initial_rows, _indexes_of(first.fields))
+            _restrict_initial_rows(self._state.rows, first.fields)
         self._write(first)
 
     def upgrade(self, data: bytes) -> None:
@@ -311,12 +328,26 @@ def _indexes_of(fields: Mapping[str, FieldSchema]) -> dict[bytes, TableIndexes]:
     return {each.table_prefix: each for each in tables}
 
 
-def _index_initial_rows(rows: Rows, indexes: Mapping[bytes, TableIndexes]) -> None:
-    """Rebuild the tree that `__init__` has filled, as a program with `indexes` would have built it."""
-    initial = dict(rows.application.items())
-    new: dict[bytes, bytes | None] = {key: data for key, data in initial.items() if not key.startswith(INDEX_ROWS)}
-    for table, each in indexes.items():
-        new |= each.writes((key, None, data) for key, data in initial.items() if key.startswith(table))
+def _restrict_initial_rows(rows: Rows, fields: Mapping[str, FieldSchema]) -> None:
+    """Rebuild the tree that `__init__` has filled, without anything that a program with `fields` could not store."""
+    initial, lengths = dict(rows.application.items()), Counter[str]()
+    new: dict[bytes, bytes | None] = {}
+    for row, data in initial.items():
+        if row.startswith(INDEX_ROWS):
+            continue
+        name, key = decode_key(row)
+        if (field := fields.get(name)) is None or (field.keys is not None and key is None):
+            continue
+        with suppress(TypeError, *DECODE_ERRORS):  # the row has a new member of an enum or a union
+            value = normalized(data, field.values)
+            if field.keys is not None:
+                _require_deployed_key(field.keys, row)
+                lengths[name] += 1
+            if value != field.default:
+                new[row] = value
+    new |= {field_key(name): length.to_bytes(8) for name, length in lengths.items()}
+    for table, each in _indexes_of(fields).items():
+        new |= each.writes((row, None, data) for row, data in new.items() if row.startswith(table))
     rows.put(dict.fromkeys(initial))
     rows.put(new)
 

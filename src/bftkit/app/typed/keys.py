@@ -82,9 +82,12 @@ class KeyCodec:
         """The bytes with which all row keys of the table start."""
         self.encode: Encode = _row_encoder(self.prefix, kind, _encoder(kind, title))
         """Returns the row key for a table key."""
+        self.locate: Encode = _row_encoder(self.prefix, kind, _encoder(kind, title, is_search=True))
+        """Like `encode`, but for a key that is only searched for (see `scalar_encoder`)."""
+        self.has_literals: bool = _contains(kind, types.LiteralType)
         self.decode: Callable[[bytes], Any] = _row_decoder(len(self.prefix), kind)
         """Returns the table key for a row key that `encode` has produced, without validating the row key."""
-        self.partial: Encode = _encoder(kind, title, is_partial=True)
+        self.partial: Encode = _encoder(kind, title, is_partial=True, is_search=True)
         """Encodes a key or the leading items of a tuple key, without `prefix`."""
         self._title = title
 
@@ -208,13 +211,14 @@ _OTHER_SUBCLASS: dict[type, type] = {int: bool, date: datetime}
 """The subclasses whose instances are not accepted for their base class."""
 
 
-def scalar_encoder(kind: types.Type, fault: str) -> Encode | None:
+def scalar_encoder(kind: types.Type, fault: str, *, is_search: bool) -> Encode | None:
     """Return a function that checks the type of a scalar and encodes it, or None if `kind` is unsupported.
 
-    The function raises a TypeError whose message starts with `fault`.
+    The function raises a TypeError whose message starts with `fault`. If `is_search` is true, a Literal accepts any
+    string or integer: a newer program may declare more values, and both programs must find that no row has them.
     """
     if isinstance(kind, types.LiteralType):
-        return _literal_encoder(kind.values, fault)
+        return _literal_encoder(kind.values, (int, str) if is_search else (), fault)
     if (expected := kind.cls if isinstance(kind, types.EnumType) else _CLASSES.get(type(kind))) is None:
         return None
     accepted, refused = (float, int) if expected is float else expected, _OTHER_SUBCLASS.get(expected, ())
@@ -231,9 +235,9 @@ def scalar_encoder(kind: types.Type, fault: str) -> Encode | None:
     return encode
 
 
-def _literal_encoder(values: tuple[Any, ...], fault: str) -> Encode:
+def _literal_encoder(values: tuple[Any, ...], open_classes: tuple[type, ...], fault: str) -> Encode:
     def encode(value: Any) -> bytes:
-        if not any(type(value) is type(each) and value == each for each in values):
+        if type(value) not in open_classes and not any(type(value) is type(each) and value == each for each in values):
             # The message omits the values, because a compatible program may have more of them.
             raise TypeError(f"{fault}: expected one of the values of its Literal")
         return encode_value(value)
@@ -252,11 +256,11 @@ def is_scalar_key(kind: types.Type) -> bool:
     return kind in unconstrained or isinstance(kind, types.DateType | types.DateTimeType)
 
 
-def _encoder(kind: types.Type, title: str, *, is_partial: bool = False) -> Encode:
+def _encoder(kind: types.Type, title: str, *, is_partial: bool = False, is_search: bool = False) -> Encode:
     if isinstance(kind, types.TupleType | types.VarTupleType):
-        return _tuple_encoder(kind, title, is_partial=is_partial)
+        return _tuple_encoder(kind, title, is_partial=is_partial, is_search=is_search)
     fault = f"invalid key for {title}"
-    if not is_scalar_key(kind) or (scalar := scalar_encoder(kind, fault)) is None:
+    if not is_scalar_key(kind) or (scalar := scalar_encoder(kind, fault, is_search=is_search)) is None:
         raise ConfigurationError(
             f"{title}: the keys of a Table must be str, bytes, int, UUID, date, datetime, Decimal, enums of strings "
             "or integers, or tuples of them"
@@ -276,10 +280,12 @@ def _encoder(kind: types.Type, title: str, *, is_partial: bool = False) -> Encod
     return scalar if isinstance(kind, types.StrType | types.BytesType | types.UUIDType) else encode
 
 
-def _tuple_encoder(kind: types.TupleType | types.VarTupleType, title: str, *, is_partial: bool) -> Encode:
+def _tuple_encoder(
+    kind: types.TupleType | types.VarTupleType, title: str, *, is_partial: bool, is_search: bool
+) -> Encode:
     is_fixed = isinstance(kind, types.TupleType)
     inner = kind.item_types if isinstance(kind, types.TupleType) else (kind.item_type,)
-    parts = [_row_encoder(b"", each, _encoder(each, title)) for each in inner]
+    parts = [_row_encoder(b"", each, _encoder(each, title, is_search=is_search)) for each in inner]
 
     def encode(key: Any) -> bytes:
         if not isinstance(key, tuple):
@@ -346,15 +352,15 @@ def _row_decoder(at: int, kind: types.Type) -> Callable[[bytes], Any]:
 
     if isinstance(kind, types.StrType | types.IntType):
         return text if isinstance(kind, types.StrType) else integer
-    if _has_enum(kind):
+    if _contains(kind, types.EnumType):
         return lambda row: _with_members(_decode(row, at)[0], kind)
     return lambda row: _decode(row, at)[0]
 
 
-def _has_enum(kind: types.Type) -> bool:
+def _contains(kind: types.Type, wanted: type[types.Type]) -> bool:
     if isinstance(kind, types.TupleType):
-        return any(map(_has_enum, kind.item_types))
-    return _has_enum(kind.item_type) if isinstance(kind, types.VarTupleType) else isinstance(kind, types.EnumType)
+        return any(_contains(each, wanted) for each in kind.item_types)
+    return _contains(kind.item_type, wanted) if isinstance(kind, types.VarTupleType) else isinstance(kind, wanted)
 
 
 def _with_members(key: Any, kind: types.Type) -> Any:

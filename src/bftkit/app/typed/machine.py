@@ -193,6 +193,11 @@ class TypedMachine:
         application.__dict__[STATE] = self._state
         self._state.initial = initial
         self._objects = {procedure.name: part.of(application) for procedure, part in self.interface.part_of.items()}
+        # Create the tables now, so that a command needs the same stack depth whether or not it is the first to use one.
+        for part in self.interface.parts:
+            for field in part.fields.values():
+                if field.keys is not None:
+                    field.__get__(part.of(application))
         self.rows: Rows = self._state.rows
         """The rows that make up the replicated state.
 

@@ -3,7 +3,7 @@
 import operator
 import sys
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
-from functools import lru_cache
+from functools import cache
 from threading import get_ident
 from typing import Any, ClassVar, Generic, TypedDict, TypeVar, Unpack, overload
 
@@ -91,7 +91,7 @@ class Table(MutableMapping[K, V]):
         """Encode a key, unless the transaction has just encoded it."""
         table, last, row = self._state.last_key
         if last is not key or table is not self:
-            self._state.last_key = self, key, (row := self._keys.encode(key))
+            self._state.last_key = self, key, (row := self._keys.locate(key))
         return row
 
     @overload
@@ -135,6 +135,8 @@ class Table(MutableMapping[K, V]):
         row = self._row_of(key)
         if len(row) > self._state.limits.max_key_bytes and self._field not in self._state.absent_fields:
             raise Rejected(excess(f"a key of {self._field}", len(row), self._state.limits, "max_key_bytes"))
+        if self._keys.has_literals:
+            self._keys.encode(key)  # refuses an undeclared value
         self._state.store(row, self._rows, value, None, self._length)
 
     def __delitem__(self, key: K) -> None:
@@ -391,7 +393,7 @@ class Selection(Generic[K, V]):
     def _usable(self) -> list[IndexSchema]:
         # Reading these rows each time also makes a watched query run again when an index changes.
         schema = self._state.read(schema_row_of(self._keys.prefix))
-        active = self._lookup.declared if schema is None else _indexes_in(schema)
+        active = self._lookup.declared if schema is None else indexes_in(schema)
         return self._lookup.usable(active, backfills_in(self._state.read(BACKFILL_ROW)))
 
     def _scan(self, scan: Scan, result: Callable[[bytes], Any]) -> Iterator[Any]:
@@ -431,8 +433,9 @@ class _Steps(Iterator[Any]):
         return self._advance()
 
 
-@lru_cache(maxsize=1_024)
-def _indexes_in(schema: bytes) -> tuple[IndexSchema, ...]:
+@cache
+def indexes_in(schema: bytes) -> tuple[IndexSchema, ...]:
+    """Return the indexes in the encoded schema of a table."""
     return decode_field_schema(schema).indexes
 
 

@@ -3,13 +3,18 @@
 Comparing all loaded rows at each lookup would make a loop of lookups quadratic. Indexed attributes are immutable
 values, so it is enough to intercept assignments, as an ORM does. The stored index does not depend on this mechanism:
 all loaded rows are encoded again when the command returns.
+
+An intercepted assignment needs more stack. Which classes are wrapped must therefore depend only on the program and the
+active schema, not on the lookups that this process has made.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from threading import Lock
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
-_MARK = "__bftkit_reports__"
+_METHODS = "__setattr__", "__delattr__"
 
 
 @dataclass
@@ -21,24 +26,54 @@ class _Subscription:
 
 
 _SUBSCRIPTIONS: WeakValueDictionary[int, _Subscription] = WeakValueDictionary()
+_REQUESTS: WeakKeyDictionary[type, int] = WeakKeyDictionary()
+"""The number of `report_assignments` calls that are in effect for each class."""
+_LOCK = Lock()
 
 
 def report_assignments(owner: Any) -> None:
-    """Wrap the `__setattr__` of a class of rows, unless the class is frozen or the method is already wrapped."""
-    if hasattr(vars(owner).get("__setattr__"), _MARK):
-        return
-    options = getattr(owner, "__struct_config__", None) or getattr(owner, "__dataclass_params__", None)
-    if tuple in owner.__mro__ or getattr(options, "frozen", False):
-        return
-    original = owner.__setattr__
+    """Wrap the methods that change the attributes of a class of rows, unless the class is frozen."""
+    with _LOCK:
+        _REQUESTS[owner] = _REQUESTS.get(owner, 0) + 1
+        if _REQUESTS[owner] == 1 and not _is_frozen(owner):
+            for method in _METHODS:
+                setattr(owner, method, _reporting(owner, method))
 
-    def assign(self: object, name: str, value: object) -> None:
+
+def stop_reporting(owner: Any) -> None:
+    """Undo one call to `report_assignments`."""
+    with _LOCK:
+        _REQUESTS[owner] -= 1
+        if not _REQUESTS[owner] and not _is_frozen(owner):
+            for method in _METHODS:
+                if (original := vars(owner)[method].original) is None:
+                    delattr(owner, method)
+                else:
+                    setattr(owner, method, original)
+
+
+def _is_frozen(owner: type) -> bool:
+    options = getattr(owner, "__struct_config__", None) or getattr(owner, "__dataclass_params__", None)
+    return tuple in owner.__mro__ or getattr(options, "frozen", False)
+
+
+def _reporting(owner: Any, method: str) -> Callable[..., None]:
+    original = vars(owner).get(method)
+
+    def change(self: Any, name: str, *value: object) -> None:
         if (subscription := _SUBSCRIPTIONS.get(id(self))) is not None:
             subscription.unsaved[subscription.key] = None
-        original(self, name, value)
+        if original is not None:
+            original(self, name, *value)
+        elif type(self) is not owner and _is_frozen(
+            type(self)
+        ):  # a frozen Struct has no method that overrides this one
+            raise AttributeError(f"immutable type: {type(self).__name__!r}")
+        else:
+            getattr(super(owner, self), method)(name, *value)
 
-    setattr(assign, _MARK, True)
-    owner.__setattr__ = assign
+    vars(change)["original"] = original
+    return change
 
 
 class LoadedRows:
@@ -51,5 +86,4 @@ class LoadedRows:
 
     def follow(self, key: bytes, value: object) -> None:
         """Add `key` to `unsaved` whenever an attribute of `value` is assigned."""
-        report_assignments(type(value))
         self._subscriptions[key] = _SUBSCRIPTIONS[id(value)] = _Subscription(value, key, self.unsaved)

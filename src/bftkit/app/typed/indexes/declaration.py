@@ -95,7 +95,7 @@ class Columns:
 def _encoder(kind: types.Type, fault: str) -> Encode | None:
     kinds = map(_bare, kind.types if isinstance(kind, types.UnionType) else (kind,))
     others = [each for each in kinds if not isinstance(each, types.NoneType)]
-    if len(others) != 1 or (encode := scalar_encoder(others[0], fault)) is None:
+    if len(others) != 1 or (encode := scalar_encoder(others[0], fault, is_search=True)) is None:
         return None
     return lambda value: NONE if value is None else encode(value)
 
@@ -119,6 +119,5 @@ def declare(indexes: Iterable[Index], columns: Columns, table: str) -> tuple[Ind
         if names in schemas:
             raise ConfigurationError(f"duplicate index on {table}: {index!r}; declare it once")
         schemas[names] = IndexSchema(names, index.unique)
-        # Now rather than at the first lookup, so that an assignment needs the same stack depth on all replicas.
         report_assignments(columns.owner)
     return tuple(sorted(schemas.values()))
