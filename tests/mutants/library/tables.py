@@ -17,7 +17,7 @@ from bftkit.protocol.state.stream import verify_chunk
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
-from tests.app.typed import test_parts, test_schema, test_transaction, test_values
+from tests.app.typed import test_equal_roots, test_parts, test_schema, test_transaction, test_values
 from tests.app.typed.registry import Registry
 from tests.mutants.library.schedules import AWAY, CRASHES, POWER_CUTS
 from tests.mutants.runner import ArrangedSchedules, DirectCheck, Hunt, Mutant, doing_nothing, rewriting
@@ -75,6 +75,18 @@ def _a_recursion_ends_at_the_same_depth() -> None:
 def _an_edit_is_named(edit: str) -> None:
     with pytest.MonkeyPatch.context() as monkeypatch:
         test_schema.test_an_incompatible_edit_is_named(partial(test_schema.edited, monkeypatch, ""), edit)
+
+
+def _writing_at_flush(original: Any) -> Any:
+    def put_sessions(self: Any, rows: Any) -> None:
+        def flush(progress: bytes | None = None) -> Any:
+            original(self, vars(self).pop("waiting", {}))
+            return type(self).flush(self, progress)
+
+        vars(self).setdefault("waiting", {}).update(rows)
+        self.flush = flush
+
+    return put_sessions
 
 
 def _trusting_the_size(original: Any) -> Any:
@@ -222,7 +234,7 @@ MUTANTS = (
         "a proof has whole leaves",
         "The proof of a row shows the values of its neighbours.",
         "protocol.state.proof:prove_value",
-        rewriting("starmap(summary_of, encoded)", "map(b''.join, encoded)"),
+        rewriting("summary_of(*encode_node(node))", "b''.join(encode_node(node))"),
         DirectCheck(_look_at_neighbours),
     ),
     _mutant(
@@ -255,6 +267,13 @@ MUTANTS = (
             test_transaction.test_user_code_cannot_turn_an_error_of_the_database_into_a_result,
             test_transaction.replace_error,
         ),
+    ),
+    _mutant(
+        "sessions are written at flush instead of after each block",
+        "The sessions root depends on when a replica commits.",
+        "protocol.state.rows:Rows.put_sessions",
+        _writing_at_flush,
+        _by(test_equal_roots.test_the_sessions_root_does_not_depend_on_flushes_or_restores),
     ),
     _mutant(
         "a read reserves no stack",

@@ -2,11 +2,12 @@
 
 import tracemalloc
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
 from bftkit.errors import StateDamaged
-from bftkit.protocol.state.nodes import PIECE_BYTES
+from bftkit.protocol.state.nodes import PIECE_BYTES, summary_of
 from bftkit.protocol.state.proof import prove_value, proved_value
 from tests.protocol.state.states import checkpoint_of, flipped, rows_with, sample
 
@@ -85,3 +86,10 @@ def test_a_hostile_leaf_is_refused_with_little_memory(leaf):
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
+
+
+def test_a_proof_of_a_long_row_hashes_each_ancestor_once():
+    _, prove = prover({b"long": bytes(40 * PIECE_BYTES)})
+    with patch("bftkit.protocol.state.proof.summary_of", wraps=summary_of) as hashing:
+        prove(b"long")
+    assert 40 < hashing.call_count < 50

@@ -8,8 +8,8 @@ of the key. It reveals those keys, but no value.
 """
 
 from collections.abc import Iterator, Sequence
+from functools import cache
 from hashlib import sha256
-from itertools import starmap
 from typing import Annotated
 
 from msgspec import Meta
@@ -50,19 +50,20 @@ def prove_value(nodes: NodeStore, trees: Trees, key: bytes) -> list[bytes]:
         StateDamaged: A tree node is corrupt.
     """
     proof, piece = [trees.top], 0
+    root = nodes.read(trees.application) if trees.application.size else None
+    summary = cache(lambda node: summary_of(*encode_node(node)))  # the pieces of a row share most of their ancestors
     while True:
-        path = _path_to(nodes, trees.application, stored := piece_key(key, piece))
-        encoded = list(map(encode_node, path))
+        path = _path_to(nodes, root, stored := piece_key(key, piece))
         if not path or stored not in path[-1].keys:
-            return [trees.top, _ABSENT, *(step for parts in encoded for step in (summary_of(*parts), parts[1]))]
-        proof += [*starmap(summary_of, encoded), path[-1].values[path[-1].keys.index(stored)]]
+            return [trees.top, _ABSENT, *(step for node in path for step in (summary(node), encode_node(node)[1]))]
+        proof += [*map(summary, path), path[-1].values[path[-1].keys.index(stored)]]
         if len(proof[-1]) < PIECE_BYTES:
             return proof
         piece += 1
 
 
-def _path_to(nodes: NodeStore, root: Ref, key: bytes) -> list[Node]:
-    path = [nodes.read(root)] if root.size else []
+def _path_to(nodes: NodeStore, root: Node | None, key: bytes) -> list[Node]:
+    path = [] if root is None else [root]
     while path and path[-1].level:
         path.append(nodes.child(path[-1], place_of(path[-1].keys, key)))
     return path
