@@ -63,7 +63,7 @@ class ObjectState:
 
     def __init__(self) -> None:
         self.rows: Rows = Rows()
-        self.initial: dict[bytes, bytes | None] | None = None
+        self.initial: dict[bytes, bytes] | None = None
         """The instance's rows at the time it was passed to a node, or None if no node has received it yet."""
         self.report_large_field: ReportLargeField = lambda field, size: None
         self.limits: Limits = Limits()

@@ -212,17 +212,17 @@ class Tree:
         """Remove the entries within a range from the highest node that has any on the path to the row `start`."""
         node, is_end_within = self._own_root(), False
         path: _Path = []
-        while node.level:
-            first, end = bisect_left(node.keys, start), len(node.keys) if is_end_within else place_of(node.keys, stop)
+        while True:
+            first, end = bisect_left(node.keys, start), bisect_left(node.keys, stop)
+            if node.level and not is_end_within:
+                end = place_of(node.keys, stop)  # this child may extend beyond the range
             if first < end:
-                for place in range(first, end):
-                    self._discard(node, place)
                 break
             place = place_of(node.keys, start)
             path.append((node, place))
             node, is_end_within = self._own(node, place), place < end
-        else:
-            first, end = bisect_left(node.keys, start), bisect_left(node.keys, stop)
+        for place in range(first, end) if node.level else ():
+            self._discard(node, place)
         _take(node, first, end)
         self._rebalance(path)
 
