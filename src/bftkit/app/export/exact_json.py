@@ -28,8 +28,7 @@ _MAP = "$map"
 """The escape for a dictionary, which holds a list of key-value pairs."""
 
 
-def _raw(text: str) -> msgspec.Raw:
-    return msgspec.msgpack.decode(b64decode(text, validate=True), type=msgspec.Raw)
+_decode_raw = decoder_for(msgspec.Raw)
 
 
 _ESCAPES: dict[str, Callable[[str], Any]] = {
@@ -37,7 +36,7 @@ _ESCAPES: dict[str, Callable[[str], Any]] = {
     "$datetime": lambda text: msgspec.convert(text, datetime),
     "$float": float,
     "$int": lambda text: int(text, 0),
-    "$msgpack": _raw,
+    "$msgpack": lambda text: _decode_raw(b64decode(text, validate=True)),
     "$str": lambda text: b64decode(text, validate=True).decode("utf-8", "surrogatepass"),
 }
 """The parser for each escape that holds a string."""

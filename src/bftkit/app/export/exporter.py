@@ -8,13 +8,15 @@ import msgspec
 from bftkit.app.execution.blocks import UNIX_EPOCH
 from bftkit.app.export.exact_json import encoded_to_json, to_json
 from bftkit.app.export.lines import DataLine, FieldLine, IdempotencyLine, RowLine, TimerLine
-from bftkit.app.typed.encoding import decode_plain
+from bftkit.app.typed.encoding import decode_plain, decoder_for
 from bftkit.app.typed.idempotency import KEYS_TABLE
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key
 from bftkit.app.typed.schema import Schema
 from bftkit.app.typed.timers import LIBRARY_FIELDS, TIMERS_TABLE, Timer
 from bftkit.errors import ConfigurationError
+
+_decode_timer, _split_call = decoder_for(Timer), decoder_for(list[msgspec.Raw])
 
 
 def exported_lines(rows: Iterable[tuple[bytes, bytes]], schema: Schema, group: int | None) -> Iterator[DataLine]:
@@ -36,7 +38,7 @@ def exported_lines(rows: Iterable[tuple[bytes, bytes]], schema: Schema, group: i
             elif key is not None:
                 yield RowLine(name, to_json(key, field.keys), encoded_to_json(data, field.values), group=group)
         elif name == TIMERS_TABLE and key is not None:
-            yield _timer_line(key, msgspec.msgpack.decode(data, type=Timer), schema, group)
+            yield _timer_line(key, _decode_timer(data), schema, group)
         elif name == KEYS_TABLE and key is not None:
             yield IdempotencyLine(key, data, group=group)
         elif not name.startswith(LIBRARY_FIELDS):
@@ -46,7 +48,7 @@ def exported_lines(rows: Iterable[tuple[bytes, bytes]], schema: Schema, group: i
 
 
 def _timer_line(number: int, timer: Timer, schema: Schema, group: int | None) -> TimerLine:
-    name, *given = map(bytes, msgspec.msgpack.decode(timer.call, type=list[msgspec.Raw]))
+    name, *given = map(bytes, _split_call(timer.call))
     command = decode_plain(name)
     parameters = schema.methods[command].arguments.attributes
     values = [*given, *(each.default for each in parameters[len(given) :])]

@@ -110,7 +110,8 @@ KEYS_TABLE, _QUEUE, _USED, _TOTAL = (
     LIBRARY_FIELDS + name for name in ("keys", "keys_by_time", "keys_of", "keys_bytes")
 )
 _NUMBER = ValueCodec(int, _TOTAL)
-_BY_NAME = KEYS_TABLE, KeyCodec(KEYS_TABLE, bytes, KEYS_TABLE), ValueCodec(_Row, KEYS_TABLE)
+_ROW = ValueCodec(_Row, KEYS_TABLE)
+_BY_NAME = KEYS_TABLE, KeyCodec(KEYS_TABLE, bytes, KEYS_TABLE), _ROW
 _BY_TIME = _QUEUE, KeyCodec(_QUEUE, tuple[int, bytes], _QUEUE), _NUMBER
 _BY_CALLER = _USED, KeyCodec(_USED, bytes, _USED), _NUMBER
 _ZERO = _NUMBER.encode(0)
@@ -166,7 +167,7 @@ class IdempotencyKeys:
         Raises:
             DECODE_ERRORS: The row is malformed.
         """
-        row = msgspec.msgpack.decode(encoded, type=_Row)
+        row: _Row = _ROW.decode(encoded)
         if (present := self._rows.get(name)) is not None:
             if present.until_ms >= row.until_ms:
                 return
