@@ -68,8 +68,8 @@ MUTANTS = (
         "a job waits for the time of its push",
         "A job that was never delivered is due, also after a reset of the time.",
         "batteries.queue:Queue.peek",
-        "min(job.due, now())",
-        "job.due",
+        "min(new.due, now())",
+        "new.due",
         _TIME,
     ),
     _mutant(
