@@ -26,6 +26,7 @@ TRUSTED = {
             "admin.signers",
             "node.audit.entry",
             "app.execution.external_state",
+            "app.typed.indexes.backfill",
             "replication.replica.recovery",
         ),
         *(
