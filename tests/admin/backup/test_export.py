@@ -95,7 +95,7 @@ async def origin(tmp_path_factory, anyio_backend):
 @pytest.mark.quick("3")
 async def test_the_batteries_work_with_any_number_of_groups(origin, groups):
     lines = [line for line in origin.lines() if line.get("command") != "remind" and line.get("field") != "sold"]
-    async with cluster_from(lines, groups) as cluster:
+    async with cluster_from([*lines[:-1], END], groups) as cluster:
         calls = cluster.within(60)
         for name in NAMES:
             assert await calls.call(Shop.get, name) == name
@@ -126,6 +126,13 @@ async def test_rows_timers_and_idempotency_keys_follow_their_keys(origin):
         assert await calls.call(Shop.cancel, "a", origin.timers["a"])
         await cluster.advance(timedelta(hours=2), timeout=60)
         assert [name for name in NAMES if not await calls.call(Shop.is_reminded, name)] == ["a"]
+
+
+async def test_an_export_that_lost_a_row_is_refused(origin):
+    lines = origin.lines()
+    lines.remove(next(line for line in lines if line.get("table") == "orders"))
+    with pytest.raises(ConfigurationError, match=f"expected {len(lines) - 1}, found {len(lines) - 2}"):
+        cluster_from(lines, 2)
 
 
 async def test_an_export_needs_the_whole_backup_and_overwrites_nothing(origin, tmp_path):

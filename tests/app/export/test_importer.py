@@ -23,6 +23,8 @@ REFUSED = {
     "no header": (1, [order(1), END], "1: missing header"),
     "other format": (1, [{"format": "bftkit export 2"}], "1: .*export 2"),
     "truncated": (1, [HEADER, order(1)], "2: truncated file"),
+    "lost line": (1, [HEADER, order(1), "", END | {"lines": 2}], "4: wrong number .* expected 2, found 1"),
+    "added line": (2, [HEADER, ENTRY, END | {"lines": 0}], "3: wrong number .* expected 0, found 1"),
     "cut line": (1, [HEADER, "", '{"table": "or'], "3: invalid or truncated JSON"),
     "after the end": (1, [HEADER, END, order(1)], "3: unexpected line"),
     "two headers": (1, [HEADER, HEADER], "2: unexpected second header"),

@@ -8,8 +8,15 @@ MUTANTS = (
         "import: a truncated export is accepted",
         "A cluster starts only from a complete file (decision 0114).",
         "bftkit.node.backup.from_export:_ExportReader.lines",
-        rewriting("line != EndLine(True)", "False"),
+        rewriting("if not isinstance(line, EndLine) or", "if not isinstance(line := EndLine(True), EndLine) or"),
         fails(refuses, "truncated"),
+    ),
+    Mutant(
+        "import: lines that a filter dropped go unnoticed",
+        "A cluster starts only from a complete file (decision 0114).",
+        "bftkit.node.backup.from_export:_ExportReader.lines",
+        rewriting("line.lines not in (None, count)", "False"),
+        fails(refuses, "lost line"),
     ),
     Mutant(
         "import: a second line overwrites a row",

@@ -69,7 +69,7 @@ def export_backup(
             for line in exported_lines(rows, schema, group if is_sharded else None):
                 counts[name_of(line)] += 1
                 file.write(encode(line) + b"\n")
-        file.write(encode(EndLine(True)) + b"\n")
+        file.write(encode(EndLine(True, counts.total())) + b"\n")
     return ExportedBackup(
         generation=header.generation,
         lines=dict(sorted(counts.items())),

@@ -5,9 +5,9 @@
     {"format": "bftkit export 1", "generation": 1}
     {"field": "deposits", "value": 7}
     {"table": "accounts", "key": "eve", "value": 5}
-    {"end": true}
+    {"end": true, "lines": 2}
 
-The last line holds no count or checksum, so that a filter can add and remove lines.
+The last line has no checksum, so that a filter can change the data. Its count is optional.
 """
 
 from datetime import datetime
@@ -104,6 +104,8 @@ class EndLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The last line, which shows that the file is complete."""
 
     end: bool
+    lines: Annotated[int, Meta(ge=0)] | None = None
+    """The number of data lines. If a filter fails on a line, jq drops that line and can still exit with code 0."""
 
 
 DataLine = RowLine | FieldLine | TimerLine | IdempotencyLine

@@ -151,13 +151,21 @@ class _ExportReader:
     def lines(self) -> Iterator[_Line]:
         """Yield the lines after the header, and check that the file is complete."""
         text, line = self._next()
+        count = 0
         while isinstance(line, DataLine):
+            count += 1
             yield _Line(self.number, text, line)
             text, line = self._next()
         if isinstance(line, ExportHeader):
             raise self.error(self.number, "unexpected second header")
-        if line != EndLine(True):
+        if not isinstance(line, EndLine) or not line.end:
             raise self.error(self.number, 'truncated file: expected {"end": true} as the last line')
+        if line.lines not in (None, count):
+            raise self.error(
+                self.number,
+                f"wrong number of data lines: expected {line.lines}, found {count}; jq drops each line on which its "
+                'filter fails; if you added or removed lines on purpose, update "lines" in the last line',
+            )
         if self._next()[1] is not None:
             raise self.error(self.number, 'unexpected line after {"end": true}')
 
