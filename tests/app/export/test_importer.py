@@ -1,5 +1,7 @@
 """Handwritten files: what they create, and what is refused."""
 
+import gzip
+from codecs import BOM_UTF8
 from uuid import UUID
 
 import pytest
@@ -16,6 +18,8 @@ SOLD, CURRENCY = {"field": "sold", "value": 0}, {"field": "currency", "value": "
 TIMER = {"timer": 5, "due": LATER, "command": "remind", "arguments": {"name": "ann"}}
 ENTRY = {"table": "entries", "key": "a", "value": "b"}
 JOB = {"table": "queue.jobs", "key": 99, "value": {"number": 99, "queue": "q", "payload": "", "due": LATER}}
+KEY = ["", "", 0, str(UUID(int=1)), "2030-01-02", LATER, "1", "SMALL", []]
+KEYED = {"table": "keyed", "key": KEY, "value": None}
 OF_TWO = HEADER | {"groups": 2, "placement": PLACEMENT}
 
 REFUSED = {
@@ -35,6 +39,7 @@ REFUSED = {
     "table as field": (1, [HEADER, SOLD | {"field": "orders"}], "2: unknown plain field 'orders'"),
     "unknown attribute": (1, [HEADER, order(1, value={"x": 1})], "2: invalid value for orders: .*`x`"),
     "wrong key": (1, [HEADER, order(1, key=1.5)], "2: invalid key for orders"),
+    "enum name": (1, [HEADER, KEYED], "2: invalid key for keyed: Invalid enum value 'SMALL': expected one of 's'"),
     "duplicate key": (1, [HEADER, order(1), order(2, key="1"), END], "3: duplicate key 1 in orders"),
     "unique index": (1, [HEADER, order(1), order(1, key=2), END], "3: .*unique index on orders"),
     "duplicate entry": (2, [HEADER, ENTRY, ENTRY, END], "3: duplicate key 'a' in entries"),
@@ -46,7 +51,7 @@ REFUSED = {
     "large key": (1, [HEADER, ENTRY | {"key": "x" * Limits().max_key_bytes}], "2: .*max_key_bytes"),
     "unknown command": (1, [HEADER, TIMER | {"command": "totals"}], "2: unknown or retired command"),
     "wrong argument": (1, [HEADER, TIMER | {"arguments": {}}], "2: .*`name`"),
-    "no rule": (2, [HEADER, SOLD, END], "2: no placement rule for sold"),
+    "no rule": (2, [HEADER, SOLD, END], "2: no placement rule for sold.*: currency, keyed, orders, reminded$"),
     "timer without key": (2, [HEADER, TIMER | {"command": "sweep", "arguments": {}}], r"2: no .* for sweep\(\)"),
     "unknown rule": (2, [HEADER | {"placement": {"order": "key"}}], "1: unexpected placement rule"),
     "dropping rule": (2, [HEADER | {"placement": {"orders": "rebuilt"}}], "1: invalid placement rule"),
@@ -66,6 +71,16 @@ def test_a_bad_file_is_refused_with_its_line_number(case):
     groups, lines, words = REFUSED[case]
     with pytest.raises(ConfigurationError, match=f"shop.jsonl, line {words}"):
         cluster_from(lines, groups, limits=Limits(max_row_bytes=1_000))
+
+
+def test_a_file_may_have_a_byte_order_mark_but_must_be_text(tmp_path):
+    lines = [HEADER, order(1), END]
+    file = write_lines(tmp_path / "file", lines)
+    file.write_bytes(BOM_UTF8 + file.read_bytes())
+    assert Cluster.in_memory(1, Shop, engine="raft", initial_state=file).genesis.start is not None
+    file.write_bytes(gzip.compress(file.read_bytes()))
+    with pytest.raises(ConfigurationError, match=r"line 1: invalid UTF-8.*uncompressed JSON Lines"):
+        Cluster.in_memory(1, Shop, engine="raft", initial_state=file)
 
 
 def test_an_endless_line_is_not_read(monkeypatch):

@@ -110,9 +110,11 @@ class LinePlacement:
         if self._new == 1:
             return (0,)
         if rule is None:
+            others = [each for each in self._interface.fields if each != name and each not in self.rules]
             raise ValueError(
                 f'no placement rule for {name}: add "placement": {{"{name}": RULE}} to the first line, where RULE is '
                 + self._choices(name)
+                + (f"; other fields without a rule: {', '.join(others)}" if others else "")
             )
         return self._by_rule(line, rule)
 

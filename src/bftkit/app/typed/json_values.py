@@ -8,6 +8,7 @@ handwritten input (`in_hex`).
 import json
 import math
 import re
+import reprlib
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from contextlib import suppress
@@ -154,6 +155,9 @@ def scalar_from_json(value: Any, shape: Shape, path: str, *, in_hex: bool) -> An
                 return float(value)
             if kinds & {"datetime", "time", "timedelta"} and BELOW_A_MICROSECOND.search(value):
                 raise ValueError("Time precision is limited to microseconds")
+            if kinds - {"NoneType"} == {"enum"} and not takes_text(shape, value):
+                values = dict.fromkeys(repr(member) for each in shape.alternatives for _, member in each.members)
+                raise ValueError(f"Invalid enum value {reprlib.repr(value)}: expected one of {', '.join(values)}")
             return _bytes(value, in_hex) if "bytes" in kinds else value
         return _number(value, kinds) if type(value) in (int, Decimal) else value
     except ValueError as error:

@@ -24,4 +24,7 @@ class SnapshotCommands(LazyGroup):
 
 @click.group(cls=SnapshotCommands)
 def snapshot() -> None:
-    """Back up a cluster, restore a backup into a new cluster, or export a backup."""
+    """Back up a cluster, restore a backup into a new cluster, or export a backup.
+
+    To import an export, pass it to `cluster new` or `testnet new` as --initial-state.
+    """

@@ -5,6 +5,7 @@ after a restore. The genesis records the state's roots, and the SHA-256 of the e
 """
 
 import json
+from codecs import BOM_UTF8
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
@@ -118,6 +119,10 @@ class _ExportReader:
         """Return the error to raise for an invalid line."""
         if isinstance(problem, json.JSONDecodeError):
             problem = f"invalid or truncated JSON: {problem.msg} (column {problem.pos + 1}); write one object per line"
+        elif isinstance(problem, UnicodeDecodeError):
+            problem = f"invalid UTF-8 at byte {problem.start + 1}"
+            if number == 1:
+                problem += "; expected uncompressed JSON Lines, which `bftkit snapshot export` writes from a backup"
         elif isinstance(problem, Rejected):
             problem = str(problem).replace(RAISE_COMMAND, '"limits" in the header')
         elif not isinstance(problem, (str, TypeError, *DECODE_ERRORS)):
@@ -133,7 +138,7 @@ class _ExportReader:
                 if len(text) > self.max_line_bytes:
                     raise ValueError(f"line too long: more than {self.max_line_bytes:,} bytes; raise max_row_bytes")
                 if not text.isspace():
-                    return text, parse_line(text)
+                    return text, parse_line(text.removeprefix(BOM_UTF8) if self.number == 1 else text)
         except (OSError, *DECODE_ERRORS) as error:
             raise self.error(self.number, error) from error
         return b"", None
