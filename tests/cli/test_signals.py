@@ -11,6 +11,7 @@ import pytest
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.cli.main import UNREACHABLE, run
 from bftkit.cli.signals import ends_on_signals
+from tests.app.export.shop import END, HEADER, write_lines
 
 
 @pytest.mark.parametrize(
@@ -55,6 +56,22 @@ def test_a_signal_is_a_success_only_for_an_endless_verb(line, is_endless, number
     for name in ("anyio.run", "bftkit.admin.processes.cluster.NodeProcess.start"):
         monkeypatch.setattr(name, lambda *_: signal.raise_signal(number))
     assert run(line.split()) == (0 if is_endless else 128 + number)
+
+
+@pytest.mark.parametrize(
+    "line", ["testnet new other --initial-state in", "snapshot export net/n0/start.backup out --allow-uncertified"]
+)
+def test_a_terminated_import_or_export_leaves_no_copy_of_the_data(line, tmp_path, monkeypatch):
+    def terminate(*_) -> None:
+        assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+        signal.raise_signal(signal.SIGTERM)
+
+    file = write_lines(tmp_path / "in", [HEADER, END])
+    write_testnet(tmp_path / "net", NewCluster(base_port=0, initial_state=file))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("bftkit.node.backup.progress.ProgressMeter.count", terminate)
+    assert run(line.split()) == 128 + signal.SIGTERM
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["in", "net"]
 
 
 def test_a_hangup_stays_ignored_under_nohup():

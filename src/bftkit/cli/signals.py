@@ -3,6 +3,7 @@
 import signal
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from threading import current_thread, main_thread
 from types import FrameType
 
 from bftkit.errors import BftkitError
@@ -29,9 +30,11 @@ def explain_interruption(outcome: str) -> Iterator[None]:
 def ends_on_signals() -> Iterator[None]:
     """Raise `KeyboardInterrupt` on the first termination signal.
 
-    Later signals are ignored so that cleanup can finish.
+    Later signals are ignored so that cleanup can finish. Outside the main thread, which alone receives signals, this
+    has no effect.
     """
-    before = {number: signal.signal(number, _interrupt) for number in _handled_signals()}
+    numbers = _handled_signals() if current_thread() is main_thread() else []
+    before = {number: signal.signal(number, _interrupt) for number in numbers}
     try:
         yield
     finally:

@@ -8,6 +8,7 @@ import rich_click as click
 from bftkit.cli.cluster.new import new_cluster_options, print_cluster
 from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import print_progress
+from bftkit.cli.signals import ends_on_signals
 
 
 @click.group(cls=CommandGroup)
@@ -25,6 +26,7 @@ def testnet() -> None:
 )
 @click.option("--id", "cluster_id", default="testnet", show_default=True, help="Name of the cluster.")
 @new_cluster_options
+@ends_on_signals()
 def new(directory: Path, base_port: int | None, as_json: bool, **settings: Any) -> None:
     """Write the keys, certificates and configuration files for a new local cluster into DIRECTORY."""
     from bftkit.admin.testnet import NewCluster, usual_base_port, write_testnet

@@ -18,6 +18,7 @@ from bftkit.cli.options import (
     table,
     timeout_option,
 )
+from bftkit.cli.signals import ends_on_signals
 from bftkit.errors import HandshakeRefused, NotReady
 
 if TYPE_CHECKING:
@@ -120,6 +121,7 @@ def print_cluster(directory: Path, genesis: "GenesisConfig", following: str, *, 
 )
 @click.option("--namespace", default="", help="Namespace for --kubernetes.", show_default="the cluster's name")
 @new_cluster_options
+@ends_on_signals()
 def new(
     *,
     directory: Path,

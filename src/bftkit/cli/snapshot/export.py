@@ -7,6 +7,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.options import emit, json_option, print_progress, refuse_options, table
+from bftkit.cli.signals import ends_on_signals
 from bftkit.cli.snapshot.restore import backup_options
 
 
@@ -15,6 +16,7 @@ from bftkit.cli.snapshot.restore import backup_options
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @backup_options
 @json_option
+@ends_on_signals()
 def export(*, backup: Path, file: Path, as_json: bool, **options: Any) -> None:
     """Write the data in BACKUP to the new FILE as JSON Lines.
 

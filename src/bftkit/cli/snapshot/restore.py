@@ -8,6 +8,7 @@ import msgspec
 import rich_click as click
 
 from bftkit.cli.options import Integer, add_options, emit, json_option, refuse_options
+from bftkit.cli.signals import ends_on_signals
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -33,6 +34,7 @@ def backup_options(function: F) -> F:
 @backup_options
 @click.option("--reset-time", is_flag=True, help="If the agreed time is ahead, reset it to when the backup was saved.")
 @json_option
+@ends_on_signals()
 def restore(
     *,
     file: Path,
