@@ -91,6 +91,11 @@ class Listed(msgspec.Struct):
     age: list[int]
 
 
+@dataclass
+class Marked:
+    email: Annotated[str, Index("email", unique=True)]
+
+
 class Plain(TypedDict):
     age: int
 
@@ -104,11 +109,22 @@ class Plain(TypedDict):
         (Annotated[Table[int, Listed], Index("age")], "index the attribute"),
         (Table[int, Annotated[User, Index("age")]], "misplaced Index"),
         (Annotated[User, Index("age")], "misplaced Index"),
+        (Table[int, Marked], "misplaced Index in Marked.email"),
+        (Annotated[Table[int, User], Index], "unsupported metadata"),
+        (Annotated[Table[int, User], INDEXES], "unsupported metadata"),
     ],
 )
 def test_an_invalid_declaration_is_explained(annotation, message):
     with pytest.raises(ConfigurationError, match=message):
         interface_of(with_field(annotation))
+
+
+def test_an_index_beside_its_table_is_refused():
+    with pytest.raises(ConfigurationError, match=r"misplaced Index in Club\.by_email"):
+
+        class Club(Replicated):
+            users: Table[int, User]
+            by_email = Index("email", unique=True)
 
 
 @pytest.mark.parametrize("names", [(), ("age", "age"), (len,), tuple("abcdefghi")])

@@ -32,6 +32,7 @@ _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
 PART = "__bftkit_part__"
 """Name of the attribute in which a nested `Replicated` instance stores its `Part`."""
 
+_INDEX_EXAMPLE = 'write, for example, `Annotated[Table[int, User], Index("email")]`'
 _CLASS_VARIABLE = re.compile(r"(ForwardRef\(')?(\w+\.)?ClassVar\b")
 
 
@@ -86,6 +87,8 @@ class Replicated:
             cls.__bftkit_name__ = name
         annotations = _own_annotations(cls)
         for attribute, value in cls.__dict__.items():
+            if isinstance(value, Index) and attribute not in annotations:
+                raise _misplaced_index(f"{cls.__name__}.{attribute}")
             if (
                 isinstance(value, _VALUES)
                 and not attribute.startswith(("__", "_abc_"))
@@ -135,7 +138,11 @@ def _own_annotations(owner: type) -> dict[str, Any]:
 
 
 def _has_index(annotation: Any) -> bool:
-    return isinstance(annotation, Index) or any(map(_has_index, get_args(annotation)))
+    return annotation is Index or isinstance(annotation, Index) or any(map(_has_index, get_args(annotation)))
+
+
+def _misplaced_index(title: str) -> ConfigurationError:
+    return ConfigurationError(f"misplaced Index in {title}: {_INDEX_EXAMPLE}")
 
 
 class StateField:
@@ -176,6 +183,10 @@ class StateField:
     def lookup(self) -> Lookup:
         """Return the lookup without conditions, which has the indexes that this program declares."""
         columns = Columns(self.values.layout, self._title)
+        if columns.owner is not None:
+            for attribute, hint in type_hints(columns.owner, self._title).items():
+                if _has_index(hint):
+                    raise _misplaced_index(f"{columns.owner.__name__}.{attribute}")
         return Lookup(self.name, columns, declare(self._declaration[2], columns, self._title), {})
 
     def placed(self, within: "Part") -> "StateField":
@@ -197,11 +208,11 @@ class StateField:
         kind, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
         indexes = [each for each in metadata if isinstance(each, Index)]
         if _has_index(kind) or (indexes and (get_origin(kind) or kind) is not Table):
-            raise ConfigurationError(
-                f'misplaced Index in {self._title}: write, for example, `Annotated[Table[int, User], Index("email")]`'
-            )
+            raise _misplaced_index(self._title)
         marks = [getattr(each, "extra_json_schema", None) or {} for each in metadata if not isinstance(each, Index)]
         is_bare = all(FORMER_NAME in each or RETIRED in each for each in marks)
+        if not is_bare and get_origin(kind) is Table:
+            raise ConfigurationError(f"unsupported metadata on the table {self._title}: {_INDEX_EXAMPLE}")
         return kind if is_bare else hint, {key: value for each in marks for key, value in each.items()}, indexes
 
     @cached_property
