@@ -60,6 +60,7 @@ def test_lookups_and_ranges(club):
     assert list(users.filter(email="bob")) == [users.filter(city="Chur").first()] == [users[2]]
     assert (bool(users.filter(age=30)), bool(users.filter(age=31)), users.filter(age=31).first()) == (True, False, None)
     assert list(users.filter(age=30, city="Bern").items()) == [(3, users[3])]
+    assert [users[key] in users.filter(age=30) for key in (1, 2)] == [False, True]
     assert keys(users.filter(email=None)) == [3, 4]
     assert keys(users.filter(age=30), start=3) == [3]
     assert keys(users.filter(city="Bern").order_by("age")) == [4, 3, 1]
@@ -80,6 +81,9 @@ def test_lookups_and_ranges(club):
         (lambda users: users.filter(city="Bern").keys(start=1), "invalid range"),
         (lambda users: users.order_by("city").keys(start=("Bern", 1)), "invalid range"),
         (lambda users: users.filter().first(), "empty filter"),
+        (lambda users: 2 in users.filter(age=30), "expected a row, got int"),
+        (lambda users: bool(users.filter(age=31).keys()), "no truth value"),
+        (lambda users: bool(users.items(start=5)), "no truth value"),
     ],
 )
 def test_an_invalid_lookup_is_explained(club, lookup, message):

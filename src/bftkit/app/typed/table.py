@@ -390,6 +390,11 @@ class Selection(Generic[K, V]):
     def __bool__(self) -> bool:
         return next(self.keys(), None) is not None
 
+    def __contains__(self, row: V) -> bool:
+        if not isinstance(row, self._lookup.columns.owner or ()):
+            raise TypeError(f"expected a row, got {type(row).__name__}: to find a key, write `key in selection.keys()`")
+        return row in self.values()
+
     def _usable(self) -> list[IndexSchema]:
         # Reading these rows each time also makes a watched query run again when an index changes.
         schema = self._state.read(schema_row_of(self._keys.prefix))
@@ -423,7 +428,14 @@ class Selection(Generic[K, V]):
         return _Steps(advance)
 
 
-class _Steps(Iterator[Any]):
+class _ScanIterator(Iterator[Any]):
+    """An iterator without a truth value: `if table.keys(prefix=p)` would be true even for an empty range."""
+
+    def __bool__(self) -> bool:
+        raise TypeError("a scan has no truth value: to test for a row, pass limit=1 and convert the scan to a list")
+
+
+class _Steps(_ScanIterator):
     """Calls a function for each item. Unlike a generator, the iterator does not end after an exception."""
 
     def __init__(self, advance: Callable[[], Any]) -> None:
@@ -453,7 +465,7 @@ class _Values(ValuesView[V]):
         return self._mapping.values(limit=None)
 
 
-class _Cursor(Iterator[Any]):
+class _Cursor(_ScanIterator):
     """Iterates over a key range, yielding `result(key, data)` for each row.
 
     A key and its row are read atomically. Outside a transaction, a command could otherwise delete the row in between.
