@@ -5,12 +5,16 @@ from random import Random
 import pytest
 from msgspec import inspect
 
+from bftkit.node.snapshot_io import served_chunk
+from bftkit.replication.replica.messages import SnapshotChunk
+from bftkit.replication.replica.outputs import SendSnapshotChunk
 from bftkit.testing.checks.safety import Violation
 from tests.hostile import executor, nodes, record, simulated
-from tests.hostile.campaign import attack
-from tests.hostile.corpus import Object, type_info
-from tests.hostile.moves import parts
+from tests.hostile.campaign import attack, draw
+from tests.hostile.corpus import Corpus, Object, type_info
+from tests.hostile.moves import moves, parts
 from tests.hostile.record import Record
+from tests.replication.replica.sync.test_node_requests import Absence
 from tests.test_bounded_fields import decoded_types
 
 ENGINES = ("raft", "pbft", "hotstuff")
@@ -67,3 +71,23 @@ def test_a_step_without_end_is_a_violation(monkeypatch):
     with pytest.raises(Violation, match="unbounded work"), (watched := Record()).watching():
         watched.begin_step()
         sum(1 for _ in range(2**62))
+
+
+@pytest.mark.slow
+def test_no_altered_chunk_of_a_typed_state_is_stored():
+    absence, corpus = Absence(), Corpus()
+    absence.fetch_half()
+    download = absence.node.replica.state_transfer.download
+    absence.until(lambda: list(download.nodes.wanted()))
+    number, source = next(download.nodes.wanted()), absence.world.nodes[download.source]
+    request = SendSnapshotChunk(3, download.certificate.position, number, download.nodes.request(number).offsets)
+    genuine = served_chunk(source._disk.state, (download.certificate, download.head), request)
+    assert genuine is not None
+    for chunk in absence.chunks:
+        corpus.add(chunk)
+    drawn = draw(moves({"member to member": (SnapshotChunk,)}), 1, 400)
+    decoded = filter(None, (simulated._decoded(move.message(corpus, genuine), SnapshotChunk) for move in drawn))
+    altered = [chunk for chunk in decoded if chunk.data != genuine.data and chunk.number == number]
+    assert len(altered) > 10
+    assert not any(download.add_chunk(0, chunk) for chunk in altered)
+    absence.catch_up()

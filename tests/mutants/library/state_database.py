@@ -194,8 +194,8 @@ MUTANTS = (
     Mutant(
         "state database: chunks are not verified",
         "Each chunk of a typed state is verified against the certified root before it is stored (decision 0065).",
-        "bftkit.protocol.state.subtrees:open_node",
-        lambda original: lambda *arguments: True,
+        "bftkit.protocol.state.subtrees:open_chunk",
+        rewriting("open_node(subtree.ref.digest, found[-1])", "pass"),
         (GroupTest(test_node_requests.test_an_observer_stores_no_false_node),),
     ),
     Mutant(

@@ -182,8 +182,10 @@ def test_a_source_that_withdraws_its_snapshot_loses_its_turn():
     older = absence.world.nodes[other].replica.serving.older_snapshot
     absence.world.members.switch_off(absence.node)
     absence.move_on()
-    transfer.offers[other] = SnapshotAvailable(*older)
     newer = absence.world.nodes[source].replica.serving.snapshot
+    assert older is not None
+    assert newer is not None
+    transfer.offers[other] = SnapshotAvailable(*older)
     transfer.on_snapshot_available(source, SnapshotAvailable(*newer, gone=download.head))
     assert transfer.download.source == other
 
@@ -198,9 +200,10 @@ def test_fetched_nodes_are_deleted_when_the_log_overtakes_the_snapshot():
     databases[SCRATCH] = scratch
     world.start()
     position, commits = absence.chunks[-1].position, world.nodes[3].replica.commits
-    for executed, is_kept in ((position - 4, True), (position, False)):
-        world.events.run(10**8, lambda goal=executed: commits.executed >= goal)
-        assert (SCRATCH in databases) == is_kept
+    assert world.events.run(10**8, lambda: commits.executed >= position - 4)
+    assert SCRATCH in databases
+    assert world.events.run(10**8, lambda: commits.executed >= position)
+    assert SCRATCH not in databases
 
 
 @pytest.mark.slow
