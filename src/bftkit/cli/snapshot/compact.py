@@ -16,8 +16,9 @@ from bftkit.cli.options import SECONDS, emit, json_option, print_progress, timeo
 def compact(*, wait: float, cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
     """Erase deleted values from the log, snapshots and database of every member.
 
-    The cluster remains available. Its directory must contain an operator key. History files, backups and observers
-    are not affected. In a sharded cluster, all groups are compacted unless --group is given.
+    The cluster remains available. Its directory must contain an operator key. History files, observers and backups,
+    including each member's start.backup, are not affected. In a sharded cluster, all groups are compacted unless
+    --group is given.
     """
     from bftkit.admin.backup.compact import compact_members
     from bftkit.admin.backup.from_members import BackupOptions
@@ -33,6 +34,7 @@ def compact(*, wait: float, cluster: ClusterLocation, timeout: float, as_json: b
     else:
         heights = [(cluster.group, anyio.run(compact_one, cluster.group, cluster.address))]
     lines = [f"{_about(group)}all members have erased the data deleted up to height {at}" for group, at in heights]
+    lines.append("not erased: history files, observers, exports and backups, including any member's start.backup")
     document = {"groups": [{"group": group or 0, "height": height} for group, height in heights]}
     emit(document, "\n".join(lines), as_json=as_json)
     return FINE
