@@ -44,7 +44,7 @@ PRAGMA cell_size_check = ON;
 PRAGMA cache_size = -16384;
 PRAGMA cache_spill = OFF;
 PRAGMA temp_store = MEMORY;
-PRAGMA wal_autocheckpoint = 2000;
+PRAGMA wal_autocheckpoint = 8000;
 PRAGMA journal_size_limit = 67108864;
 {_CREATE};
 PRAGMA busy_timeout = 0;

@@ -55,7 +55,7 @@ INCOMING = "incoming"
 DAMAGED_SUFFIX = ".damaged"
 """Suffix of the marker file which records that a database was found to be damaged."""
 
-COMMIT_NODES = 512
+COMMIT_NODES = 1_024
 COMMIT_BYTES = 2 << 20
 """Size of the uncommitted changes at which a database commit becomes due.
 

@@ -75,7 +75,7 @@ class Tree:
         Such an update cannot change the shape, so a frequently written row reaches its leaf only once more.
         """
         self.changed_nodes: int = 0
-        """Number of nodes that were copied or created since the last `flush`."""
+        """Number of nodes that were changed since the last `flush`, where a large node counts several times."""
 
     def fork(self) -> "Tree":
         """Return a scratch copy in constant time.
@@ -257,7 +257,7 @@ class Tree:
 
     def _writable(self, node: Node) -> Node:
         """Return a version of a node that this tree may change."""
-        self.changed_nodes += 1
+        self.changed_nodes += 1 + node.memory // PIECE_BYTES
         if self._is_fork:
             node = Node(node.level, node.keys.copy(), node.slots.copy(), node.values.copy())
         # The stored blob preserves the old version. Without its digest, the decoded node is never found in the cache.
