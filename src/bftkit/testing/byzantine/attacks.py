@@ -164,8 +164,8 @@ def _chunk_requests(attacker: Attacker) -> list[Any]:
     snapshot = attacker.node.replica.serving.snapshot
     if snapshot is None:
         return [messages.FetchState(1)]
-    # A typed state has a node after its roots. The last offset is usually inside a node.
-    offsets = (TOP_BYTES,) * (MAX_CHUNK_NODES - 1) + (snapshot[1].size // 2,)
+    # A typed state has a node after its roots. The last offset is inside a node.
+    offsets = (TOP_BYTES,) * (MAX_CHUNK_NODES - 1) + (snapshot[1].size - 1,)
     return [messages.FetchSnapshot(snapshot[0].position, snapshot[1], 0, offsets)]
 
 
