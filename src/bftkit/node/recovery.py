@@ -149,7 +149,7 @@ def recover_observer(
     for digest, body in chain.bodies.items():
         disk.bodies.recovered(digest, body.record)
     disk.state.resume(chain.commits, chain.stable.checkpoint, has_peers=True)
-    chain.skip_damaged(executor.height)
+    chain.skip_damaged(executor.height, executor.changes.state)
     return chain
 
 

@@ -106,5 +106,12 @@ MUTANTS = (
         rewriting("self._changes.restart(changes)", "pass"),
         fails(damaged.test_a_pending_change_survives_the_loss_of_its_batches),
     ),
+    Mutant(
+        "recovery: an observer ignores a damaged control batch",
+        "A restarted observer forgets a pending change, and runs past the end of the epoch.",
+        "bftkit.replication.observer.chain:ObservedChain.skip_damaged",
+        rewriting("self.changes.restart(changes)", "pass"),
+        fails(damaged.test_an_observer_follows_a_change_whose_batches_it_has_lost, True),
+    ),
 )
 """All of them."""

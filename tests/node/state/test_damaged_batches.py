@@ -80,17 +80,36 @@ def test_an_idle_group_offers_a_snapshot_to_a_member_that_needs_the_lost_batch()
     assert world.events.run(world.events.now_us + 30_000_000, lambda: absent.executor.height >= height)
 
 
-def test_a_pending_change_survives_the_loss_of_its_batches():
-    world = started().world
+def schedule_swap(world: World) -> None:
     settings, spec = world.nodes[0].replica.settings, load_engine("pbft")
     config = config_after(settings.genesis.config, spec, default_options(spec), None)
     world.operators.request(settings.genesis, Change(config, expires=500, at=40))
     serve(world)
     assert world.nodes[0].replica.changes.open.ends_at == 40
+
+
+def test_a_pending_change_survives_the_loss_of_its_batches():
+    world = started().world
+    schedule_swap(world)
     restart_without(world, world.nodes, [ref for ref in batches(world) if ref.control])
     assert all(node.replica.changes.open for node in world.nodes)
     serve(world, 30)
     assert {node.replica.settings.epoch for node in world.nodes} == {1}
+
+
+def test_a_member_that_stopped_before_the_handoff_fetches_the_request_from_a_peer():
+    world = started().world
+    schedule_swap(world)
+    node = world.nodes[0]
+    world.add_client("last", 30)
+    assert world.events.run(world.events.now_us + 20_000_000, lambda: node.executor.changes.state.epoch == 1)
+    node.log.close()
+    for database in node.disk.databases.values():
+        database.sync()
+    restart_without(world, [node], [ref for ref in batches(world) if ref.control])
+    assert (node.executor.changes.state.epoch, node.replica.settings.epoch) == (1, 0)
+    serve(world)
+    assert node.executor.height == world.nodes[1].executor.height > 40
 
 
 def test_the_control_batches_of_an_earlier_epoch_are_not_needed():
@@ -102,16 +121,39 @@ def test_the_control_batches_of_an_earlier_epoch_are_not_needed():
     serve(world, 1)
 
 
-def test_an_observer_does_not_wait_for_the_batch_either():
-    overlay = started()
-    observer = overlay.add("n00", discovers=False)
-    run(overlay, 3_000)
+def restart_observer_without(observer, refs) -> None:
+    """Restart an observer with damaged batches, and check that it regains its position before it fetches anything."""
     chain = observer.machine.chain
     identity = observer.disk.log._identity
     observer.disk.state._database.sync()
     observer.disk.log.close()
     observer.crash()
-    damage(observer.storage, identity, {chain.bodies[batches(overlay.world)[2].digest].record})
+    damage(observer.storage, identity, {chain.bodies[ref.digest].record for ref in refs})
 
     observer.start()
     assert observer.machine.chain.commits.executing == chain.commits.executing
+    assert observer.machine.chain.changes.state == chain.changes.state
+
+
+def test_an_observer_does_not_wait_for_the_batch_either():
+    overlay = started()
+    observer = overlay.add("n00", discovers=False)
+    run(overlay, 3_000)
+    restart_observer_without(observer, batches(overlay.world)[2:3])
+
+
+@pytest.mark.parametrize("is_pending", [True, False])
+def test_an_observer_follows_a_change_whose_batches_it_has_lost(is_pending):
+    overlay = started()
+    world, observer = overlay.world, overlay.add("n00", discovers=False)
+    run(overlay, 3_000)
+    if is_pending:
+        schedule_swap(world)
+    else:
+        swap(overlay, "pbft")
+    run(overlay, 3_000)
+    restart_observer_without(observer, [ref for ref in batches(world) if ref.control])
+    serve(world, 30)
+    run(overlay, 3_000)
+    assert observer.machine.chain.settings.epoch == 1
+    assert observer.machine.chain.stable.checkpoint == world.nodes[0].replica.checkpoints.stable.checkpoint

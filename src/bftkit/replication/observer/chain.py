@@ -16,7 +16,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import BftkitError, ConfigurationError, CorruptLog
 from bftkit.protocol.reconfig.change import keeps_final_state
-from bftkit.protocol.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, decode_control
+from bftkit.protocol.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, OpenChange, decode_control
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition, through_last_upgrade
 from bftkit.protocol.reconfig.trust import last_true_height, needs_certified_log
 from bftkit.replication.member.gossip.messages import CommitRun, FetchSupply, Reached, SignedRoot, Supply
@@ -155,11 +155,25 @@ class ObservedChain:
         if self.halted:
             raise ConfigurationError(self.halted)
 
-    def skip_damaged(self, height: int) -> None:
-        """Stop waiting for the bodies of client batches that the recovered state at `height` contains."""
-        for at, ref in self.commits.unexecuted():
-            if at <= height and not ref.control:
-                self._missing.pop(ref, None)
+    def skip_damaged(self, height: int, changes: ChangeState) -> None:
+        """Stop waiting for the missing bodies of batches that the recovered state contains.
+
+        Args:
+            height: The height of the recovered state.
+            changes: The pending reconfigurations in that state.
+        """
+        epoch = self.settings.epoch
+        missing = [ref for at, ref in self.commits.unexecuted() if at <= height and ref in self._missing]
+        if changes.epoch > epoch and epoch < len(self.transitions):
+            # The state no longer contains the request that ended the epoch, but the transition does.
+            link = self.transitions[epoch]
+            changes = ChangeState(epoch, OpenChange(link.request, prepared_at=0, ends_at=link.start.height))
+        if changes.epoch == epoch and height <= self.commits.height and any(ref.control for ref in missing):
+            self.changes.restart(changes)
+            self._followed = height
+        for ref in missing:
+            if self._followed or not ref.control:
+                del self._missing[ref]
         self._advance()
 
     def _replay(self, record: LoggedRecord) -> None:
@@ -214,6 +228,8 @@ class ObservedChain:
         """The log position of each batch whose body is missing, in log order."""
         self.requested_roots: RequestedRoots = RequestedRoots(self.commits)
         self._is_sealed = False
+        self._followed = 0
+        """Height up to which the reconfiguration state was not taken from the log, because a batch was damaged."""
         self._certified: CertifiedLog | None = None
         """The commits being verified against the epoch handoff, or None if no such verification is needed."""
         self._follow_handoff(epoch)
@@ -445,7 +461,8 @@ class ObservedChain:
             if ref in self._missing:
                 return False
             change = changes.open
-            command = self.bodies[ref.digest].command if ref.control and not settings.skips_batch(height) else None
+            applies = ref.control and height > self._followed and not settings.skips_batch(height)
+            command = self.bodies[ref.digest].command if applies else None
             if changes.take(height, command) and change is not None:
                 self._seal(height)
                 commits.keep_state_at_end(keeps_final_state(settings.genesis.config, change.change.config))
