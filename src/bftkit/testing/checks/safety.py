@@ -21,11 +21,12 @@ from bftkit.app.execution.state_machine import StateMachine
 from bftkit.core.batch import BatchRef, CommittedBatch
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.ids import ReplicaIndex
+from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex
 from bftkit.core.log import extend_log_root
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.errors import BftkitError
 from bftkit.protocol.reconfig.change import REQUEST_KIND
+from bftkit.protocol.reconfig.inclusion_proof import root_statement
 from bftkit.replication.replica.outputs import Execute
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.reports import (
@@ -87,8 +88,9 @@ class Checkers:
         verify: Callable[[bytes, bytes, bytes], bool] | None = None,
         changes: ChangeWatch | None = None,
     ) -> None:
-        reference = beside if beside is None or isinstance(beside, ReferenceMachine) else ReferenceMachine(beside)
-        self.reference: ReferenceMachine | None = reference
+        self.reference: ReferenceMachine | None = (
+            beside if beside is None or isinstance(beside, ReferenceMachine) else ReferenceMachine(beside)
+        )
         self.known_height: int = 0
         """The highest height that a client knows to be committed."""
         self._watch = EpochWatch(settings, invariants, changes)
@@ -124,6 +126,7 @@ class Checkers:
         self._bodies: dict[bytes, int] = {}
         """For each batch, a bit mask of the members that have had it on disk."""
         self._appended: dict[ReplicaIndex, list[tuple[int, bytes]]] = {}
+        self.signed_roots: dict[ReplicaIndex, CheckpointCertificate] = {}
         self._reached: dict[ReplicaIndex, tuple[int, int]] = {}
         """Each member's last decided position and executed height since its latest start."""
         self._recorded: dict[ReplicaIndex, tuple[int, int, int]] = {}
@@ -384,6 +387,17 @@ class Checkers:
         self.roots(member, checkpoint.height, (checkpoint.state_root, checkpoint.sessions_root))
         self.log_root(member, checkpoint.height, checkpoint.log_root)
 
+    def _prove_signed_roots(self, member: ReplicaIndex, proof: CheckpointCertificate) -> None:
+        """Check the roots that a quorum has signed on request, which a member uses in proofs."""
+        roots, what = proof.checkpoint, f"the roots at position {proof.position}"
+        if proof.certificate is None or proof.certificate.statement != root_statement(roots):
+            raise Violation(f"unproven roots: n{member} accepts {what} without their certificate")
+        self._prove(member, proof.certificate, what, roots.position)
+        self.log_root(member, roots.height, roots.log_root)
+        if roots.state_root != ZERO_DIGEST:
+            self.roots(member, roots.height, (roots.state_root, roots.sessions_root))
+        self.signed_roots[member] = proof
+
     def _raise_if(self, member: ReplicaIndex, problem: str | None) -> None:
         if problem is not None:
             raise Violation(f"n{member}: {problem}")
@@ -620,6 +634,8 @@ class Checkers:
         position, before = commits.position, self._reached.get(member)
         if before is None:
             self._begins(node)
+        if (signed := node.replica.requested_roots.signed) is not None and signed is not self.signed_roots.get(member):
+            self._prove_signed_roots(member, signed)
         self._steps = steps = self._steps + 1
         if steps % LIVENESS_CHECK_STEPS == 0 or not (
             len(node.member.context.timers) or node.application.busy or node.member.disk.is_syncing

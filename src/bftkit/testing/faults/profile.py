@@ -153,6 +153,8 @@ class Profile(msgspec.Struct, frozen=True):
     """Fraction of requests that a client needlessly duplicates to a random member."""
     reads: float = 0.0
     """Fraction of requests that are accompanied by a read."""
+    root_requests: int = 0
+    """Number of times that a member is asked for signed roots, as it is for a proof."""
     two_faced: float = 0.0
     """Fraction of requests for which a client sends conflicting commands with the same sequence numbers."""
     encoded: bool = False
@@ -346,6 +348,7 @@ def draw_profile(name: str, random: Random) -> Profile:
         checks_health=random.random() < 0.5,
         attacks=bool(on.get("byzantine")) and random.random() < 0.2,
         served_log_bytes=random.choice((0, 0, 0, 131_072)),
+        root_requests=random.choice((0, 0, 0, 20)),
     )
 
 
@@ -358,7 +361,8 @@ def _draw_bounds(random: Random, rate: float) -> dict[str, Any]:
 def profile_of(profile: str | Profile, seed: int, *, allow_adversary: bool = True) -> Profile:
     """Return a `Profile` unchanged, or draw a random profile if given a name.
 
-    If `allow_adversary` is false, a drawn profile has the same other faults, but no adversarial scheduler.
+    If `allow_adversary` is false, a drawn profile has the same other faults, but no adversarial scheduler. It
+    also has no root requests and no additional log for lagging peers, which would change recorded schedules.
 
     Raises:
         ConfigurationError: The profile name is unknown.
@@ -383,7 +387,7 @@ def profile_of(profile: str | Profile, seed: int, *, allow_adversary: bool = Tru
             think_ms=30,
         )
     if not allow_adversary:
-        drawn = msgspec.structs.replace(drawn, adversarial=False)
+        drawn = msgspec.structs.replace(drawn, adversarial=False, root_requests=0, served_log_bytes=0)
     if drawn.adversarial:
         drawn = _with_adversary(drawn, Random(f"{seed}/attack"))
     if profile == "clocks":

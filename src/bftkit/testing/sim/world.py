@@ -52,6 +52,7 @@ from bftkit.testing.faults.plan import Fault, chosen_faults, draw_faults, waits_
 from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.faults.random_choices import Choices, Name
 from bftkit.testing.faults.reconfigurations import SimulatedOperators
+from bftkit.testing.faults.root_requests import plan_root_requests
 from bftkit.testing.faults.signer import SimulatedSigner
 from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.client_links import ClientLinks
@@ -300,6 +301,7 @@ class World:
             self.events.after(self.choices.client.below("start", number, 50_000), client.start)
         self.rollbacks.plan()
         plan_leadership_transfers(context, self.nodes)
+        plan_root_requests(context, self.nodes)
         self.operators.plan()
         for fault in [fault for fault in self.faults if fault not in at_first_start]:
             self.events.after(fault.at_us, context.unless_healed, injector.inject_now_or_at_change, fault)

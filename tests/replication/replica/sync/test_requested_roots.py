@@ -89,24 +89,17 @@ def test_a_flood_of_client_requests_causes_few_decisions():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
-def test_root_requests_break_no_rule_under_faults(engine, seed=1, profile="signer"):
-    drawn = replace(profile_of(profile, seed), checkpoint_interval=32)
-    world, signed = World(seed, drawn, engine=engine, workload=TYPED), {}
-
-    def want(node):
-        node.turn(RootWanted(0))
-        if found := node.replica.requested_roots.signed:
-            assert signed.setdefault(found.position, found.checkpoint) == found.checkpoint
-
-    def tick():
-        for node in world.nodes:
-            if node.alive:
-                node.later(0, want, node)
-        world.events.after(100_000, world.context.unless_healed, tick)
-
-    world.events.after(100_000, tick)
+def test_root_requests_break_no_rule_under_faults(engine):
+    profile = replace(profile_of("signer", 1), checkpoint_interval=32, root_requests=100)
+    world = World(1, profile, engine=engine, workload=TYPED)
     assert finish(world).violations == ()
-    assert signed, "no roots were signed"
+    assert world.context.checkers.signed_roots
+
+
+def test_the_standard_profiles_request_roots():
+    world = World(next(seed for seed in range(100) if profile_of("calm", seed).root_requests), "calm", engine="pbft")
+    assert finish(world).violations == ()
+    assert world.context.checkers.signed_roots
 
 
 def member():
