@@ -60,6 +60,29 @@ def in_page(kinds: tuple[int, ...], database: Path, random: Random) -> None:
     flip(database, page + min(offset, PAGE - 1), random.randrange(8))
 
 
+def in_pointer_map(database: Path, random: Random) -> None:
+    """Flip a bit in the second page, which has the type and the parent of each later page in five bytes (§1.8)."""
+    assert database.read_bytes()[PAGE : PAGE + 5] == b"\1\0\0\0\0", "the first entry describes the table's root"
+    entries = min(database.stat().st_size // PAGE - 2, PAGE // 5)
+    flip(database, PAGE + random.randrange(5 * entries), random.randrange(8))
+
+
+def in_free_list(database: Path, random: Random) -> None:
+    """Free some pages, and corrupt their list, often so that it names a page that is in use (§1.5)."""
+    with closing(sqlite3.connect(database, isolation_level=None)) as connection:
+        added = connection.execute("INSERT INTO blobs (data) VALUES (zeroblob(?))", (4 * PAGE,)).lastrowid
+        connection.execute("DELETE FROM blobs WHERE number = ?", (added,))
+    data = bytearray(database.read_bytes())
+    trunk = (int.from_bytes(data[32:36]) - 1) * PAGE
+    leaves = int.from_bytes(data[trunk + 4 : trunk + 8])
+    assert trunk > 0 < leaves
+    if random.random() < 0.5:
+        flip(database, trunk + random.randrange(8 + 4 * leaves), random.randrange(8))
+    else:
+        data[trunk + 8 : trunk + 12] = (random.choice(pages_of(database, (13,))) // PAGE + 1).to_bytes(4)
+        database.write_bytes(data)
+
+
 def zeroed_page(database: Path, random: Random) -> None:
     with database.open("r+b") as file:
         file.seek(random.randrange(0, database.stat().st_size, PAGE))
@@ -111,9 +134,9 @@ def in_program_file(database: Path, random: Random) -> None:
 DAMAGE: dict[str, tuple[Callable[[Path, Random], None], int]] = {
     "header": (in_header, 24),
     "schema": (in_schema, 18),
-    "inner page": (partial(in_page, (2, 5)), 24),
+    "inner page": (partial(in_page, (5,)), 24),
     "leaf": (partial(in_page, (13,)), 30),
-    "key index": (partial(in_page, (10,)), 30),
+    "pointer map": (in_pointer_map, 15),
     "wal": (in_wal, 18),
     "zeroed page": (zeroed_page, 21),
     "cut off": (cut_off, 12),
@@ -122,6 +145,7 @@ DAMAGE: dict[str, tuple[Callable[[Path, Random], None], int]] = {
     "deleted": (deleted, 3),
     "deleted directory": (deleted_dir, 3),
     "program file": (in_program_file, 3),
+    "free list": (in_free_list, 15),
 }
 CASES = [
     pytest.param(kind, seed, marks=() if seed == ENGINES.index("raft") and place % 2 else pytest.mark.slow)
