@@ -40,7 +40,10 @@ Only whole segments are deleted, so up to one segment is wasted.
 """
 
 STATES_ON_DISK = 3
-"""Number of snapshots to reserve disk space for: two that are kept and one that is being written."""
+"""Number of snapshots to reserve disk space for: two that are kept and one that is being written.
+
+The versions in a typed state's database need about as much under heavy random writes.
+"""
 
 _RESERVE = 2
 """Disk space reserved for the log, as a multiple of its limit.
