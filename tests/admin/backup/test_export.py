@@ -171,6 +171,14 @@ async def test_raised_limits_and_long_rows_come_along(tmp_path):
         assert [await cluster.within(60).call(Shop.get, row["key"]) == row["value"] for row in rows] == [True] * 3
 
 
+def test_another_operator_can_reproduce_the_roots_from_the_file(tmp_path):
+    file = write_lines(tmp_path / "file", [HEADER | {"placement": PLACEMENT}, *map(order, range(9)), END])
+    created, audit = (new_shop(tmp_path / name, initial_state=file, groups=2, cluster_id=name) for name in "ab")
+    starts = [group.start for group in cluster_of(created).groups]
+    assert len(set(starts)) == 2
+    assert starts == [group.start for group in cluster_of(audit).groups]
+
+
 def test_a_bad_file_creates_nothing(tmp_path, capsys):
     file = write_lines(tmp_path / "file", [HEADER, order(1), END])
     assert run(["testnet", "new", str(tmp_path / "net"), "--initial-state", str(file)]) == USAGE

@@ -2,6 +2,7 @@
 
 from tests.app.export.test_importer import test_a_bad_file_is_refused_with_its_line_number as refuses
 from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
+from tests.protocol.state.test_stream import test_a_malformed_tree_is_refused_despite_matching_roots as forges
 
 MUTANTS = (
     Mutant(
@@ -38,5 +39,26 @@ MUTANTS = (
         "bftkit.app.export.placement:LinePlacement.groups_of",
         rewriting("self.merges and", "False and"),
         fails(refuses, "merged timers"),
+    ),
+    Mutant(
+        "start file: row digests are trusted",
+        "Exports, queries and proofs show the same rows of a first state.",
+        "bftkit.protocol.state.stream:_verify_subtree",
+        rewriting("if node.slots !=", "if False and node.slots !="),
+        fails(forges, "proof of another value"),
+    ),
+    Mutant(
+        "start file: a key may occur twice",
+        "Exports, queries and proofs show the same rows of a first state.",
+        "bftkit.protocol.state.stream:_verify_subtree",
+        rewriting("key >= end", "key > end"),
+        fails(forges, "two values for a key"),
+    ),
+    Mutant(
+        "start file: inner keys are trusted",
+        "Exports, queries and proofs show the same rows of a first state.",
+        "bftkit.protocol.state.stream:_verify_subtree",
+        rewriting(".keys[0] != key", ".keys[0] > key"),
+        fails(forges, "row that no search finds"),
     ),
 )

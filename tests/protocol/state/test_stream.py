@@ -11,8 +11,25 @@ from bftkit.errors import StateDamaged
 from bftkit.host.storage.snapshots.store import ServedChunk
 from bftkit.node.backup.server import BACKUP_CHUNKS
 from bftkit.protocol.state.database import MemoryDatabase
-from bftkit.protocol.state.nodes import MAX_CHILDREN, MAX_KEY_BYTES, PIECE_BYTES, SLOT, Node, NodeStore
-from bftkit.protocol.state.stream import Trees, chunk_of, load, rows_in_stream, verify_chunk, verify_stream
+from bftkit.protocol.state.nodes import (
+    EMPTY,
+    MAX_CHILDREN,
+    MAX_KEY_BYTES,
+    PIECE_BYTES,
+    SLOT,
+    Node,
+    NodeStore,
+    row_digest,
+)
+from bftkit.protocol.state.stream import (
+    Trees,
+    chunk_of,
+    load,
+    rows_in_stream,
+    verify_chunk,
+    verify_stream,
+    whole_stream,
+)
 from tests.protocol.state.states import (
     CountingDatabase,
     checkpoint_of,
@@ -20,6 +37,7 @@ from tests.protocol.state.states import (
     flipped,
     rows_with,
     sample,
+    small_nodes,
     stored,
     view_of,
 )
@@ -150,3 +168,49 @@ def test_a_chunk_below_full_nodes_with_the_longest_keys_fits_in_a_reply():
     small = dict.fromkeys(["max_row_bytes", "max_result_bytes", "max_answer_bytes", "session_reply_bytes"], 1 << 16)
     assert len(reply) < longest_reply(Limits(max_key_bytes=MAX_KEY_BYTES, **small))
     assert verify_chunk(checkpoint_of(trees), head, 99, *BACKUP_CHUNKS.decode(reply))
+
+
+def forged(shape, nodes):
+    """Store a tree with valid node digests. A leaf is a dictionary, and an inner node is a list of (key, subtree)."""
+    if isinstance(shape, dict):
+        slots = b"".join(row_digest(key, value.removesuffix(b" shown")) for key, value in shape.items())
+        return nodes.add(Node(0, list(shape), bytearray(slots), list(shape.values()))) if shape else EMPTY
+    refs = [forged(child, nodes) for _, child in shape]
+    slots = bytearray(b"".join(SLOT.pack(*ref[:2]) for ref in refs))
+    level = nodes.read(refs[0]).level + 1
+    return nodes.add(Node(level, [key for key, _ in shape], slots, [ref.number for ref in refs]))
+
+
+A, B, C = ((key, {key: b"1"}) for key in (b"a", b"b", b"c"))
+FORGED = {
+    "proof of another value": {b"a": b"1 shown"},
+    "unsorted leaf": {b"b": b"1", b"a": b"1"},
+    "two values for a key": [(b"a", {b"a": b"1", b"b": b"2"}), B],
+    "row that no search finds": [A, (b"c", {b"b": b"1", b"c": b"1"})],
+    "empty child": [A, (b"b", {})],
+    "only child": [A],
+    "unbalanced": [A, (b"b", [B, C])],
+    "long piece": {b"a": bytes(PIECE_BYTES + 1)},
+}
+
+
+@pytest.mark.parametrize("case", FORGED)
+def test_a_malformed_tree_is_refused_despite_matching_roots(case):
+    def verify(shape):
+        trees = Trees(application=forged(shape, nodes := NodeStore(MemoryDatabase())))
+        verify_stream(whole_stream(nodes, trees), checkpoint_of(trees))
+
+    verify([A, B, C])
+    with pytest.raises(StateDamaged, match="malformed"):
+        verify(FORGED[case])
+
+
+def test_every_tree_that_commands_build_is_well_formed():
+    random, rows = Random(1), rows_with({})
+    with small_nodes():
+        for _ in range(150):
+            keys = [b"%03d" % random.randrange(400) for _ in range(random.choice([1, 5, 90]))]
+            cleared = [keys[0][: random.randint(1, 2)]] if random.random() < 0.4 else []
+            rows.put({key: random.choice([None, b"", bytes(40), bytes(300)]) for key in keys}, cleared)
+            checkpoint = checkpoint_of(rows.flush())
+            verify_stream(rows.stream(), checkpoint)

@@ -29,6 +29,7 @@ from bftkit.protocol.state.nodes import (
     encode_node,
     node_length,
     open_node,
+    row_digest,
 )
 from bftkit.protocol.state.tree import LAST_KEY, piece_key
 
@@ -197,16 +198,38 @@ class StreamReader:
 
 
 def verify_stream(stream: Iterable[bytes], checkpoint: Checkpoint) -> None:
-    """Verify that a stream contains exactly the state at a checkpoint.
+    """Verify that a stream contains exactly the state at a checkpoint, and that its trees are well formed.
+
+    The creator of a cluster chooses the first roots. In a malformed tree, an export, a query and a proof could each
+    show a different value for the same key.
 
     Raises:
         StateDamaged: The stream is corrupt, is incomplete, or does not match the checkpoint.
     """
     reader = StreamReader(stream)
-    trees = reader.top(checkpoint)
-    for _ in walk(reader.node, trees, 0, trees.size):
-        pass
+    for root in reader.top(checkpoint):
+        if root.size:
+            _verify_subtree(reader, reader.node(root), None)
     reader.require_end()
+
+
+def _verify_subtree(reader: StreamReader, node: Node, stop: bytes | None) -> None:
+    """Verify a node whose keys must be below `stop`, and read and verify its descendants."""
+    ranges = list(zip(node.keys, [*node.keys[1:], stop], strict=True))
+    if any(end is not None and key >= end for key, end in ranges):
+        raise StateDamaged("malformed Merkle tree: the keys are not in ascending order")
+    if not node.level:
+        if node.slots != b"".join(map(row_digest, node.keys, node.values)):
+            raise StateDamaged("malformed Merkle tree: a row does not match its digest")
+        if max(map(len, node.values)) > PIECE_BYTES:
+            raise StateDamaged("malformed Merkle tree: a long value is not split into pieces")
+        return
+    if len(ranges) == 1:
+        raise StateDamaged("malformed Merkle tree: an inner node has only one child")
+    for ref, (key, end) in zip(node.children(), ranges, strict=True):
+        if not ref.size or (child := reader.node(ref)).keys[0] != key or child.level != node.level - 1:
+            raise StateDamaged("malformed Merkle tree: a node's first key or level does not match its parent")
+        _verify_subtree(reader, child, end)
 
 
 def rows_in_stream(open_stream: Callable[[], Iterable[bytes]]) -> Iterator[tuple[bytes, bytes]]:
