@@ -19,15 +19,36 @@ def test_exactly_the_offsets_of_nodes_are_served():
     nodes = dict(zip(accumulate(map(len, parts), initial=len(top)), parts, strict=False))
     for offset in (*range(rows.trees.size + 2), 1 << 52):
         assert serve_chunk(rows.nodes, rows.trees, [offset], 1) == nodes.get(offset)
-    offsets = Random(1).choices(list(nodes), k=MAX_CHUNK_NODES)
+    offsets = sorted(Random(1).sample(list(nodes), k=len(nodes) // 2))
     assert serve_chunk(rows.nodes, rows.trees, offsets, 1 << 18) == b"".join(map(nodes.__getitem__, offsets))
 
 
+def leaves_of(rows):
+    found = [roots_of(rows.trees)[-1]]
+    while found[0].level:
+        found = [child for each in found for child in each.children(rows.nodes.read(each.ref))]
+    return found
+
+
 def test_a_request_costs_at_most_one_chunk():
-    database, rows, _ = stored(sample(1, 30_000))
-    offsets = [roots_of(rows.trees)[-1].offset] * MAX_CHUNK_NODES
-    assert len(serve_chunk(rows.nodes, rows.trees, offsets, 100_000) or b"") < 130_000
-    assert database.reads == 4
+    rows = rows_with(sample(10, 30_000))
+    offsets = [leaf.offset for leaf in leaves_of(rows)]
+    assert 100_000 < len(serve_chunk(rows.nodes, rows.trees, offsets, 100_000) or b"") < 130_000
+
+
+def test_a_node_is_served_only_once_per_request():
+    rows = rows_with(sample(1))
+    assert serve_chunk(rows.nodes, rows.trees, [roots_of(rows.trees)[-1].offset] * 2, 1 << 18) is None
+
+
+@pytest.mark.parametrize("step", [1, 32])
+def test_leaves_below_long_keys_cause_few_reads(step):
+    database, rows, _ = stored({b"%04d" % number + bytes(4_000): b"" for number in range(2_048)})
+    asked, database.reads = leaves_of(rows)[::step][:MAX_CHUNK_NODES], 0
+    chunk = serve_chunk(rows.nodes, rows.trees, [leaf.offset for leaf in asked], 1 << 18) or b""
+    served = len(open_chunk(chunk, asked, 1 << 18))
+    assert database.reads - served < 12
+    assert (served == len(asked)) == (step == 1)
 
 
 def test_only_the_complete_and_true_answer_is_accepted():

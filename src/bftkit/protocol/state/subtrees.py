@@ -30,6 +30,13 @@ from bftkit.protocol.state.stream import TOP_BYTES, Trees
 MAX_CHUNK_NODES = 64
 """Maximum number of nodes in one request."""
 
+MAX_DESCENT_BYTES = 1 << 20
+"""Total length of the requested nodes' ancestors at which a chunk ends.
+
+Long keys make the ancestors much larger than the nodes that are sent. A node that directly follows the previous subtree
+adds nothing, because its ancestors have just been read.
+"""
+
 ROOT_LEVEL = 256
 """The level of a root that has not been read, which is higher than any real level."""
 
@@ -51,6 +58,8 @@ class Subtree(NamedTuple):
     key: bytes
     """The subtree's first key, or empty bytes for a root."""
     ref: Ref
+    ancestor_bytes: int = 0
+    """Total length of the nodes above the subtree."""
 
     @property
     def likely_node_bytes(self) -> int:
@@ -60,9 +69,10 @@ class Subtree(NamedTuple):
     def children(self, node: Node) -> Iterator["Subtree"]:
         """Yield the subtrees below `node`, which must be the top node of this subtree."""
         refs = node.children()
-        offset = self.offset + self.ref.size - sum(ref.size for ref in refs)
+        length = self.ref.size - sum(ref.size for ref in refs)
+        offset = self.offset + length
         for key, ref in zip(node.keys, refs, strict=False):
-            yield Subtree(node.level - 1, offset, self.tree, key, ref)
+            yield Subtree(node.level - 1, offset, self.tree, key, ref, self.ancestor_bytes + length)
             offset += ref.size
 
 
@@ -105,22 +115,40 @@ class SubtreeFinder:
         return at.ref
 
 
+class _ChunkCost:
+    """Decides where a chunk ends, in the same way for the source and the receiver."""
+
+    def __init__(self, chunk_bytes: int) -> None:
+        self._room = min(chunk_bytes, _FULL_CHUNK_BYTES)
+        self._descent_bytes = self._end = 0
+
+    def add(self, offset: int, ref: Ref, node_bytes: int, ancestor_bytes: int) -> bool:
+        """Count the top node of a subtree, and return whether the chunk is full."""
+        if self._end not in (0, offset):
+            self._descent_bytes += ancestor_bytes
+        self._room, self._end = self._room - node_bytes, offset + ref.size
+        return self._room <= 0 or self._descent_bytes >= MAX_DESCENT_BYTES
+
+
 def serve_chunk(nodes: NodeStore, trees: Trees, offsets: Sequence[int], chunk_bytes: int) -> bytes | None:
     """Return the nodes at these stream offsets, or the roots if there are no offsets.
 
-    The chunk ends early once it is `chunk_bytes` long. The result is None if no node starts at one of the offsets.
+    The chunk ends early once it is `chunk_bytes` long or reaches `MAX_DESCENT_BYTES`. The result is None if an offset
+    is repeated or is not the start of a node.
 
     Raises:
         StateDamaged: A node is corrupt.
     """
-    chunk, path = bytearray(), list[tuple[list[int], Node]]()
-    roots = roots_of(trees)
+    if len(set(offsets)) < len(offsets):
+        return None
+    chunk, path = bytearray(), list[tuple[list[int], Node, int]]()
+    roots, cost = roots_of(trees), _ChunkCost(chunk_bytes)
     for offset in offsets:
         if not TOP_BYTES <= offset < trees.size:
             return None
         while path and not path[-1][0][0] <= offset < path[-1][0][-1]:
             path.pop()
-        # Each entry of the path has a node and the offsets at which its children start and end.
+        # Each entry of the path has the offsets at which a node's children start and end, the node, and its length.
         while True:
             if not path:
                 start, ref = next((root.offset, root.ref) for root in reversed(roots) if root.offset <= offset)
@@ -132,9 +160,10 @@ def serve_chunk(nodes: NodeStore, trees: Trees, offsets: Sequence[int], chunk_by
             if start == offset:
                 break
             sizes = [size for _, size in SLOT.iter_unpack(node.slots)] if node.level else []
-            path.append((list(accumulate(sizes, initial=start + ref.size - sum(sizes))), node))
-        chunk += b"".join(encode_node(node))
-        if len(chunk) >= min(chunk_bytes, _FULL_CHUNK_BYTES):
+            length = ref.size - sum(sizes)
+            path.append((list(accumulate(sizes, initial=start + length)), node, length))
+        chunk += (data := b"".join(encode_node(node)))
+        if cost.add(offset, ref, len(data), sum(length for *_, length in path)):
             break
     return bytes(chunk) if offsets else trees.top
 
@@ -157,12 +186,12 @@ def open_chunk(chunk: bytes, requested: Iterable[Subtree], chunk_bytes: int) -> 
     Raises:
         StateDamaged: The chunk is not exactly what `serve_chunk` returns. A source therefore cannot trickle nodes.
     """
-    found, end = list[bytes](), 0
+    found, end, cost = list[bytes](), 0, _ChunkCost(chunk_bytes)
     for subtree in requested:
         start, end = end, end + node_length(chunk[end : end + HEADER.size])
         found.append(chunk[start:end])
         open_node(subtree.ref.digest, found[-1])
-        if end >= min(chunk_bytes, _FULL_CHUNK_BYTES):
+        if cost.add(subtree.offset, subtree.ref, end - start, subtree.ancestor_bytes):
             break
     if end != len(chunk):
         raise StateDamaged("unexpected trailing data in a chunk of tree nodes")
