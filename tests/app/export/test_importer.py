@@ -32,6 +32,8 @@ REFUSED = {
     "cut line": (1, [HEADER, "", '{"table": "or'], "3: invalid or truncated JSON"),
     "after the end": (1, [HEADER, END, order(1)], "3: unexpected line"),
     "two headers": (1, [HEADER, HEADER], "2: unexpected second header"),
+    "time after 9999": (1, [HEADER | {"time": "9999-12-31T23:00:00-02:00"}, END], "1: time out of range"),
+    "due before year 1": (1, [HEADER, TIMER | {"due": "0001-01-01T00:00:00+02:00"}, END], "2: time out of range"),
     "no object": (1, [HEADER, "[]"], "2: unknown kind of line"),
     "deep": (1, [HEADER, "[" * 100_000], "2: "),
     "unknown member": (1, [HEADER, order(1, grup=1)], "2: .*unknown field `grup`"),

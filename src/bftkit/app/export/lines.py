@@ -10,7 +10,7 @@
 The last line has no checksum, so that a filter can change the data. Its count is optional.
 """
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -30,6 +30,11 @@ SIZE_LIMITS = tuple(name for name in Limits.__struct_fields__ if name.endswith("
 _Moment = Annotated[datetime, Meta(tz=True)]
 
 
+def _require_in_range(moment: datetime) -> None:
+    if not datetime.min.replace(tzinfo=UTC) <= moment <= datetime.max.replace(tzinfo=UTC):
+        raise ValueError(f"time out of range: {moment.isoformat()}; the year in UTC must be between 1 and 9999")
+
+
 class ExportHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The first line."""
 
@@ -47,6 +52,9 @@ class ExportHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The placement rule for each field or scheduled command (see `placement.py`)."""
     limits: dict[str, int] = {}
     """The lowest acceptable value of each limit in `SIZE_LIMITS` whose default may be too low for the data."""
+
+    def __post_init__(self) -> None:
+        _require_in_range(self.time)
 
     def raised(self, limits: Limits) -> Limits:
         """Return `limits`, raised to the values in this header.
@@ -91,6 +99,9 @@ class TimerLine(_FromGroup, frozen=True):
     command: str
     arguments: dict[str, Any]
     caller: PublicKey | None = None
+
+    def __post_init__(self) -> None:
+        _require_in_range(self.due)
 
 
 class IdempotencyLine(_FromGroup, frozen=True):
