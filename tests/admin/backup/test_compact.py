@@ -9,9 +9,17 @@ from msgspec.structs import replace
 from bftkit import Client, Replicated, Table, command, query
 from bftkit.admin.backup.compact import compact_members
 from bftkit.admin.backup.from_members import save_backup
+from bftkit.admin.member_changes import with_learner
+from bftkit.admin.operator import Operator
+from bftkit.client.reconfigure import ChangeConditions
+from bftkit.core.membership import Member
 from bftkit.errors import NotReady
+from bftkit.host.clock import SystemClock
+from bftkit.node.backup.compaction import Compaction, CompactionStage
+from bftkit.protocol.wire.auth import SigningKey
 from tests.admin.backup.clusters import PATIENT, count, counted, new_net, running
 from tests.machines import add
+from tests.node.state.clusters import OnDisk
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network, pytest.mark.full]
 
@@ -82,6 +90,7 @@ async def test_the_commands_of_a_byte_level_application_are_erased_while_it_serv
             await compact_members(tmp_path, PATIENT, print)
             is_done = True
         assert await counted(net) == 3
+    assert sum(path.read_text().count("snapshot.compact") for path in tmp_path.rglob("audit/*")) == 1
     assert not files_with(tmp_path, add(b"n", 1))
 
 
@@ -95,3 +104,24 @@ async def test_a_member_that_is_down_fails_the_compaction_and_is_compacted_after
         await net.start("n2")
         await compact_members(tmp_path, PATIENT, print)
     assert not files_with(tmp_path, add(b"n", 1))
+
+
+async def test_a_learner_fails_the_compaction_because_it_keeps_its_copy(tmp_path):
+    learner = Member("n9", SigningKey.generate().public_key)
+    async with running(new_net(tmp_path)), Operator.open(tmp_path) as operator:
+        await operator.change(lambda config: with_learner(config, learner), ChangeConditions(), timeout=60)
+        with pytest.raises(NotReady, match=r"compaction is incomplete.*n9"):
+            await compact_members(tmp_path, PATIENT, print)
+
+
+async def test_later_requests_do_not_postpone_a_compaction(tmp_path):
+    disks = OnDisk(tmp_path, 1, "raft")
+    async with disks.cluster:
+        await disks.open(1)
+        runtime = disks["n0"].runtime
+        compaction, commits = Compaction(runtime.driver, runtime._disk, SystemClock()), runtime.replica.commits
+        height = commits.height
+        while compaction.advance(height, print) is CompactionStage.LOG:
+            assert disks.deposits < 500
+            await disks.deposit()
+            assert compaction.advance(commits.height, print) is CompactionStage.LOG

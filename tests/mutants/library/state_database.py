@@ -17,6 +17,7 @@ from bftkit.testing.faults.disk_files import CrashMode
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import WIDE_LIMITS
+from tests.admin.backup import test_compact
 from tests.app.typed import test_row_proof
 from tests.app.typed.registry import Registry
 from tests.integration import test_tables_upgrade
@@ -190,6 +191,13 @@ MUTANTS = (
                 test_damage.test_damage_that_a_running_node_finds_stops_it_and_the_next_start_repairs_it, finder="query"
             ),
         ),
+    ),
+    Mutant(
+        "compaction: learners are overlooked",
+        "A compaction succeeds only if every replica has erased the data (decision 0111).",
+        "bftkit.admin.backup.compact:_require_all",
+        doing_nothing,
+        (_in_cluster(test_compact.test_a_learner_fails_the_compaction_because_it_keeps_its_copy),),
     ),
     Mutant(
         "state database: chunks are not verified",

@@ -1,8 +1,12 @@
 """A running member returns the space of deleted rows without an operator's help."""
 
+from contextlib import closing
+
 import pytest
 
 from bftkit import command
+from bftkit.host.clock import SystemClock
+from bftkit.host.storage.sqlite import SqliteDatabase
 from bftkit.node.state import reclaimer
 from tests.node.state.clusters import PATIENCE_S, TUNING, Bank, OnDisk, until
 
@@ -37,3 +41,12 @@ async def test_an_idle_member_shrinks_its_files_two_snapshots_after_a_deletion(t
         await disks.open(1)
         await disks.deposit(3 * TUNING.snapshot_positions)
         await until(lambda: stored() < 200_000)
+
+
+def test_later_requests_do_not_postpone_an_erasure(tmp_path):
+    schedule = reclaimer.Reclaimer(SystemClock())
+    with closing(SqliteDatabase(str(tmp_path / "database"))) as database:
+        for height in range(1, 20):
+            assert not schedule.erase(height)
+            schedule.step(database, height)
+    assert schedule.erase(1)

@@ -12,6 +12,7 @@ from bftkit.admin.request_file import keys_of_operators, read_operator_keys
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.client import Client
 from bftkit.client.config import client_parts
+from bftkit.core.epoch import EpochConfig
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady
 from bftkit.node.backup.compaction import COMPACTION_STAGES, CompactionStage
 from bftkit.node.backup.server import signed_snapshot_request
@@ -33,7 +34,7 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
 
     Raises:
         ConfigurationError: The directory has no operator key.
-        NotReady: The cluster is not committing, or a member did not finish within `options.wait_s`.
+        NotReady: The cluster is not committing or has a learner, or a member did not finish within `options.wait_s`.
     """
     parts, keys = client_parts(where, options.address, as_operator=True, group=options.group), read_operator_keys(where)
     if not keys:
@@ -50,6 +51,8 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
             stages = {name: _stage_in(answer) for name, answer in answers.items() if name not in done}
             done.update(name for name, stage in stages.items() if stage is CompactionStage.DONE)
             if not (remaining := _remaining(stages)):
+                await chain.refresh()
+                _require_all(chain.genesis.config, done)
                 return request.height
             if anyio.current_time() >= deadline:
                 raise NotReady(f"compaction is incomplete after {options.wait_s:g} s: {remaining}")
@@ -61,6 +64,15 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
                     await admin.barrier(timeout=options.timeout_s)
             else:
                 await anyio.sleep(POLL_S)
+
+
+def _require_all(config: EpochConfig, done: set[str]) -> None:
+    """Raise NotReady if a replica was never asked, because it is a learner or has just become a member."""
+    if names := [each.name for each in (*config.members, *config.learners) if each.name not in done]:
+        raise NotReady(
+            f"compaction is incomplete: {', '.join(names)} may still hold deleted data; learners accept no requests, "
+            "so promote or remove them, and compact again"
+        )
 
 
 def _stage_in(answer: AdminResponse) -> CompactionStage | str:

@@ -44,6 +44,8 @@ class AuditAction(Enum):
     """
     SNAPSHOT_READ = "snapshot.read"
     """An operator started a backup by downloading a snapshot, which contains the entire state."""
+    COMPACTION_STARTED = "snapshot.compact"
+    """An operator started to erase the log, after which its commands can no longer be proved."""
     FILE_CHANGED = "file.changed"
     """A configuration file or a certificate has changed since the previous start."""
     ENGINE_REQUESTED = "engine.wished"
@@ -88,6 +90,7 @@ CONTROLS: dict[AuditAction, str] = {
     AuditAction.STARTED: "A.8.15",
     AuditAction.STOPPED: "A.8.15",
     AuditAction.SNAPSHOT_READ: "A.8.13",
+    AuditAction.COMPACTION_STARTED: "A.8.10",
     AuditAction.FILE_CHANGED: "A.8.9",
     AuditAction.ENGINE_REQUESTED: "A.8.9",
     AuditAction.CHANGE_SUBMITTED: "A.8.2",

@@ -6,6 +6,7 @@ signature. The signature covers the connection's key, which prevents other clien
 
 from collections import deque
 from datetime import datetime
+from functools import partial
 from typing import Annotated
 
 import anyio.to_thread
@@ -98,7 +99,8 @@ class BackupServer:
                 self._downloads.append(download)
                 self._audit.snapshot_read(request.height, request.operator, "", asker)
         if request.compacts:
-            return COMPACTION_STAGES.encode(self._compaction.advance(request.height))
+            record = partial(self._audit.compaction_started, request.operator, asker)
+            return COMPACTION_STAGES.encode(self._compaction.advance(request.height, record))
         if request.chunk is None:
             return SNAPSHOT_LISTS.encode(self._list(request.height))
         return BACKUP_CHUNKS.encode(await self._chunk(request.height, request.chunk))

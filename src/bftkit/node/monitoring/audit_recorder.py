@@ -190,6 +190,11 @@ class AuditRecorder:
         actors = (Actor("operator", key=operator.hex()), by)
         self._record(Event(AuditAction.SNAPSHOT_READ, self._name, actors, "accepted", details={"height": height}))
 
+    def compaction_started(self, operator: bytes, asker: ClientConnection | None, height: int) -> None:
+        """Record that an operator is erasing the log up to `height`."""
+        actors = (Actor("operator", key=operator.hex()), *(() if asker is None else (_actor_of(asker),)))
+        self._record(Event(AuditAction.COMPACTION_STARTED, self._name, actors, "accepted", details={"height": height}))
+
     def engine_requested(self, wish: EngineProposal, *, is_proposed: bool) -> None:
         """Record that the engine in the genesis file was edited."""
         event = Event(AuditAction.ENGINE_REQUESTED, f"engine {wish.engine}", self._owner(GENESIS_FILE), "accepted")

@@ -44,7 +44,7 @@ class Reclaimer:
     def step(self, database: Database, oldest: int) -> None:
         """Do a bounded amount of work on a database that holds no tree nodes of states below height `oldest`."""
         self._checked_at, wanted = self._clock.now_ms(), self._wanted
-        if self._erasing < wanted <= oldest:
+        if self._erased == self._erasing < wanted <= oldest:  # a later request waits for the running rewrite
             database.request_rewrite()
             self._erasing = wanted
         is_thorough = self._erased < self._erasing or self._checked_at >= self._committed_at + IDLE_MS
