@@ -41,6 +41,8 @@ CASES = [
     *(("install", name, 3) for name in named("^database.*remove")),
     *(("repair", name, 1) for name in named("_install|^database|^snapshot.*rename")),
     *(("repair", name, 2) for name in named("^database.*(write|remove)")),
+    # The first writes stage the fetched nodes, and the following writes graft them.
+    *((story, "database.after_write", hit) for story in ("install", "repair") for hit in range(3, 6)),
 ]
 """What the member does, the failpoint, and at which of its hits the process is killed."""
 

@@ -131,7 +131,7 @@ class OnDisk:
 
     def database(self, name: str) -> Path:
         """Return the database of a member."""
-        (path,) = (self.directory / name / "state").glob("*.sqlite")
+        (path,) = (self.directory / name / "state").glob("[ab].sqlite")
         return path
 
     async def open(self, count: int, note: str = "x" * 200) -> None:

@@ -50,7 +50,7 @@ DATABASES = ("a.sqlite", "b.sqlite")
 
 The node alternates between them each time it repairs its state.
 """
-INCOMING = "incoming"
+INCOMING = "incoming.sqlite"
 """Name of the scratch database for fetched tree nodes."""
 DAMAGED_SUFFIX = ".damaged"
 """Suffix of the marker file which records that a database was found to be damaged."""
