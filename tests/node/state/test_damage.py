@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from bftkit.admin import swap_engine
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.errors import ClientError, StateDamaged, StorageError
+from bftkit.host.storage.sqlite import SqliteDatabase
 from bftkit.host.storage.wal.segment import SUFFIX as SEGMENT_SUFFIX
 from bftkit.node.state import in_database
 from tests.node.state.clusters import ENGINES, INTERVAL, PATIENCE_S, TUNING, Bank, OnDisk, snapshot_position, until
@@ -194,25 +195,44 @@ async def test_damage_loses_nothing_and_gives_no_wrong_answer(stopped, kind, see
     disks, original, disks.deposits = stopped[engine]
     disks.directory = shutil.copytree(original, tmp_path / "cluster")
     DAMAGE[kind][0](disks.database("n1"), Random(f"{kind} {seed}"))
-    async with disks.cluster as cluster:
-        if kind.startswith("deleted"):
-            assert "fetches it from other members" in disks["n1"].runtime.damage
-        # Damage outside of the present rows shows only when the node gets there.
-        for _ in range(2):
+
+    async def run() -> None:
+        async with disks.cluster as cluster:
             runtime = disks["n1"].runtime
+            if kind.startswith("deleted"):
+                assert "fetches it from other members" in runtime.damage
             await disks.deposit(INTERVAL)
             try:
                 await disks.check("n1")
-                break
             except (AssertionError, ClientError):
-                if runtime.failure is None:
-                    raise
-            with pytest.raises(StateDamaged):
-                await cluster.stop("n1")
-            await cluster.start("n1")
-        else:
-            pytest.fail("it is not repaired")
+                if runtime.failure is not None:
+                    await cluster.stop("n1")  # raises the failure
+                raise
+
+    try:
+        await run()
+    except StateDamaged:
+        # Damage outside of the present rows can show in any commit, even while the node starts or stops.
+        assert list(disks.directory.glob("n1/state/*.damaged"))
+        await run()
     shutil.rmtree(disks.directory)
+
+
+async def test_damage_that_the_last_commit_finds_is_repaired_at_the_next_start(tmp_path, monkeypatch):
+    def fail(*arguments):
+        raise StateDamaged("database disk image is malformed")
+
+    monkeypatch.setattr(in_database.StateInDatabase, "upkeep", lambda self: False)
+    monkeypatch.setattr(in_database, "COMMIT_AFTER_MS", 10**9)
+    disks = OnDisk(tmp_path, 1, "raft", interval=128)
+    async with disks.cluster as cluster:
+        await disks.open(10)
+        with monkeypatch.context() as patch:
+            patch.setattr(SqliteDatabase, "commit", fail)
+            with pytest.raises(StateDamaged):
+                await cluster.stop("n0")
+        assert "marked as damaged" in (await cluster.start("n0")).runtime.damage
+        await disks.check("n0")
 
 
 def test_there_are_two_hundred_kinds():

@@ -599,14 +599,20 @@ class StateInDatabase:
         failure = failure or self._rows.failure
         try:
             if isinstance(failure, StateDamaged):
-                self._storage.open_append(self._path + DAMAGED_SUFFIX).close()
-                self._storage.sync_directory(STATE_DIRECTORY)
+                self._mark_damaged()
             elif failure is None and self._executed_at is not None:
                 with suppress(StorageFull):  # the next start executes these batches again
                     self.commit()
+        except StateDamaged:
+            self._mark_damaged()
+            raise
         finally:
             self._close_database()
             self._incoming.close()
+
+    def _mark_damaged(self) -> None:
+        self._storage.open_append(self._path + DAMAGED_SUFFIX).close()
+        self._storage.sync_directory(STATE_DIRECTORY)
 
     def _close_database(self) -> None:
         database, self._database, self._versions, self._base = self._database, None, None, None
