@@ -3,6 +3,8 @@
 import msgspec
 import pytest
 
+from bftkit.errors import StorageFull
+from bftkit.protocol.state.fetch import StateFetch
 from bftkit.replication.replica.messages import FetchState
 from bftkit.replication.replica.outputs import SaveSnapshot
 from bftkit.replication.replica.sync.commit_log import POSITION_BYTES
@@ -98,3 +100,34 @@ async def test_repeated_requests_force_snapshots_only_after_growing_pauses(tmp_p
             forced.append(context.now)
     assert 2 < len(forced) <= 11
     assert forces(2, stable), "the pause is that of one peer"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_repair", [False, True])
+async def test_a_graft_that_fills_the_disk_deletes_the_fetched_nodes(tmp_path, monkeypatch, is_repair):
+    graft, attempts = StateFetch.graft, []
+
+    def fail_first_attempt(fetch, *arguments):
+        attempts.append(fetch._staged)
+        if attempts[-1] is attempts[0]:
+            assert len(attempts) == 1, "the scratch database still occupies the disk"
+            raise StorageFull("no space for the graft")
+        graft(fetch, *arguments)
+
+    monkeypatch.setattr(StateFetch, "graft", fail_first_attempt)
+    disks = OnDisk(tmp_path, 3, "raft")
+    async with disks.cluster as cluster:
+        await disks.open(10)
+        await disks.deposit(20)
+        await until(lambda: snapshot_position(disks["n2"]))
+        await cluster.stop("n2")
+        if is_repair:
+            disks.database("n2").unlink()
+        else:
+            logs = [node.runtime.replica.commits for node in cluster.nodes]
+            missed = max(log.position for log in logs) + 2 * TUNING.snapshot_positions
+            while any(log.base < missed for log in logs):
+                await disks.deposit()
+        await cluster.start("n2")
+        await until(lambda: len(attempts) > 1)
+        await disks.check("n2")

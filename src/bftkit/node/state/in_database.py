@@ -469,10 +469,12 @@ class StateInDatabase:
         """Make a fetched state durable next to the current state, and return the name of its database."""
         if self._versions is not None and self._database is not None:
             if not self._versions.is_prepared(checkpoint):  # a full disk makes the job run again
-                self.commit()
                 try:
+                    self.commit()
                     fetch.graft(self._versions, checkpoint.height)
                 except StorageFull:
+                    if checkpoint.height not in self._saved:  # otherwise the state may already be current
+                        self._incoming.discard()  # first, because deleting blobs also needs space
                     self._versions.discard_spare()  # the log may need the space
                     raise
             self._database.sync()
@@ -484,7 +486,9 @@ class StateInDatabase:
                 StateVersions.create(NodeStore(database), Trees(), checkpoint.position, checkpoint.height)
                 fetch.graft(StateVersions.open(Rows(), database), checkpoint.height)
                 database.sync()
-        except (NodeMissing, StagingDamaged, StorageFull):
+        except (NodeMissing, StagingDamaged, StorageFull) as error:
+            if isinstance(error, StorageFull):
+                self._incoming.discard()
             self._remove(name)  # the log may need the space
             raise
         return name
