@@ -23,7 +23,7 @@ from tests.app.typed.registry import Registry
 from tests.integration import test_tables_upgrade
 from tests.mutants.library.schedules import POWER_CUTS
 from tests.mutants.runner import ArrangedSchedules, GroupTest, Mutant, doing_nothing, fails, rewriting
-from tests.node.state import test_damage, test_in_database, test_program_file, test_transfer
+from tests.node.state import test_damage, test_in_database, test_program_file, test_reclaimer, test_transfer
 from tests.protocol.state import test_fetch, test_subtrees
 from tests.replication.replica.sync import test_node_requests
 
@@ -191,6 +191,13 @@ MUTANTS = (
                 test_damage.test_damage_that_a_running_node_finds_stops_it_and_the_next_start_repairs_it, finder="query"
             ),
         ),
+    ),
+    Mutant(
+        "compaction: fetched nodes stay",
+        "An erasure includes the scratch database of a state transfer (decision 0111).",
+        "bftkit.node.state.in_database:StateInDatabase._remove_copies",
+        doing_nothing,
+        (_in_cluster(test_reclaimer.test_an_erasure_deletes_the_nodes_of_an_unfinished_transfer),),
     ),
     Mutant(
         "compaction: learners are overlooked",

@@ -139,7 +139,7 @@ class StateInDatabase:
         self._executed_at: int | None = None
         """The time at which the oldest uncommitted batch was executed, or None if everything is committed."""
         self._scan_at = 0
-        self._reclaimer = Reclaimer(clock)
+        self._reclaimer = Reclaimer(clock, self._remove_copies)
         make_durable_directory(storage, STATE_DIRECTORY)
         remove_leftovers(storage, STATE_DIRECTORY)
         self._incoming = IncomingState(storage, join(STATE_DIRECTORY, INCOMING))
@@ -389,6 +389,11 @@ class StateInDatabase:
     def erase(self, height: int) -> bool:
         """Request the erasure of the rows that were deleted up to `height`, and return whether it is complete."""
         return self._reclaimer.erase(height)
+
+    def _remove_copies(self) -> None:
+        """Delete the databases of unfinished transfers and earlier repairs, which may hold deleted rows."""
+        self._incoming.remove()
+        self._remove(self._other_name)
 
     def _scan(self, versions: StateVersions, most_bytes: int) -> bool:
         is_complete = versions.scan(most_bytes)

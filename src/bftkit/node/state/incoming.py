@@ -63,12 +63,16 @@ class IncomingState:
             self.discard()
 
     def discard(self) -> None:
+        """Delete the fetched nodes, unless the disk is too full to do so."""
+        with suppress(StorageFull):  # Btrfs and ZFS need space to remove a file; `reached` tries again
+            self.remove()
+
+    def remove(self) -> None:
         """Delete the fetched nodes."""
         if self._exists:
             self.close()
-            with suppress(StorageFull):  # Btrfs and ZFS need space to remove a file; `reached` tries again
-                self._storage.remove_database(self._path)
-                self._exists = False
+            self._storage.remove_database(self._path)
+            self._exists = False
 
     def close(self) -> None:
         """Close the databases, and keep the fetched nodes for the next run."""

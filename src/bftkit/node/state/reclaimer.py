@@ -1,5 +1,7 @@
 """Schedule the work that returns a database's free space and erases its deleted rows (decision 0111)."""
 
+from collections.abc import Callable
+
 from bftkit.host.clock import Clock
 from bftkit.protocol.state.database import Database
 
@@ -16,8 +18,10 @@ class Reclaimer:
     The event loop may read the properties and call `erase`. The application thread calls the other methods.
     """
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, remove_copies: Callable[[], None]) -> None:
+        """Create a schedule that calls `remove_copies` at the start of each erasure."""
         self._clock = clock
+        self._remove_copies = remove_copies
         self._committed_at = self._checked_at = clock.now_ms()
         self._is_clean = False
         """Whether all free space has been returned since the last commit."""
@@ -45,6 +49,7 @@ class Reclaimer:
         """Do a bounded amount of work on a database that holds no tree nodes of states below height `oldest`."""
         self._checked_at, wanted = self._clock.now_ms(), self._wanted
         if self._erased == self._erasing < wanted <= oldest:  # a later request waits for the running rewrite
+            self._remove_copies()
             database.request_rewrite()
             self._erasing = wanted
         is_thorough = self._erased < self._erasing or self._checked_at >= self._committed_at + IDLE_MS
