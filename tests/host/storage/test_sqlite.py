@@ -94,3 +94,13 @@ def test_the_erasure_is_incomplete_while_a_reader_needs_the_removed_blobs(churn)
         assert reader.blob(1)
     churn.reclaim()
     assert not churn.remnants()
+
+
+def test_the_file_of_a_busy_database_shrinks(churn, tmp_path):
+    churn.commit(4_000, 0)
+    churn.reclaim()
+    file = max(tmp_path.iterdir(), key=lambda path: path.stat().st_size)
+    before = file.stat().st_size
+    churn.commit(0, 4_000)
+    churn.reclaim(is_thorough=False)
+    assert file.stat().st_size < before / 4

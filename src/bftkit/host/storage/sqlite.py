@@ -34,6 +34,7 @@ SPARE_PAGES = 64
 """Number of free pages that a busy database keeps for reuse, in addition to one for each page in use."""
 
 _CREATE = "CREATE TABLE IF NOT EXISTS blobs (number INTEGER PRIMARY KEY, data BLOB NOT NULL)"
+_SIZE = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
 _SETTINGS = f"""
 PRAGMA fullfsync = ON;
 PRAGMA journal_mode = WAL;
@@ -163,6 +164,8 @@ class SqliteDatabase:
             if is_done and is_thorough:
                 # The result is 1 while another process is reading the database.
                 is_done = not self._number("PRAGMA wal_checkpoint(TRUNCATE)")
+            elif is_done and os.path.getsize(self._path) > self._number(_SIZE):
+                self._number("PRAGMA wal_checkpoint(PASSIVE)")  # the file shrinks only at a checkpoint
             self._cursor.execute("BEGIN")
         return is_done
 
