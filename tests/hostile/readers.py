@@ -44,7 +44,7 @@ class Readers:
         self.directory, self.file, self.genesis_file = directory, directory / "hostile", directory / "genesis.toml"
         self.backup = backup = BackupFile(directory / BACKUP)
         first, links = backup.manifest.first, backup.manifest.links
-        self.header = SnapshotHeader(1, backup.sessions.dump(), backup.changes, backup._last_block)
+        self.header = SnapshotHeader(1, backup.sessions.dump(), backup.changes, backup.last_block)
         (self.hello,) = frames_of(pair()[0].start())
         corpus.add(msgspec.msgpack.decode(self.hello.payload[_VERSIONS_BYTES:], type=HelloMessage))
         corpus.add(msgspec.msgpack.decode(self.header.sessions, type=list[_StoredSession]))

@@ -6,18 +6,18 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from bftkit.app.typed.machine import interface_of
 from bftkit.errors import StateDamaged
-from bftkit.protocol.state.proof import prove_value
+from bftkit.protocol.state.proof import prove_value, proved_value
 from bftkit.protocol.state.stream import verify_chunk
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from tests.app.typed import test_equal_roots, test_parts, test_schema, test_transaction, test_values
+from tests.app.typed.hosted import Hosted
 from tests.app.typed.registry import Registry
 from tests.mutants.library.schedules import AWAY, CRASHES, POWER_CUTS
 from tests.mutants.runner import ArrangedSchedules, DirectCheck, Hunt, Mutant, doing_nothing, rewriting
@@ -65,6 +65,23 @@ def _look_at_neighbours() -> str | None:
     """A proof shows no other row."""
     rows = rows_with({b"mine": b"1", b"theirs": b"secret"})
     return "it shows one" if b"secret" in b"".join(prove_value(rows.nodes, rows.trees, b"mine")) else None
+
+
+def _a_forged_value_is_refused() -> None:
+    checkpoint, prove = test_proof.prover({b"mine": b"1"})
+    with pytest.raises(StateDamaged):
+        proved_value(checkpoint, b"mine", [*prove(b"mine")[:-1], b"forged"])
+
+
+def _a_change_in_place_is_in_the_root() -> None:
+    node = Hosted(Registry)
+    node.call(Registry.fill, 0, 1)
+    before = node.machine.state_root()
+    node.call(Registry.visit, 0, 1)
+    node.commit()
+    node.restart()
+    assert node.machine.state_root() != before
+    assert node.application.entries[0, 0].visits == 1
 
 
 def _a_recursion_ends_at_the_same_depth() -> None:
@@ -192,7 +209,7 @@ MUTANTS = (
         "A member proves a value that the row does not have.",
         "protocol.state.proof:proved_value",
         rewriting("or row_digest", "and row_digest"),
-        _by(test_proof.test_the_proof_of_one_key_says_nothing_false_of_another),
+        _by(_a_forged_value_is_refused),
     ),
     _mutant(
         "replaced nodes are deleted at once",
@@ -242,7 +259,7 @@ MUTANTS = (
         "Changes in place are not in the root, and a restart loses them.",
         "app.typed.transaction:ObjectState.run",
         _keeping_objects,
-        msgspec.structs.replace(CRASHING, first=14),
+        _by(_a_change_in_place_is_in_the_root),
     ),
     _mutant(
         "a failed command keeps its rows",
