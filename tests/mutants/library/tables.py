@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from bftkit.app.typed import machine
 from bftkit.app.typed.machine import interface_of
-from bftkit.errors import StateDamaged
+from bftkit.app.typed.replicated import Part
+from bftkit.errors import ConfigurationError, StateDamaged
 from bftkit.protocol.state.proof import prove_value, proved_value
 from bftkit.protocol.state.stream import verify_chunk
 from bftkit.testing.faults.profile import Profile
@@ -82,6 +84,11 @@ def _a_change_in_place_is_in_the_root() -> None:
     node.restart()
     assert node.machine.state_root() != before
     assert node.application.entries[0, 0].visits == 1
+
+
+def _a_duplicate_name_is_refused() -> None:
+    with pytest.raises(ConfigurationError):
+        machine._place_procedures(list(Part(test_parts.Hiding).walk()))
 
 
 def _a_recursion_ends_at_the_same_depth() -> None:
@@ -332,7 +339,7 @@ MUTANTS = (
         "A call of a part's command runs another method.",
         "app.typed.machine:_place_procedures",
         rewriting("if first is not part or any", "if False and any"),
-        _by(test_parts.test_classes_that_do_not_combine_are_refused, test_parts.Hiding),
+        _by(_a_duplicate_name_is_refused),
     ),
 )
 """All of them."""
