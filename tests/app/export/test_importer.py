@@ -36,7 +36,7 @@ REFUSED = {
     "due before year 1": (1, [HEADER, TIMER | {"due": "0001-01-01T00:00:00+02:00"}, END], "2: time out of range"),
     "no object": (1, [HEADER, "[]"], "2: unknown kind of line"),
     "deep": (1, [HEADER, "[" * 100_000], "2: "),
-    "unknown member": (1, [HEADER, order(1, grup=1)], "2: .*unknown field `grup`"),
+    "unknown member": (1, [HEADER, order(1, shard=1)], "2: .*unknown field `shard`"),
     "unknown table": (1, [HEADER, order(1, table="bftkit.timers")], "2: unknown table 'bftkit.timers'"),
     "table as field": (1, [HEADER, SOLD | {"field": "orders"}], "2: unknown plain field 'orders'"),
     "unknown attribute": (1, [HEADER, order(1, value={"x": 1})], "2: invalid value for orders: .*`x`"),
