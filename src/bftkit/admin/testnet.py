@@ -72,7 +72,7 @@ Node i uses this port + 2 * i for peers, and the next port for clients.
 
 _NON_EPHEMERAL_PORTS = range(16_384, 32_768)
 """Ports below the ephemeral port ranges of Linux, macOS and Windows."""
-_BLOCK = 16
+_BLOCK = 8
 """Number of ports per reservation block.
 
 `_NON_EPHEMERAL_PORTS` starts at a multiple of this number.
