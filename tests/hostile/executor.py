@@ -126,7 +126,9 @@ def scripts() -> Iterator[bytes]:
     change = change_of(GENESIS)
     ready = QuorumCertificate.of(ready_statement(1, change.digest()), dict.fromkeys(range(5), _SIGNED), 5)
     request = request_of(GENESIS, change)
-    cancel = CancelChange(0, change.digest(), replace(request.authority, statement=cancel_statement(change.digest())))
+    cancel = CancelChange(
+        0, change.digest(), replace(request.authorization, statement=cancel_statement(change.digest()))
+    )
     for command in (CommitChange(0, change, ready), cancel, evidence_of(GENESIS, 4)):
         yield canonical([(CONTROL, [ProposeChange(0, request)]), (CONTROL, [command]), (FROM_SNAPSHOT, opened)])
 

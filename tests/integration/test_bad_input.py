@@ -35,7 +35,7 @@ from bftkit.host.config.loader import GenesisConfig, check_files, load_genesis, 
 from bftkit.host.network.authenticator import Authenticator
 from bftkit.host.network.connection import FramedConnection
 from bftkit.host.network.credentials import (
-    Authority,
+    CertificateAuthority,
     Credentials,
     issue,
     read_authority,
@@ -289,7 +289,7 @@ async def test_a_member_that_names_another_cluster(tmp_path: Path) -> None:
 async def test_a_certificate_of_the_right_authority_for_another_cluster(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         authority = read_authority(net.directory / "authority")
-        certificate = issue(Authority("elsewhere", authority.certificate, authority.key), "node", "n3")
+        certificate = issue(CertificateAuthority("elsewhere", authority.certificate, authority.key), "node", "n3")
         words = "the certificate belongs to cluster 'elsewhere'"
         assert words in await _dial_as(net, _identity(net, "n3"), certificate, tmp_path / "n3")
         await net.refused("n0", words)

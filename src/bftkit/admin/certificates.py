@@ -29,7 +29,7 @@ from bftkit.host.network.credentials import (
     CERTIFICATE_DAYS,
     CERTIFICATE_FILE,
     CERTIFICATE_KEY_FILE,
-    Authority,
+    CertificateAuthority,
     Credentials,
     certificate_file_digest,
     certificate_owner,
@@ -138,7 +138,7 @@ def _is_reader(owner: _Owner, authority: Path) -> bool:
     return owner.role == "client" and (all(map(is_reader_certificate, files)) if files else owner.name == CLIENT_NAME)
 
 
-def valid_authority(directory: Path) -> Authority:
+def valid_authority(directory: Path) -> CertificateAuthority:
     """Load the certificate authority from a directory.
 
     Raises:

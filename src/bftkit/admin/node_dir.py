@@ -31,7 +31,7 @@ from bftkit.host.network.credentials import (
     AUTHORITY_FILE,
     CERTIFICATE_FILE,
     CERTIFICATE_KEY_FILE,
-    Authority,
+    CertificateAuthority,
     issue,
     read_signing_key,
     write_credentials,
@@ -106,7 +106,7 @@ def has_run(directory: Path) -> bool:
     return not FirstStart(data_dir(directory)).is_allowed()
 
 
-def write_identity(directory: Path, name: str, key: SigningKey, authority: Authority) -> None:
+def write_identity(directory: Path, name: str, key: SigningKey, authority: CertificateAuthority) -> None:
     """Write the keys and the certificate for a new node.
 
     If an earlier call was interrupted, this call completes its work.

@@ -467,7 +467,7 @@ def _expect_requests_to_end(world: World) -> None:
         change, config = node.replica.changes.open, node.replica.settings.genesis.config
         if change is None:
             return False
-        is_requested = change.request.authority.statement.kind == REQUEST_KIND
+        is_requested = change.request.authorization.statement.kind == REQUEST_KIND
         needs_all = not is_requested or bool(promoted_learners(config, change.change.config))
         lacks_member = needs_all and len(_correct_members(world)) < len(world.instances)
         # A change for a later height waits for commands, and one to an engine that cannot run waits to expire.

@@ -384,7 +384,7 @@ MUTANTS = (
     Mutant(
         "change: anybody may ask",
         "A change begins though no operator has signed it.",
-        "bftkit.protocol.reconfig.change:authority_problem",
+        "bftkit.protocol.reconfig.change:authorization_problem",
         doing_nothing,
         (ArrangedSchedules(_with_an_uninvited_change),),
     ),

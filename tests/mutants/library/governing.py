@@ -8,7 +8,7 @@ from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewrit
 from tests.replication.replica.epochs import test_governing as by_members
 
 _BLOCK = "bftkit.app.execution.governing:GovernedBlock."
-_AUTHORITY = "bftkit.protocol.reconfig.commands:authority_problem"
+_AUTHORITY = "bftkit.protocol.reconfig.commands:authorization_problem"
 _EVIDENCE = "bftkit.replication.replica.message_validation:evidence_problem"
 _QUORUM = by_members.test_only_a_quorum_of_a_governed_group_stands_for_the_operators
 _GUILT = by_members.test_evidence_is_only_what_no_correct_member_signs
@@ -127,7 +127,7 @@ MUTANTS = (
         "signatures for another change count",
         "The members' signatures for an earlier request authorize any change.",
         _AUTHORITY,
-        " or authority.statement != request_statement(statement.content)",
+        " or authorization.statement != request_statement(statement.content)",
         "",
         _QUORUM,
     ),
@@ -135,7 +135,7 @@ MUTANTS = (
         "signatures of a request are not verified",
         "One member forges the signatures of a quorum, and changes the group.",
         "bftkit.replication.replica.message_validation:control_claims",
-        "certificate_claims(domain, request.authority, authority_keys(genesis.config, request.authority))",
+        "certificate_claims(domain, request.authorization, authorizing_keys(genesis.config, request.authorization))",
         "()",
         _QUORUM,
     ),

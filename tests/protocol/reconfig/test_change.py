@@ -11,7 +11,12 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Limits, Operators, Revocation
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
-from bftkit.protocol.reconfig.change import authority_problem, cancel_statement, change_problem, current_engine_fallback
+from bftkit.protocol.reconfig.change import (
+    authorization_problem,
+    cancel_statement,
+    change_problem,
+    current_engine_fallback,
+)
 from bftkit.protocol.wire.auth import SigningKey
 from tests.replication.replica.epochs.changes import OPERATOR, change_of, governed, next_config, request_of
 from tests.replication.replica.parts import KEYS
@@ -113,17 +118,20 @@ def test_a_request_needs_as_many_signatures_as_the_threshold():
     second = SigningKey(b"p" * 32)
     genesis = governed(operators=(OPERATOR, second))
     change = change_of(genesis)
-    both = request_of(genesis, change, (second, OPERATOR)).authority
-    assert authority_problem(genesis.config, change.statement(), both) is None
-    one = request_of(genesis, change, (OPERATOR,)).authority
-    assert authority_problem(genesis.config, change.statement(), one) == "the certificate has 1 signatures, but needs 2"
-    problem = authority_problem(genesis.config, cancel_statement(change.digest()), both)
+    both = request_of(genesis, change, (second, OPERATOR)).authorization
+    assert authorization_problem(genesis.config, change.statement(), both) is None
+    one = request_of(genesis, change, (OPERATOR,)).authorization
+    assert (
+        authorization_problem(genesis.config, change.statement(), one)
+        == "the certificate has 1 signatures, but needs 2"
+    )
+    problem = authorization_problem(genesis.config, cancel_statement(change.digest()), both)
     assert problem == "the operators' signatures are for a different request"
 
 
 def test_a_group_without_operators_cannot_be_changed():
     config, statement = governed(operators=()).config, change_of(GENESIS).statement()
-    assert "no operators" in str(authority_problem(config, statement, QuorumCertificate.of(statement, {}, 0)))
+    assert "no operators" in str(authorization_problem(config, statement, QuorumCertificate.of(statement, {}, 0)))
 
 
 def test_a_change_whose_transition_fits_into_no_message_is_refused():

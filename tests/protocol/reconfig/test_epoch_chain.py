@@ -106,7 +106,7 @@ BROKEN = {
         "allow_downgrade",
     ),
     "a request that no operator signed": (
-        replace(LINK, request=replace(LINK.request, authority=forged(LINK.request.authority))),
+        replace(LINK, request=replace(LINK.request, authorization=forged(LINK.request.authorization))),
         "not valid",
     ),
     "a request of another group's operator": (

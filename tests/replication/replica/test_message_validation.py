@@ -160,8 +160,8 @@ def relabelled(body: BatchBody, **fields) -> BatchBody:
 
 
 GOOD = prepare(FIRST, change_of(FIRST), [OPERATOR])
-AUTHORITY = replace(GOOD.request.authority, signatures=(SIGNATURE,))
-FORGED = replace(GOOD, request=replace(GOOD.request, authority=AUTHORITY))
+AUTHORITY = replace(GOOD.request.authorization, signatures=(SIGNATURE,))
+FORGED = replace(GOOD, request=replace(GOOD.request, authorization=AUTHORITY))
 
 
 INVALID = {

@@ -43,8 +43,8 @@ def test_a_valid_transition_is_accepted(changed):
 
 def test_a_transition_needs_the_operators_and_a_quorum(changed):
     link = changed.nodes[0].replica.transitions[0]
-    unsigned = QuorumCertificate.of(link.request.authority.statement, {}, 1)
-    assert "0 operators" in doubt(changed, replace(link, request=replace(link.request, authority=unsigned)))
+    unsigned = QuorumCertificate.of(link.request.authorization.statement, {}, 1)
+    assert "0 operators" in doubt(changed, replace(link, request=replace(link.request, authorization=unsigned)))
     assert "only 2 members" in doubt(changed, replace(link, certificate=first_signers(link.certificate, 2)))
     forged = replace(link.certificate, signatures=(bytes(64),) * len(link.certificate.signatures))
     assert "only 0 members" in doubt(changed, replace(link, certificate=forged))
@@ -56,8 +56,8 @@ def test_a_downgrade_needs_consent(changed):
     change = replace(change, config=replace(change.config, fault_model=FaultModel.CRASH))
     public_key = changed.settings.genesis.config.operators.keys[0]
     signature = changed.signatures.sign(public_key, statement_bytes(changed.settings.domain, change.statement()))
-    authority = QuorumCertificate.of(change.statement(), {0: signature}, 1)
-    assert "does not set allow_downgrade" in doubt(changed, replace(link, request=ChangeRequest(change, authority)))
+    authorization = QuorumCertificate.of(change.statement(), {0: signature}, 1)
+    assert "does not set allow_downgrade" in doubt(changed, replace(link, request=ChangeRequest(change, authorization)))
 
 
 def under_way(changed, prepared_at: int, expires: int = 100, over: tuple[Change, ...] = ()) -> ChangeState:

@@ -57,7 +57,7 @@ _TOKEN_LINES: Final = re.compile(r"(pkcs11:.*)(?:\npublic:([0-9a-f]{64}))?\n?")
 _SEED_LINE: Final = re.compile(r"ed25519:([0-9a-f]{64})\n?")
 
 
-class Authority:
+class CertificateAuthority:
     """A cluster's certificate authority.
 
     The repr omits the private key.
@@ -74,7 +74,7 @@ class Authority:
         """The private key that signs certificates."""
 
     def __repr__(self) -> str:
-        return f"<Authority of {self.cluster_id!r}>"
+        return f"<CertificateAuthority of {self.cluster_id!r}>"
 
 
 class Credentials:
@@ -128,7 +128,9 @@ class TLSObject(Protocol):
 # --- Issuing -------------------------------------------------------------------------------------------------------
 
 
-def create_authority(cluster_id: str, *, now: datetime | None = None, valid_days: int = AUTHORITY_DAYS) -> Authority:
+def create_authority(
+    cluster_id: str, *, now: datetime | None = None, valid_days: int = AUTHORITY_DAYS
+) -> CertificateAuthority:
     """Create a private certificate authority for a cluster.
 
     Tests can pass `now` to override the current time.
@@ -146,11 +148,11 @@ def create_authority(cluster_id: str, *, now: datetime | None = None, valid_days
         .add_extension(_key_usage(authority=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
-    return Authority(cluster_id, builder.sign(key, hashes.SHA256()), key)
+    return CertificateAuthority(cluster_id, builder.sign(key, hashes.SHA256()), key)
 
 
 def issue(
-    authority: Authority,
+    authority: CertificateAuthority,
     role: CertificateRole,
     name: str,
     *,
@@ -197,13 +199,13 @@ def issue(
 # --- Files ---------------------------------------------------------------------------------------------------------
 
 
-def write_authority(authority: Authority, directory: Path) -> None:
+def write_authority(authority: CertificateAuthority, directory: Path) -> None:
     """Write a CA's certificate and private key without overwriting existing files."""
     write_private_file(directory / AUTHORITY_KEY_FILE, _private_pem(authority.key))
     create_file(directory / AUTHORITY_FILE, _pem(authority.certificate), 0o644)
 
 
-def read_authority(directory: Path) -> Authority:
+def read_authority(directory: Path) -> CertificateAuthority:
     """Read the files written by `write_authority`.
 
     Raises:
@@ -220,7 +222,7 @@ def read_authority(directory: Path) -> Authority:
     organization = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
     cluster_id = str(organization[0].value).removeprefix("bftkit ") if organization else ""
     _check_name("cluster", cluster_id)
-    return Authority(cluster_id, certificate, key)
+    return CertificateAuthority(cluster_id, certificate, key)
 
 
 def write_credentials(credentials: Credentials, directory: Path) -> None:

@@ -55,7 +55,7 @@ def epoch_begun(before: EpochConfig, link: EpochTransition) -> Event:
     if link.fell_back:
         reason = f"epoch {before.epoch} decided nothing"
         return Event(AuditAction.EPOCH_BEGUN, subject, signers, reason=reason, details=details)
-    return Event(AuditAction.EPOCH_BEGUN, subject, operators_of(before, link.request.authority), details=details)
+    return Event(AuditAction.EPOCH_BEGUN, subject, operators_of(before, link.request.authorization), details=details)
 
 
 def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
@@ -113,7 +113,7 @@ def _is_over(state: ChangeState, change: bytes) -> bool:
 def request_event(action: AuditAction, config: EpochConfig, command: ProposeChange | CancelChange) -> Event:
     """Return the audit event for a valid operator request in the epoch that `config` describes."""
     if isinstance(command, CancelChange):
-        actors = operators_of(config, command.authority)
+        actors = operators_of(config, command.authorization)
         return Event(action, _name(command.change), actors, details={"change": command.change.hex()})
     change = command.request.change
     details = {
@@ -124,21 +124,21 @@ def request_event(action: AuditAction, config: EpochConfig, command: ProposeChan
         "allow_missing": change.allow_missing,
         "allow_downgrade": change.allow_downgrade,
     }
-    return Event(action, _name(change.digest()), operators_of(config, command.request.authority), details=details)
+    return Event(action, _name(change.digest()), operators_of(config, command.request.authorization), details=details)
 
 
 def _name(change: bytes) -> str:
     return f"change {change.hex()[:_SHOWN]}"
 
 
-def operators_of(config: EpochConfig, authority: QuorumCertificate) -> tuple[Actor, ...]:
+def operators_of(config: EpochConfig, authorization: QuorumCertificate) -> tuple[Actor, ...]:
     """Return the signers of a reconfiguration request.
 
     The signers are members if the application made the request, and operators otherwise.
     """
-    if authority.statement.kind == REQUEST_KIND:
-        return members_of(config, authority)
-    return tuple(Actor("operator", key=config.operators.keys[signer].hex()) for signer in authority.signers)
+    if authorization.statement.kind == REQUEST_KIND:
+        return members_of(config, authorization)
+    return tuple(Actor("operator", key=config.operators.keys[signer].hex()) for signer in authorization.signers)
 
 
 def members_of(config: EpochConfig, certificate: QuorumCertificate) -> tuple[Actor, ...]:

@@ -30,7 +30,7 @@ from bftkit.errors import ConfigurationError, EngineError, NotReady, Rejected
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
-from bftkit.protocol.reconfig.change import Change, authority_problem, change_problem
+from bftkit.protocol.reconfig.change import Change, authorization_problem, change_problem
 from bftkit.protocol.reconfig.commands import AnyControl, ProposeChange, control_claims, control_problem
 from bftkit.protocol.reconfig.tolerance import Tolerance, tolerance_of, with_signers
 from bftkit.protocol.reconfig.trust import first_fork
@@ -156,7 +156,7 @@ class Changes:
         if proposal is None:
             problem = control_problem(genesis, command)
         else:
-            problem = authority_problem(genesis.config, proposal.change.statement(), proposal.authority)
+            problem = authorization_problem(genesis.config, proposal.change.statement(), proposal.authorization)
         if problem is not None:
             return problem
         if not all(self._verify(*claim) for claim in control_claims(genesis, command)):

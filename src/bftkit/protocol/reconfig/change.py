@@ -114,10 +114,10 @@ class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """A change signed in the outgoing epoch, either by operators or by members on behalf of the application."""
 
     change: Change
-    authority: QuorumCertificate
+    authorization: QuorumCertificate
     """The authorizing signatures.
 
-    The bitmap indexes the `authority_keys` of the current configuration.
+    The bitmap indexes the `authorizing_keys` of the current configuration.
     """
 
 
@@ -139,32 +139,34 @@ def current_engine_fallback(config: EpochConfig, after_ms: int) -> Fallback:
     return Fallback(config.engine, config.engine_version, config.fault_model, config.options, after_ms)
 
 
-def authority_problem(config: EpochConfig, statement: Statement, authority: QuorumCertificate) -> str | None:
+def authorization_problem(config: EpochConfig, statement: Statement, authorization: QuorumCertificate) -> str | None:
     """Return why a certificate does not authorize a statement, or None if it does.
 
     The caller must still verify the signatures.
     """
-    if authority.statement.kind == REQUEST_KIND:
+    if authorization.statement.kind == REQUEST_KIND:
         if not config.is_governed:
             return "the application may not govern this group"
-        if statement.kind != CHANGE_KIND or authority.statement != request_statement(statement.content):
+        if statement.kind != CHANGE_KIND or authorization.statement != request_statement(statement.content):
             return "the members' signatures are for a different request"
-        return certificate_problem(authority, config.members, Quorum.of(config.fault_model, len(config.members)).quorum)
+        return certificate_problem(
+            authorization, config.members, Quorum.of(config.fault_model, len(config.members)).quorum
+        )
     # The current epoch's operators authorize every change, including a change that replaces them.
     operators = config.operators
     if not operators.keys:
         return "this group has no operators, so it cannot be changed"
-    if authority.statement != statement:
+    if authorization.statement != statement:
         return "the operators' signatures are for a different request"
-    return certificate_problem(authority, operators.keys, operators.threshold)
+    return certificate_problem(authorization, operators.keys, operators.threshold)
 
 
-def authority_keys(config: EpochConfig, authority: QuorumCertificate) -> tuple[bytes, ...]:
-    """Return the public keys to which the signer bitmap in `authority` refers.
+def authorizing_keys(config: EpochConfig, authorization: QuorumCertificate) -> tuple[bytes, ...]:
+    """Return the public keys to which the signer bitmap in `authorization` refers.
 
     These are the member keys for an application request, and the operator keys otherwise.
     """
-    if authority.statement.kind == REQUEST_KIND:
+    if authorization.statement.kind == REQUEST_KIND:
         return tuple(member.public_key for member in sorted_by_name(config.members))
     return config.operators.keys
 

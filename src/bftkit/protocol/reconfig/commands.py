@@ -24,8 +24,8 @@ from bftkit.protocol.reconfig.change import (
     REQUEST_KIND,
     Change,
     ChangeRequest,
-    authority_keys,
-    authority_problem,
+    authorization_problem,
+    authorizing_keys,
     cancel_statement,
     change_problem,
     promoted_learners,
@@ -82,7 +82,7 @@ class CancelChange(ControlCommand, frozen=True, tag="cancel"):
 
     change: Digest
     """Digest of the change to cancel."""
-    authority: QuorumCertificate
+    authorization: QuorumCertificate
 
 
 class ReportEvidence(ControlCommand, frozen=True, tag="evidence"):
@@ -169,11 +169,11 @@ def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
     config = genesis.config
     match command:
         case ProposeChange(_, request):
-            return change_problem(genesis, request.change) or authority_problem(
-                config, request.change.statement(), request.authority
+            return change_problem(genesis, request.change) or authorization_problem(
+                config, request.change.statement(), request.authorization
             )
-        case CancelChange(_, change, authority):
-            return authority_problem(config, cancel_statement(change), authority)
+        case CancelChange(_, change, authorization):
+            return authorization_problem(config, cancel_statement(change), authorization)
         case ReportEvidence(_, public_key, evidence):
             members = config.membership().members
             is_member = evidence.signer < len(members) and members[evidence.signer].public_key == public_key
@@ -194,12 +194,14 @@ def control_claims(genesis: Genesis, command: AnyControl) -> Iterator[KeySignatu
     domain, operators = genesis.domain(), genesis.config.operators.keys
     match command:
         case ProposeChange(_, request):
-            yield from certificate_claims(domain, request.authority, authority_keys(genesis.config, request.authority))
+            yield from certificate_claims(
+                domain, request.authorization, authorizing_keys(genesis.config, request.authorization)
+            )
         case ReportEvidence(_, public_key, evidence):
             for _, statement, signature in evidence.claims():
                 yield KeySignature(public_key, statement_bytes(domain, statement), signature)
-        case CancelChange(_, _, authority):
-            yield from certificate_claims(domain, authority, operators)
+        case CancelChange(_, _, authorization):
+            yield from certificate_claims(domain, authorization, operators)
         case CommitChange(_, change, ready):
             successors = change.config.membership().members
             yield from certificate_claims(domain, ready, [member.public_key for member in successors])

@@ -25,8 +25,8 @@ from bftkit.core.statement import Statement, statement_bytes
 from bftkit.protocol.reconfig.change import (
     Change,
     ChangeRequest,
-    authority_keys,
-    authority_problem,
+    authorization_problem,
+    authorizing_keys,
     change_problem,
     keys_of,
     retained_members,
@@ -204,8 +204,8 @@ def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     start = link.start
     if start.position <= genesis.start.position or start.height <= genesis.start.height:
         return "the link ends the epoch before anything was ordered in it"
-    problem = change_problem(genesis, change) or authority_problem(
-        genesis.config, change.statement(), link.request.authority
+    problem = change_problem(genesis, change) or authorization_problem(
+        genesis.config, change.statement(), link.request.authorization
     )
     return problem or _signers_problem(genesis, link)
 
@@ -243,8 +243,8 @@ def link_claims(genesis: Genesis, link: EpochTransition) -> Iterator[KeySignatur
     # The bitmap indexes members in name order, which may differ from the order in the configuration.
     members = genesis.config.membership().members
     if not link.fell_back:  # a fallback request has no signatures of its own
-        authority = link.request.authority
-        yield from certificate_claims(domain, authority, authority_keys(genesis.config, authority))
+        authorization = link.request.authorization
+        yield from certificate_claims(domain, authorization, authorizing_keys(genesis.config, authorization))
     yield from certificate_claims(domain, link.certificate, [member.public_key for member in members])
     if link.successors is not None:
         successors = link.config.membership().members

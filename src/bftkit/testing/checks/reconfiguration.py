@@ -21,12 +21,12 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
     if link.fell_back:
         return _fallback_problem(settings, link, verify)
     old, new, epoch = settings.genesis.config, link.config, link.config.epoch
-    change, authority = link.request.change, link.request.authority
-    asked = _signers(settings, change.statement(), authority, old.operators.keys, verify)
+    change, authorization = link.request.change, link.request.authorization
+    asked = _signers(settings, change.statement(), authorization, old.operators.keys, verify)
     # The operators of the old epoch decide, or a change could appoint those who approve it.
     if old.is_governed and not asked:
         voters = [member.public_key for member in settings.membership.members]
-        asked = _signers(settings, Statement("requested", 0, 0, change.digest()), authority, voters, verify)
+        asked = _signers(settings, Statement("requested", 0, 0, change.digest()), authorization, voters, verify)
         if len(asked) < settings.membership.quorum.quorum:
             return f"epoch {epoch} begins, but only {len(asked)} members have signed the application's request"
     elif len(asked) < old.operators.threshold:

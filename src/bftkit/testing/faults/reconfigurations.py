@@ -128,8 +128,8 @@ class SimulatedOperators:
             other = msgspec.structs.replace(change, config=self._next_config(genesis.config), at=0, not_before_ms=0)
             self._context.events.after(self._random.randrange(1, RETRY_US), self._submit_once, genesis, other)
         if self._random.random() < CANCELLED:
-            authority = self.signed(genesis, cancel_statement(change.digest()))
-            command = CancelChange(genesis.config.epoch, change.digest(), authority)
+            authorization = self.signed(genesis, cancel_statement(change.digest()))
+            command = CancelChange(genesis.config.epoch, change.digest(), authorization)
             self._context.events.after(self._random.randrange(1, RETRY_US), self._submit_repeatedly, command)
 
     def _time_ms(self) -> int:

@@ -47,9 +47,9 @@ def test_only_a_quorum_of_a_governed_group_stands_for_the_operators():
     assert problem_of(ProposeChange(0, request_of(GENESIS, range(3))))
     assert "may not govern" in problem_of(ProposeChange(0, request_of(plain, range(5))), plain)
     assert "different request" in problem_of(ProposeChange(0, replace(request, change=change_of(GENESIS, expires=5))))
-    assert control_problem(GENESIS, CancelChange(0, request.change.digest(), request.authority))
-    forged = replace(request.authority, signatures=request.authority.signatures[::-1])
-    assert "invalid signature" in problem_of(ProposeChange(0, replace(request, authority=forged)))
+    assert control_problem(GENESIS, CancelChange(0, request.change.digest(), request.authorization))
+    forged = replace(request.authorization, signatures=request.authorization.signatures[::-1])
+    assert "invalid signature" in problem_of(ProposeChange(0, replace(request, authorization=forged)))
     by_members = signed(GENESIS, GENESIS.config, cancel_statement(request.change.digest()))
     assert problem_of(CancelChange(0, request.change.digest(), by_members))
 

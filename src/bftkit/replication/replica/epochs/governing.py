@@ -141,5 +141,7 @@ class Governing:
         if len(signatures) < settings.membership.quorum.quorum or self._bodies.is_undecided(self._proposal):
             return
         if immediately or min(signatures) == settings.own:
-            authority = QuorumCertificate.of(request_statement(digest), signatures, len(settings.membership))
-            self._proposal = self._dissemination.order(ProposeChange(settings.epoch, ChangeRequest(change, authority)))
+            authorization = QuorumCertificate.of(request_statement(digest), signatures, len(settings.membership))
+            self._proposal = self._dissemination.order(
+                ProposeChange(settings.epoch, ChangeRequest(change, authorization))
+            )
