@@ -15,6 +15,7 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_dirs
 from bftkit.admin.testnet import AUTHORITY_DIR, CLIENT_NAME, CLIENTS_DIR, ISSUED_DIR, record_issued
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_DIR, read_client_file
+from bftkit.core.authority import CertificateRole
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.host.clock import SystemClock
@@ -40,7 +41,6 @@ from bftkit.host.network.credentials import (
 )
 from bftkit.host.storage.plain_file import replace_file
 from bftkit.plugins import load_engines
-from bftkit.protocol.wire.handshake import CertificateRole
 
 RENEWED_DIR = "renewed"
 """Subdirectory of the cluster directory for renewed certificates that cannot be written in place."""

@@ -6,6 +6,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from bftkit.core.authority import Authorities
 from bftkit.core.bounds import MAX_PAYLOAD_BYTES, MAX_RESULT_BYTES, Digest, Name, Number, Payload, PublicKey
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint
 from bftkit.core.ids import MAX_GROUPS, MAX_MEMBERS, STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
@@ -135,6 +136,8 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
     first_turn: Number | msgspec.UnsetType = msgspec.UNSET
     """The epoch's starting offset in the leader schedule, set only for groups in a sharded cluster."""
+    authorities: Authorities = ()
+    """The organizations that admit nodes and clients; empty in a group without TLS, which admits every client."""
 
     @property
     def is_governed(self) -> bool:

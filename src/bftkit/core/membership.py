@@ -43,6 +43,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
     Weights do not affect quorums.
     """
+    authority: Name = ""
+    """Name of the organization that runs the member, or an empty string in a group without authorities."""
 
 
 Members = Annotated[tuple[Member, ...], Meta(max_length=MAX_MEMBERS)]

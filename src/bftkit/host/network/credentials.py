@@ -20,12 +20,13 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from bftkit.core.authority import CertificateRole
 from bftkit.errors import ConfigurationError, HandshakeRefused, TemporaryProblem
 from bftkit.host.clock import SystemClock
 from bftkit.host.network.hsm import TokenKey, create_token_key
 from bftkit.host.storage.plain_file import create_file, read_private_file, replace_file
 from bftkit.protocol.wire.auth import SigningKey
-from bftkit.protocol.wire.handshake import CertificateRole, ChannelIdentity
+from bftkit.protocol.wire.handshake import ChannelIdentity
 
 AUTHORITY_FILE: Final = "authority.pem"
 """File name of the CA certificate, which is copied to every node and client."""

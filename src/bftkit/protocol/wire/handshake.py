@@ -24,6 +24,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from bftkit.core.authority import CertificateRole
 from bftkit.core.bounds import Number
 from bftkit.core.epoch import Revocation
 from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, RUN_SIGNATURE_BYTES, SIGNATURE_BYTES
@@ -53,8 +54,6 @@ REASON_CHARACTERS: Final = 400
 
 Role = Literal["peer", "observer", "client", "admin"]
 """The role in which a party connects: peer (member or learner), observer, client or operator."""
-CertificateRole = Literal["node", "observer", "client", "admin"]
-"""The role in a TLS certificate."""
 
 CERTIFICATE_ROLES: Final[Mapping[str, CertificateRole]] = {
     "peer": "node",
