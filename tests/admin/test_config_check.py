@@ -67,7 +67,7 @@ def test_a_setting_that_differs(net, file, old, new, message):
 
 
 def test_an_error_in_the_genesis_of_a_relative_directory_is_reported_once(net, monkeypatch):
-    edit(net / "n0" / "genesis.toml", "weight = 1", 'weight = "one"')
+    edit(net / "n0" / "genesis.toml", "leader_share = 1", 'leader_share = "one"')
     monkeypatch.chdir(net)
     assert only_problem(Path("n0")).file == str(Path("n0", "genesis.toml"))
 

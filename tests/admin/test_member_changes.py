@@ -10,7 +10,7 @@ import pytest
 
 from bftkit import Client
 from bftkit.admin.cluster_dir import ClusterDirectory
-from bftkit.admin.member_changes import join, leave, member_of, rotate, with_weight, without_member
+from bftkit.admin.member_changes import join, leave, member_of, rotate, with_leader_share, without_member
 from bftkit.admin.operator import Operator
 from bftkit.client.admin_messages import (
     AdminOperation,
@@ -223,7 +223,7 @@ async def test_a_new_key_is_not_written_before_its_request_is_sent(tmp_path, mon
         Operator.open(net.directory) as second,
     ):
         directory, tomorrow = ClusterDirectory(net.directory), datetime.now(UTC) + timedelta(days=1)
-        await first.request_change(lambda config: with_weight(config, "n0", 2), ChangeConditions(at=tomorrow))
+        await first.request_change(lambda config: with_leader_share(config, "n0", 2), ChangeConditions(at=tomorrow))
         is_changing, waits = second.is_changing, anyio.Event()
 
         async def look() -> bool:
@@ -309,7 +309,7 @@ async def test_a_refused_key_is_deleted_although_one_member_is_down(tmp_path, mo
         directory, tomorrow = ClusterDirectory(net.directory), datetime.now(UTC) + timedelta(days=1)
 
         async def is_overtaken(timeout) -> None:
-            await first.request_change(lambda config: with_weight(config, "n0", 2), ChangeConditions(at=tomorrow))
+            await first.request_change(lambda config: with_leader_share(config, "n0", 2), ChangeConditions(at=tomorrow))
 
         monkeypatch.setattr(second, "wait_until_idle", is_overtaken)
         with pytest.raises(Rejected, match="is in progress") as refusal:

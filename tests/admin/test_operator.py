@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from bftkit import Client
 from bftkit.admin import operator as operator_module
-from bftkit.admin.member_changes import with_weight
+from bftkit.admin.member_changes import with_leader_share
 from bftkit.admin.operator import Operator, next_engine
 from bftkit.app.execution.requests import Reason
 from bftkit.client.admin import ClientAdmin
@@ -334,7 +334,9 @@ async def test_a_request_that_another_one_overtakes_is_refused_for_good(tmp_path
 
         async def order_too_late(command: OperatorsCommand) -> None:
             if isinstance(command, ProposeChange):
-                await first.request_change(lambda config: with_weight(config, "n0", 2), ChangeConditions(at=tomorrow))
+                await first.request_change(
+                    lambda config: with_leader_share(config, "n0", 2), ChangeConditions(at=tomorrow)
+                )
                 await net.until_changing()
             await order(command)
 
@@ -368,12 +370,12 @@ async def test_a_request_without_waiting_is_refused_if_another_change_comes_firs
         )
 
         async def be_overtaken(*arguments: object) -> object:
-            await first.request_change(lambda config: with_weight(config, "n0", 2), tomorrow)
+            await first.request_change(lambda config: with_leader_share(config, "n0", 2), tomorrow)
             return await go_on(*arguments)
 
         monkeypatch.setattr(second, overtaken_before, be_overtaken)
         with pytest.raises(Rejected, match=reason) as refusal:
-            await second.request_change(lambda config: with_weight(config, "n1", 2), tomorrow, timeout=10)
+            await second.request_change(lambda config: with_leader_share(config, "n1", 2), tomorrow, timeout=10)
         assert refusal.type is Rejected, "it cannot come any more"
 
 

@@ -109,16 +109,16 @@ def test_a_request_that_cannot_be_shown_is_refused(change, tmp_path):
 
 def test_every_difference_is_listed():
     old = GENESIS.config.members
-    members = (replace(old[0], weight=3), *old[1:3], replace(old[3], name="n9"))
+    members = (replace(old[0], leader_share=3), *old[1:3], replace(old[3], name="n9"))
     config = next_config(GENESIS, members=members, operators=Operators((ANN.public_key,)))
     change = change_of(GENESIS, config, at=40, allow_missing=True, allow_downgrade=True, not_before_ms=1_000)
     text = "\n".join(describe_request(RequestFile(GENESIS, change)))
     for said in (
         "engine: scripted -> other",
         "n3 leaves",
-        f"n9 joins: name n9, public_key {old[3].public_key.hex()}, weight 1",
+        f"n9 joins: name n9, public_key {old[3].public_key.hex()}, leader_share 1",
         "n0: name n0",
-        "weight 3",
+        "leader_share 3",
         f"keys [{ANN.public_key.hex()}], threshold 1",
         "with height 40",
         "not before 1970-01-01T00:00:01+00:00",

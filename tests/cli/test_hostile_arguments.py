@@ -44,7 +44,7 @@ VALID = {
     "new": "n4",
     "seed": "1",
     "height": "1",
-    "weight": "1",
+    "share": "1",
     "version": "2",
     "words": "put a b",
     "command": "put a b",

@@ -108,11 +108,11 @@ def test_new_members_take_free_indices_and_the_last_one_moves_if_the_group_shrin
     assert (names(smaller), changed_indices(larger, smaller)) == (["n0", "n4", "n2", "n3"], (1, 4))
 
 
-def test_a_new_key_changes_an_index_and_a_new_weight_does_not():
+def test_a_new_key_changes_an_index_and_a_new_share_does_not():
     first = stable_indices((), CONFIG)
     for change, is_changed in (
         ({"public_key": b"k" * 32}, True),
-        ({"weight": 2}, False),
+        ({"leader_share": 2}, False),
     ):
         later = (first[0], msgspec.structs.replace(first[1], **change), *first[2:])
         assert changed_indices(first, later) == ((1,) if is_changed else ())

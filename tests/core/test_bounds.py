@@ -54,7 +54,7 @@ def test_bounded_types_pass(annotation):
     ("changes", "problem"),
     [
         ({"lasts": -1}, "lasts must be between 0 and 9,007,199,254,740,991"),
-        ({"add": (Member("n4", bytes(32), 9),)}, "weight must be between 1 and 8"),
+        ({"add": (Member("n4", bytes(32), 9),)}, "leader_share must be between 1 and 8"),
         ({"add": (Member("n4", bytes(31)),)}, "public_key has length 31, but the minimum is 32"),
         ({"remove": ("n",) * 513}, "remove has length 513, but the maximum is 512"),
     ],

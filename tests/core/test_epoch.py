@@ -21,7 +21,7 @@ CONFIG_CHANGES = [
     {"fault_model": FaultModel.CRASH},
     {"options": b"others"},
     {"members": MEMBERS[:3]},
-    {"members": (*MEMBERS[:3], msgspec.structs.replace(MEMBERS[3], weight=2))},
+    {"members": (*MEMBERS[:3], msgspec.structs.replace(MEMBERS[3], leader_share=2))},
     {"members": (*MEMBERS[:3], msgspec.structs.replace(MEMBERS[3], public_key=b"\xff" * 32))},
     {"limits": Limits(checkpoint_interval=64)},
 ]

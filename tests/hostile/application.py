@@ -62,8 +62,8 @@ class Target(Store, events=[Offer]):
         return self.offers.pop(key)
 
     @command
-    def admit(self, name: str, public_key: bytes, weight: int, remove: list[str], lasts: int) -> None:
-        change_members(add=[Member(name, public_key, weight)], remove=remove, lasts=lasts)
+    def admit(self, name: str, public_key: bytes, share: int, remove: list[str], lasts: int) -> None:
+        change_members(add=[Member(name, public_key, share)], remove=remove, lasts=lasts)
 
     @command
     def switch(self, engine: EngineChoice) -> None:

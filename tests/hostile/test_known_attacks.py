@@ -31,9 +31,9 @@ async def number_commands_from_the_last_sequence(client: Client) -> None:
         await client.submit_many([encode_call(Dict.swap, "long", "", "")] * 100, timeout=1)
 
 
-async def try_a_huge_weight(client: Client) -> None:
+async def try_a_huge_share(client: Client) -> None:
     config = client._runtime._epochs.genesis.config
-    members = replace(config.members[0], weight=2**62), *config.members[1:]
+    members = replace(config.members[0], leader_share=2**62), *config.members[1:]
     await client.admin.ask(TryChange(Change(replace(config, epoch=1, members=members), 1)), timeout=1)
 
 
@@ -52,7 +52,7 @@ def test_all_members_go_on_and_restart(tmp_path, engine):
                 assert (await node.status()).sessions_root
 
     write_testnet(tmp_path, NewCluster(engine=engine, base_port=int(base_port())))
-    anyio.run(run, number_commands_from_the_last_sequence, try_a_huge_weight)
+    anyio.run(run, number_commands_from_the_last_sequence, try_a_huge_share)
     anyio.run(run)
 
 

@@ -39,9 +39,9 @@ def test_a_hello_has_room_for_many_members_with_long_names(tmp_path):
     genesis.write_text(genesis.read_text().replace('name = "n59"', f'name = "{"n" * 63}"'))
     hello = node_parts(str(file)).transport._endpoint.hello()
     assert Handshake(replace(hello, nonce=bytes(32)), initiator=True, members={}, channel=None).start()
-    genesis.write_text(genesis.read_text().replace("weight = 1", "weight = 2", 1))
+    genesis.write_text(genesis.read_text().replace("leader_share = 1", "leader_share = 2", 1))
     other = node_parts(str(file)).transport._endpoint.hello()
-    assert {name for name, _ in set(hello.config) ^ set(other.config)} == {"members.weight"}
+    assert {name for name, _ in set(hello.config) ^ set(other.config)} == {"members.leader_share"}
 
 
 def test_a_hello_names_the_skipped_commands_in_every_epoch(tmp_path):

@@ -17,7 +17,7 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.request_file import RequestFile
 from bftkit.client.reconfigure import ChangeConditions, ChangePending, EpochRecord, NextConfig
 from bftkit.core.epoch import EpochConfig, Operators
-from bftkit.core.leader_schedule import MAX_WEIGHT
+from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.membership import Member, sorted_by_name
 from bftkit.core.quorum import Quorum, members_needed
 from bftkit.errors import ConfigurationError, Rejected
@@ -101,15 +101,15 @@ def with_key(config: EpochConfig, name: str, public_key: bytes) -> EpochConfig:
     return _next(config, (*_others(config, name), member))
 
 
-def with_weight(config: EpochConfig, name: str, weight: int) -> EpochConfig:
-    """Return the next configuration with a new weight for the member `name`.
+def with_leader_share(config: EpochConfig, name: str, share: int) -> EpochConfig:
+    """Return the next configuration with a new leader share for the member `name`.
 
     Raises:
-        Rejected: The weight is out of range, or there is no such member.
+        Rejected: The share is out of range, or there is no such member.
     """
-    if not 1 <= weight <= MAX_WEIGHT:
-        raise Rejected(f"weight must be between 1 and {MAX_WEIGHT}, got {weight}")
-    return _next(config, (*_others(config, name), msgspec.structs.replace(member_of(config, name), weight=weight)))
+    if not 1 <= share <= MAX_LEADER_SHARE:
+        raise Rejected(f"leader_share must be between 1 and {MAX_LEADER_SHARE}, got {share}")
+    return _next(config, (*_others(config, name), msgspec.structs.replace(member_of(config, name), leader_share=share)))
 
 
 def with_operators(config: EpochConfig, keys: Sequence[bytes], threshold: int = 0) -> EpochConfig:

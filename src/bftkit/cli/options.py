@@ -46,7 +46,7 @@ PROGRESS_EVERY_S = 2.0
 LARGEST = 1_000_000_000
 """Upper bound for durations in seconds, and for the size of a seed range."""
 LARGEST_INTEGER = 2**63 - 1
-"""The maximum seed, height or weight, limited by the 64-bit integers in files and messages."""
+"""The maximum seed, height or leader share, limited by the 64-bit integers in files and messages."""
 MAX_EXPANDED_COMMANDS = 1_000_000
 """Maximum number of commands that lines containing {n} may expand to."""
 

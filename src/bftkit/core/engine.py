@@ -16,7 +16,7 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCerti
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import EngineInput
-from bftkit.core.leader_schedule import LeaderSchedule, RoundRobin, schedule_of, weights_problem
+from bftkit.core.leader_schedule import LeaderSchedule, RoundRobin, schedule_of, shares_problem
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import EngineOutput
@@ -35,7 +35,7 @@ The message and its envelope must fit in a 1 MiB frame.
 """
 
 # Sentinel default of `EngineContext.leaders`; `__post_init__` replaces it with the weighted schedule.
-_BY_WEIGHT = RoundRobin(0)
+_BY_LEADER_SHARE = RoundRobin(0)
 
 Message_co = TypeVar("Message_co", covariant=True)
 
@@ -139,10 +139,10 @@ class EngineContext(msgspec.Struct, frozen=True):
     options: Any
     """Instance of the spec's `options_type`."""
     limits: Limits
-    leaders: LeaderSchedule = _BY_WEIGHT
+    leaders: LeaderSchedule = _BY_LEADER_SHARE
     """The leader of each view.
 
-    By default, leadership rotates in proportion to the members' weights.
+    By default, leadership rotates in proportion to the members' leader shares.
     """
     start: Checkpoint = EMPTY_CHECKPOINT
     """The previous epoch's final checkpoint.
@@ -166,9 +166,9 @@ class EngineContext(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         # A default value of a Struct cannot depend on another field, and the Struct is frozen. So the schedule is
         # computed and set here.
-        if self.leaders is _BY_WEIGHT:
-            weights = [member.weight for member in self.membership.members]
-            msgspec.structs.force_setattr(self, "leaders", schedule_of(weights))
+        if self.leaders is _BY_LEADER_SHARE:
+            shares = [member.leader_share for member in self.membership.members]
+            msgspec.structs.force_setattr(self, "leaders", schedule_of(shares))
 
 
 # PBFT §4.4: a replica that has sent a VIEW-CHANGE accepts no more proposals of the view that it leaves. Jolteon Fig. 2:
@@ -484,11 +484,11 @@ class EngineSpec(msgspec.Struct, frozen=True):
         """Check that f silent members cannot stall the weighted leader schedule permanently.
 
         Args:
-            membership: The members and their weights.
+            membership: The members and their leader shares.
             options: An instance of `options_type`.
 
         Returns:
-            An error message, or None if the weights allow progress.
+            An error message, or None if the leader shares allow progress.
         """
-        weights = [member.weight for member in membership.members]
-        return weights_problem(weights, membership.quorum.faults, self.consecutive_leaders_needed(options))
+        shares = [member.leader_share for member in membership.members]
+        return shares_problem(shares, membership.quorum.faults, self.consecutive_leaders_needed(options))

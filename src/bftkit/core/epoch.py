@@ -185,15 +185,15 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return Membership(self.members, self.fault_model, self.learners)
 
     def leaders(self) -> LeaderSchedule:
-        """Build the leader schedule from the members' weights.
+        """Build the leader schedule from the members' leader shares.
 
         Returns:
             The schedule, starting at `first_turn`.
 
         Raises:
-            ValueError: A weight is out of range.
+            ValueError: A leader share is out of range.
         """
-        return schedule_of([member.weight for member in sorted_by_name(self.members)], self.first_turn or 0)
+        return schedule_of([member.leader_share for member in sorted_by_name(self.members)], self.first_turn or 0)
 
     def first_leader(self) -> str:
         """Look up the leader of view 0.
@@ -216,7 +216,7 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             ValueError: No member has this name.
         """
         members = sorted_by_name(self.members)
-        order = [members[index].name for index in weighted_order([member.weight for member in members])]
+        order = [members[index].name for index in weighted_order([member.leader_share for member in members])]
         turn = order.index(name)
         return msgspec.structs.replace(self, first_turn=turn + len(order) if turn == self.first_turn else turn)
 

@@ -28,8 +28,8 @@ class LeaderSchedule(Protocol):
         ...
 
 
-MAX_WEIGHT = 8
-"""Maximum weight of a member in the leader schedule.
+MAX_LEADER_SHARE = 8
+"""Maximum share of a member in the leader schedule.
 
 With this limit, no member of a group of four or more leads more than four consecutive views.
 """
@@ -62,7 +62,7 @@ class WeightedRoundRobin(msgspec.Struct, frozen=True):
     order: tuple[ReplicaIndex, ...]
     """The leaders of consecutive views.
 
-    A member with weight w appears w times.
+    A member with share w appears w times.
     """
 
     def leader(self, view: int) -> ReplicaIndex:
@@ -77,79 +77,79 @@ class WeightedRoundRobin(msgspec.Struct, frozen=True):
         return self.order[view % len(self.order)]
 
 
-def weighted_order(weights: Sequence[int]) -> tuple[ReplicaIndex, ...]:
+def weighted_order(shares: Sequence[int]) -> tuple[ReplicaIndex, ...]:
     """Compute one cycle of a weighted schedule, spreading each member's turns evenly.
 
-    This is nginx's smooth weighted round robin. In each step, every member gains credit equal to its weight; the member
-    with the most credit leads and loses the sum of all weights. Ties go to the higher weight, then to the lower index.
-    Equal weights give plain round robin.
+    This is nginx's smooth weighted round robin. In each step, every member gains credit equal to its share; the member
+    with the most credit leads and loses the sum of all shares. Ties go to the higher share, then to the lower index.
+    Equal shares give plain round robin.
 
     Args:
-        weights: The weights by member index.
+        shares: The shares by member index.
 
     Returns:
-        The leaders in order. A member with weight w appears w times.
+        The leaders in order. A member with share w appears w times.
     """
-    total = sum(weights)
-    credit_of = [0] * len(weights)
+    total = sum(shares)
+    credit_of = [0] * len(shares)
     order: list[ReplicaIndex] = []
     for _ in range(total):
-        credit_of = [credit + weight for credit, weight in zip(credit_of, weights, strict=True)]
-        chosen = max(range(len(weights)), key=lambda member: (credit_of[member], weights[member], -member))
+        credit_of = [credit + share for credit, share in zip(credit_of, shares, strict=True)]
+        chosen = max(range(len(shares)), key=lambda member: (credit_of[member], shares[member], -member))
         credit_of[chosen] -= total
         order.append(chosen)
     return tuple(order)
 
 
-def weights_problem(weights: Sequence[int], faults: int, successive: int) -> str | None:
+def shares_problem(shares: Sequence[int], faults: int, successive: int) -> str | None:
     """Check that silent members cannot stall a weighted schedule permanently.
 
     An engine may need several consecutive live leaders to decide anything. The schedule must contain such a run no
-    matter which members are silent. A high weight can prevent this, because that member's turns separate the turns of
+    matter which members are silent. A high share can prevent this, because that member's turns separate the turns of
     all other members.
 
     Args:
-        weights: The weights by member index.
+        shares: The shares by member index.
         faults: Number of members that may be silent.
         successive: Number of consecutive live leaders that the engine needs.
 
     Returns:
-        An error message that suggests other weights, or None if the weights allow progress.
+        An error message that suggests other shares, or None if the shares allow progress.
     """
-    if not _may_stop(weights, faults, successive):
+    if not _may_stop(shares, faults, successive):
         return None
     silent = f"{faults} silent member{'s' * (faults > 1)}"
     return (
-        f"the weights {_listed(weights)} could let {silent} stall the group, "
-        f"which needs {successive} consecutive live leaders; {_suggestion(weights, faults, successive)}"
+        f"the leader shares {_listed(shares)} could let {silent} stall the group, "
+        f"which needs {successive} consecutive live leaders; {_suggestion(shares, faults, successive)}"
     )
 
 
-def _suggestion(weights: Sequence[int], faults: int, successive: int) -> str:
-    """Suggest weights for an error message, by capping the given weights until they allow progress."""
-    for highest in range(max(weights) - 1, 0, -1):
-        lower = [min(weight, highest) for weight in weights]
+def _suggestion(shares: Sequence[int], faults: int, successive: int) -> str:
+    """Suggest shares for an error message, by capping the given shares until they allow progress."""
+    for highest in range(max(shares) - 1, 0, -1):
+        lower = [min(share, highest) for share in shares]
         if not _may_stop(lower, faults, successive):
             return f"use {_listed(lower)} instead"
-    return "no choice of weights avoids this"
+    return "no choice of shares avoids this"
 
 
-def _listed(weights: Sequence[int]) -> str:
-    return ", ".join(map(str, weights))
+def _listed(shares: Sequence[int]) -> str:
+    return ", ".join(map(str, shares))
 
 
-def _may_stop(weights: Sequence[int], faults: int, successive: int) -> bool:
+def _may_stop(shares: Sequence[int], faults: int, successive: int) -> bool:
     """Return whether `faults` silent members could prevent `successive` consecutive views from having live leaders."""
-    members = len(weights)
-    # Every weight is at least 1, so each live member leads at some time. One live member is enough if a single view
+    members = len(shares)
+    # Every share is at least 1, so each live member leads at some time. One live member is enough if a single view
     # decides.
     if successive == 1 or faults == 0:
         return faults >= members
-    if len(set(weights)) <= 1:
+    if len(set(shares)) <= 1:
         # Round robin: f silent members cut the circle of leaders into at most f runs of live ones. In the worst case
         # all these runs have the same length.
         return -(-(members - faults) // faults) < successive
-    order = weighted_order(weights)
+    order = weighted_order(shares)
     # A dictionary instead of a set: it has the same order on every replica.
     runs: dict[int, None] = {}
     for first in range(len(order)):
@@ -186,23 +186,23 @@ def _have_hitting_set(runs: list[int], size: int) -> bool:
     return False
 
 
-def schedule_of(weights: Sequence[int], first_turn: int = 0) -> LeaderSchedule:
+def schedule_of(shares: Sequence[int], first_turn: int = 0) -> LeaderSchedule:
     """Build a leader schedule.
 
     Args:
-        weights: The weights by member index.
+        shares: The shares by member index.
         first_turn: The offset of view 0 in the cycle.
 
     Returns:
-        A schedule in which members lead in proportion to their weights.
+        A schedule in which members lead in proportion to their shares.
 
     Raises:
-        ValueError: A weight is not between 1 and `MAX_WEIGHT`.
+        ValueError: A share is not between 1 and `MAX_LEADER_SHARE`.
     """
-    if not all(1 <= weight <= MAX_WEIGHT for weight in weights):
-        raise ValueError(f"weights must be between 1 and {MAX_WEIGHT}, got {_listed(weights)}")
-    if len(set(weights)) <= 1 and not first_turn:
-        return RoundRobin(len(weights))
-    order = weighted_order(weights)
+    if not all(1 <= share <= MAX_LEADER_SHARE for share in shares):
+        raise ValueError(f"leader shares must be between 1 and {MAX_LEADER_SHARE}, got {_listed(shares)}")
+    if len(set(shares)) <= 1 and not first_turn:
+        return RoundRobin(len(shares))
+    order = weighted_order(shares)
     skipped = first_turn % len(order)
     return WeightedRoundRobin(order[skipped:] + order[:skipped])

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from bftkit.core.bounds import Name, PublicKey
 from bftkit.core.ids import MAX_MEMBERS, MAX_REPLICAS, ReplicaIndex
-from bftkit.core.leader_schedule import MAX_WEIGHT
+from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum
 
@@ -38,10 +38,10 @@ class Member(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     name: Name
     public_key: PublicKey
     """The raw 32-byte Ed25519 public key that verifies the replica's signatures."""
-    weight: Annotated[int, Meta(ge=1, le=MAX_WEIGHT)] = 1
+    leader_share: Annotated[int, Meta(ge=1, le=MAX_LEADER_SHARE)] = 1
     """How often the member leads, relative to the other members.
 
-    Weights do not affect quorums.
+    This is not voting power: quorums count each member once.
     """
     authority: Name = ""
     """Name of the organization that runs the member, or an empty string in a group without authorities."""

@@ -21,7 +21,7 @@ class FaultModel(StrEnum):
 class Quorum(msgspec.Struct, frozen=True):
     """A group's voting thresholds.
 
-    Each member counts once, regardless of its weight.
+    Each member counts once, regardless of its leader share.
     """
 
     members: int

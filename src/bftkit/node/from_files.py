@@ -432,7 +432,7 @@ def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, 
     members = sorted(genesis.members, key=lambda member: member.name)
     entries["members.name"] = " ".join(member.name for member in members).encode()
     entries["members.public_key"] = " ".join(member.public_key[:8].lower() for member in members).encode()
-    entries["members.weight"] = " ".join(str(member.weight) for member in members).encode()
+    entries["members.leader_share"] = " ".join(str(member.leader_share) for member in members).encode()
     return entries
 
 

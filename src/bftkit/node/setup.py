@@ -126,7 +126,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
                 name=member.name,
                 peer_address=self.addresses.get(member.name, ""),
                 public_key=member.public_key.hex(),
-                weight=member.weight,
+                leader_share=member.leader_share,
             )
             for member in self.members
         )

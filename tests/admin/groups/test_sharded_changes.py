@@ -147,10 +147,10 @@ async def test_changes_go_through_the_groups_in_turn_and_skip_those_that_are_don
     assert [config.epoch for config in await net.configs()] == [2, 2, 1]
     assert list(await ShardedOperator(net.where).raise_limits({"max_answer_bytes": 64 << 20})) == [0, 2]
 
-    files = [each["file"] for each in (await net(f"cluster weigh n0 2 --out {tmp_path}/weigh.json"))["groups"]]
+    files = [each["file"] for each in (await net(f"cluster leader-share n0 2 --out {tmp_path}/weigh.json"))["groups"]]
     await net(f"engine submit {' '.join(files)}")
-    assert [config.members[0].weight for config in await net.configs()] == [2, 2, 2]
-    assert "not a member of any group" in (await net("cluster weigh n9 2", 1))["error"]
+    assert [config.members[0].leader_share for config in await net.configs()] == [2, 2, 2]
+    assert "not a member of any group" in (await net("cluster leader-share n9 2", 1))["error"]
     await net("clients add guest")
     await net("clients revoke guest --group 2")
     assert (await net("clients revoke guest"))["skipped"] == [2]

@@ -18,7 +18,7 @@ from bftkit.plugins import load_engines
             "limits.checkpoint_interval",
             "n2 has 256, and n0, n1, n3 128",
         ),
-        ("weight = 1", "weight = 2", "members[0].weight", "members.n0.weight: n2 has 2, and"),
+        ("leader_share = 1", "leader_share = 2", "members[0].leader_share", "members.n0.leader_share: n2 has 2, and"),
     ],
 )
 def test_a_setting_that_one_member_has_alone_is_an_error(tmp_path, setting, other, key, message):

@@ -28,8 +28,8 @@ __all__ = ["directory"]
         ({"peer_address": "127.0.0.1:7101"}, "members[3].peer_address", "is used twice"),
         ({"client_address": "127.0.0.1:7003"}, "members[3].client_address", "is used twice"),
         ({"name": "N3"}, "members[3].name", "a name must have"),
-        ({"weight": 0}, "members[3].weight", "at least 1"),
-        ({"weight": 9}, "members[3].weight", "at most 8, not 9"),
+        ({"leader_share": 0}, "members[3].leader_share", "at least 1"),
+        ({"leader_share": 9}, "members[3].leader_share", "at most 8, not 9"),
         ({"client_address": "127.0.0.1:0"}, "members[3].client_address", "port from 1 to 65535"),
         ({"client_address": "127.0.0.1:65536"}, "members[3].client_address", "port from 1 to 65535"),
         ({"public_key": "04" * 31}, "members[3].public_key", "not 62"),
@@ -74,14 +74,16 @@ def test_the_number_of_members_must_fit_the_faults(directory, engine, replicas, 
         assert load_node_config(directory / "bftkit.toml", ENGINES).warnings == tuple(found)
 
 
-def test_weights_that_could_stop_the_group_are_refused(directory):
+def test_shares_that_could_stop_the_group_are_refused(directory):
     """Between the turns of a member that leads half the time no two others lead in succession."""
-    heavy = msgspec.structs.replace(genesis(engine="chain"), members=(member(0, weight=8), *map(member, (1, 2, 3))))
+    heavy = msgspec.structs.replace(
+        genesis(engine="chain"), members=(member(0, leader_share=8), *map(member, (1, 2, 3)))
+    )
     engines = {
         "chain": Engine(FaultModel.BYZANTINE, consecutive_leaders_needed=lambda options: options.timeout_ms // 500)
     }
     (problem,) = problems_in(directory, genesis=render_genesis(heavy), engines=engines)
-    assert (problem.key, problem.severity) == ("members[0].weight", "error")
+    assert (problem.key, problem.severity) == ("members[0].leader_share", "error")
     assert "3, 1, 1, 1 instead" in problem.message
 
 
@@ -92,10 +94,12 @@ def test_checkpoints_that_are_too_far_apart_for_the_engine_are_refused(directory
     assert problem.message == "4 members need checkpoints more often"
 
 
-def test_a_member_without_a_weight_has_the_default(directory):
-    text = "\n".join(line for line in GENESIS.splitlines() if not line.startswith("weight"))
+def test_a_member_without_a_share_has_the_default(directory):
+    text = "\n".join(line for line in GENESIS.splitlines() if not line.startswith("leader_share"))
     assert problems_in(directory, genesis=text) == []
-    assert [member.weight for member in load_node_config(directory / "bftkit.toml", ENGINES).genesis.members] == [1] * 4
+    assert [member.leader_share for member in load_node_config(directory / "bftkit.toml", ENGINES).genesis.members] == [
+        1
+    ] * 4
 
 
 def test_a_group_without_members_is_refused(directory):

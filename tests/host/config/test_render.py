@@ -127,7 +127,7 @@ def test_members_compare_what_they_must_agree_on():
     settings = dict(consensus_settings(GENESIS))
     assert settings["cluster.id"] == '"testnet"'
     assert settings["engine_options.timeout_ms"] == "5"
-    assert settings["members.n2.weight"] == "1"
+    assert settings["members.n2.leader_share"] == "1"
     assert list(settings) == sorted(settings)
     assert changed(engine_options={"timeout_ms": 6}) != settings
     assert changed(limits=LimitsSection(checkpoint_interval=64)) != settings

@@ -88,7 +88,7 @@ def test_values_are_found():
 
 def test_a_missing_key_has_the_position_of_its_table():
     positions = TomlPositions(SAMPLE)
-    assert text_at(positions.key(("members", 1, "weight"))) == "[[members]]"
+    assert text_at(positions.key(("members", 1, "leader_share"))) == "[[members]]"
     assert text_at(positions.value(("server",))) == "[server]"
     assert positions.key(("nowhere",)) == (1, 1, 1)
 

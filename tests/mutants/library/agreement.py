@@ -10,7 +10,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import digest_of
-from bftkit.core.leader_schedule import weights_problem
+from bftkit.core.leader_schedule import shares_problem
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
@@ -123,15 +123,15 @@ def _look_at_two_blobs() -> str | None:
     return "they have one digest" if body_of("a").ref.digest == body_of("b").ref.digest else None
 
 
-def _any_weights(original: Any) -> Any:
-    return lambda weights, faults, successive: False
+def _any_shares(original: Any) -> Any:
+    return lambda shares, faults, successive: False
 
 
-def _weights_leave_chains_to_the_others() -> str | None:
-    """Weights are refused with which one silent member stands between all turns of the others, and no others are."""
-    if weights_problem([3, 1, 1, 1], 1, 2) is not None:
-        return "weights are refused that leave two successive views to the others"
-    return None if weights_problem([4, 1, 1, 1], 1, 2) is not None else "weights pass with which nothing is decided"
+def _shares_leave_chains_to_the_others() -> str | None:
+    """Shares are refused with which one silent member stands between all turns of the others, and no others are."""
+    if shares_problem([3, 1, 1, 1], 1, 2) is not None:
+        return "shares are refused that leave two successive views to the others"
+    return None if shares_problem([4, 1, 1, 1], 1, 2) is not None else "shares pass with which nothing is decided"
 
 
 def _without_field(**fields: Any) -> Any:
@@ -249,11 +249,11 @@ MUTANTS = (
         (DirectCheck(_look_at_two_blobs),),
     ),
     Mutant(
-        "any weights are good",
+        "any shares are good",
         "Members may lead so unevenly that the others of a silent one never lead in succession.",
         "bftkit.core.leader_schedule:_may_stop",
-        _any_weights,
-        (DirectCheck(_weights_leave_chains_to_the_others),),
+        _any_shares,
+        (DirectCheck(_shares_leave_chains_to_the_others),),
     ),
     Mutant(
         "signature: the kind is not signed",

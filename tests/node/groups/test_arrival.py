@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from bftkit import ConfigurationError, Rejected
 from bftkit.admin.groups.moves import offer_epochs
-from bftkit.admin.member_changes import with_learner, with_member, with_weight, without_member
+from bftkit.admin.member_changes import with_leader_share, with_learner, with_member, without_member
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.admin_messages import OfferEpochs
@@ -122,7 +122,7 @@ async def test_a_long_chain_arrives_in_parts_and_only_from_an_operator(tmp_path:
     story.place().admits(story.offer(LEFT))
     (story.data / "log").mkdir()
     for number in range(MAX_LINKS):
-        story.append(with_weight(story.newest.config, "n0", 2 + number % 2))
+        story.append(with_leader_share(story.newest.config, "n0", 2 + number % 2))
     operator, config = Operator(None, story.first), story.config()
     operator.genesis, operator.links = story.newest, story.links
 

@@ -44,7 +44,7 @@ async def test_every_change_can_be_signed_by_several_operators_in_turn(tmp_path,
         file, config = tmp_path / "request.json", net.nodes["n0"].runtime.settings.genesis.config
         assert await command(net, "cluster", "remove", "n4") == CHECK_FAILED
         assert "1 more from" in capsys.readouterr().err
-        for verb in (("cluster", "remove", "n4"), ("cluster", "weigh", "n1", 2), ("keys", "rotate", "n2")):
+        for verb in (("cluster", "remove", "n4"), ("cluster", "leader-share", "n1", 2), ("keys", "rotate", "n2")):
             assert await command(net, *verb, "--out", file) == FINE
             assert await sign_and_submit(net, file) == FINE
         assert not (net.directory / "n4" / "bftkit.toml").exists(), "no node can start from it any more"
@@ -56,15 +56,15 @@ async def test_every_change_can_be_signed_by_several_operators_in_turn(tmp_path,
         assert await sign_and_submit(net, file) == FINE
         await until(lambda: net.nodes["n0"].runtime.settings.epoch == 4)
         changed = net.nodes["n0"].runtime.settings.genesis.config
-        assert [(member.name, member.weight) for member in changed.members] == [
+        assert [(member.name, member.leader_share) for member in changed.members] == [
             ("n0", 1), ("n1", 2), ("n2", 1), ("n3", 1),
         ]  # fmt: skip
         assert changed.members[2].public_key != config.members[2].public_key
         assert changed.operators.keys == (third.public_key,)
-        assert await command(net, "cluster", "weigh", "n1", 1) == CHECK_FAILED
+        assert await command(net, "cluster", "leader-share", "n1", 1) == CHECK_FAILED
         assert "is not an operator key" in capsys.readouterr().err
         shutil.copy(net.directory / "operator-3" / "signing.key", net.directory / "operator" / "new.key")
-        assert await command(net, "cluster", "weigh", "n1", 1) == FINE, "one key there is an operator's"
+        assert await command(net, "cluster", "leader-share", "n1", 1) == FINE, "one key there is an operator's"
 
 
 async def test_a_request_file_is_not_overwritten(tmp_path, capsys):
@@ -78,9 +78,11 @@ async def test_a_request_file_is_not_overwritten(tmp_path, capsys):
         assert not list((net.directory / "n1").rglob("consensus-*.key"))
 
 
-async def test_unsafe_weights_are_refused_before_the_first_signature(tmp_path, capsys):
+async def test_unsafe_shares_are_refused_before_the_first_signature(tmp_path, capsys):
     async with loopback_net(tmp_path, "hotstuff", options={"rules": "three_chain"}) as net:
-        assert await command(net, "cluster", "weigh", "n1", 8, "--out", tmp_path / "request.json") == CHECK_FAILED
+        assert (
+            await command(net, "cluster", "leader-share", "n1", 8, "--out", tmp_path / "request.json") == CHECK_FAILED
+        )
         assert "consecutive" in capsys.readouterr().err
 
 

@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 import anyio
 import msgspec
 
-from bftkit.admin.member_changes import with_weight
+from bftkit.admin.member_changes import with_leader_share
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.host.config.loader import LimitsSection, NodeConfig, first_genesis, load_node_config
@@ -74,7 +74,7 @@ class HostileNode:
         write_signer(self.signer, self.node, variant)
         self.config = config_of(self.node)
         first = first_genesis(self.config.genesis, load_engine("pbft"))
-        self.link = link_from(first, change_of(first, with_weight(first.config, "n1", 2), expires=10**6))
+        self.link = link_from(first, change_of(first, with_leader_share(first.config, "n1", 2), expires=10**6))
         self.epochs = first, self.link.genesis()
         self.signed: dict[tuple[int, tuple[str, int, int]], bytes] = {}
         self.run = self.epoch = 0

@@ -11,7 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from bftkit import ConfigurationError, Node, NotReady
-from bftkit.admin.member_changes import with_key, with_weight
+from bftkit.admin.member_changes import with_key, with_leader_share
 from bftkit.admin.node_dir import keys_dir
 from bftkit.admin.operator import Operator
 from bftkit.admin.signers import new_signer
@@ -89,7 +89,7 @@ async def test_a_member_is_silent_without_its_signer_and_goes_on_with_a_new_key(
 @ONE_LOOP
 async def test_a_dry_run_and_a_change_name_a_signer_that_is_gone(net):
     write_signer(net / "s1", net / "n1")
-    heavier = partial(with_weight, name="n0", weight=2)
+    heavier = partial(with_leader_share, name="n0", share=2)
     async with AsyncExitStack() as opened:
         async with running(net / "s1"):
             _, node, _, _ = await started(opened, net)
@@ -209,7 +209,7 @@ async def test_a_new_signer_takes_over_epoch_and_votes():
         write_testnet(net, NewCluster(base_port=0))
         async with AsyncExitStack() as opened:
             nodes = await started(opened, net)
-            await change(net, nodes, partial(with_weight, name="n1", weight=2))
+            await change(net, nodes, partial(with_leader_share, name="n1", share=2))
             while not len(nodes[0].runtime.replica.guard):
                 await commit(nodes[0])
             genesis, slots = nodes[0].runtime.settings.genesis, nodes[0].runtime.replica.guard.snapshot()[:8]

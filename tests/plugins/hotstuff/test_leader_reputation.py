@@ -1,4 +1,4 @@
-"""Who leads: in turn, by weight, and by reputation."""
+"""Who leads: in turn, by share, and by reputation."""
 
 from functools import partial
 
@@ -50,7 +50,7 @@ def test_all_members_lead_in_turn_by_default():
 def test_a_heavier_member_leads_more_often():
     context = context_of(0, 4)
     members = context.membership.members
-    heavy = type(context.membership)((msgspec.structs.replace(members[0], weight=3), *members[1:]), "byzantine")
+    heavy = type(context.membership)((msgspec.structs.replace(members[0], leader_share=3), *members[1:]), "byzantine")
     made = type(context)(0, heavy, context.options, context.limits)
     engine = build(made, genesis_of(made), START, ())
     leaders = []
@@ -169,14 +169,16 @@ def test_the_history_survives_a_restart():
     assert all(isinstance(one, LeaderRecord) for one in before)
 
 
-def weighted(*weights: int) -> Membership:
+def weighted(*shares: int) -> Membership:
     """Members that lead so often."""
-    members = context_of(0, len(weights)).membership.members
-    pairs = zip(members, weights, strict=True)
-    return Membership(tuple(msgspec.structs.replace(one, weight=weight) for one, weight in pairs), FaultModel.BYZANTINE)
+    members = context_of(0, len(shares)).membership.members
+    pairs = zip(members, shares, strict=True)
+    return Membership(
+        tuple(msgspec.structs.replace(one, leader_share=share) for one, share in pairs), FaultModel.BYZANTINE
+    )
 
 
-def test_weights_must_leave_a_chain_to_those_who_are_alive():
+def test_shares_must_leave_a_chain_to_those_who_are_alive():
     jolteon, three = HotStuffOptions(), HotStuffOptions(rules="three_chain")
     assert SPEC.leaders_problem(weighted(3, 1, 1, 1), jolteon) is None
     assert "3, 1, 1, 1 instead" in str(SPEC.leaders_problem(weighted(8, 1, 1, 1), jolteon))
@@ -190,15 +192,15 @@ def test_the_collector_must_be_alive_unless_votes_are_broadcast_in_time():
     assert SPEC.leaders_problem(weighted(1, 1, 1, 1), slow) is None
     assert SPEC.leaders_problem(weighted(3, 1, 1, 1), slow) is not None
     three = msgspec.structs.replace(slow, rules="three_chain")
-    assert "no choice of weights avoids this" in str(SPEC.leaders_problem(weighted(1, 1, 1, 1), three))
+    assert "no choice of shares avoids this" in str(SPEC.leaders_problem(weighted(1, 1, 1, 1), three))
 
 
 @pytest.mark.parametrize("leaders", ["reputation", "round_robin"])
-@pytest.mark.parametrize(("weights", "rules"), [((3, 1, 1, 1), "jolteon"), ((2, 1, 1, 1), "three_chain")])
-def test_groups_with_the_heaviest_weights_that_pass_live_without_any_one_member(weights, rules, leaders):
+@pytest.mark.parametrize(("shares", "rules"), [((3, 1, 1, 1), "jolteon"), ((2, 1, 1, 1), "three_chain")])
+def test_groups_with_the_heaviest_shares_that_pass_live_without_any_one_member(shares, rules, leaders):
     for dead in range(4):
         options = HotStuffOptions(rules=rules, leaders=leaders, view_timeout_ms=400)
-        settings = GroupSettings(options=options, interval=64, leaders=schedule_of(weights))
+        settings = GroupSettings(options=options, interval=64, leaders=schedule_of(shares))
         group = EngineGroup(SPEC, 4, 1, settings=settings).start()
         group.crash(dead)
         live = [number for number in range(4) if number != dead]

@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
-from bftkit.admin.member_changes import with_weight
+from bftkit.admin.member_changes import with_leader_share
 from bftkit.app.execution.requests import Busy
 from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.core.inputs import Received
@@ -167,7 +167,7 @@ def test_a_member_without_a_lease_logs_a_bounded_number_of_records():
 def test_a_part_of_the_chain_does_not_make_one_offer_count():
     driven = connected_to(1, 2)
     first, transfer = driven.settings.genesis, driven.replica.state_transfer
-    link = link_from(first, change_of(first, with_weight(first.config, "n1", 2)))
+    link = link_from(first, change_of(first, with_leader_share(first.config, "n1", 2)))
     driven.turn(Received(driven.now, 1, EpochTransitions((link,)), 1))
     offer = SnapshotAvailable(certified(checkpoint_at(8, 8)), MerkleRoot(100, 262_144, bytes(32)))
     for member in (1, 2):

@@ -11,10 +11,10 @@ from tests.replication.replica.parts import Options, genesis_of, scripted_spec
 
 
 @pytest.mark.parametrize(("successive", "refused"), [(1, False), (2, True)])
-def test_weights_with_which_one_silent_member_stops_the_others_are_refused(successive, refused):
+def test_shares_with_which_one_silent_member_stops_the_others_are_refused(successive, refused):
     spec = msgspec.structs.replace(scripted_spec(), consecutive_leaders_needed=lambda options: successive)
     config = genesis_of(spec=spec).config
-    heavy = (msgspec.structs.replace(config.members[0], weight=8), *config.members[1:])
+    heavy = (msgspec.structs.replace(config.members[0], leader_share=8), *config.members[1:])
     genesis = Genesis(msgspec.structs.replace(config, members=heavy), EMPTY_CHECKPOINT)
     if refused:
         with pytest.raises(ValueError, match="3, 1, 1, 1 instead"):

@@ -24,7 +24,7 @@ class ClusterCommands(LazyGroup):
         "remove": "cluster.members:remove",
         "replace": "cluster.members:replace",
         "rebalance": "cluster.moves:rebalance",
-        "weigh": "cluster.members:weigh",
+        "leader-share": "cluster.members:leader_share",
         "operators": "cluster.members:operators",
         "upgrade": "cluster.upgrade:upgrade",
         "raise-limits": "cluster.raise_limits:raise_limits",

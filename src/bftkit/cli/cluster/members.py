@@ -1,4 +1,4 @@
-"""`bftkit cluster add`, `prepare`, `remove`, `replace`, `weigh` and `operators`: change members and operators."""
+"""`bftkit cluster add`, `prepare`, `remove`, `replace`, `leader-share` and `operators`: change the group."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -147,18 +147,18 @@ def remove(name: str) -> EpochChange:
     return _Leaving(name)
 
 
-@click.command("weigh")
+@click.command("leader-share")
 @click.argument("name")
-@click.argument("weight", type=Integer(0))
+@click.argument("share", type=Integer(0))
 @reconfiguration_command
-def weigh(name: str, weight: int) -> EpochChange:
-    """Make the member NAME lead WEIGHT times as often as a member with weight 1.
+def leader_share(name: str, share: int) -> EpochChange:
+    """Make the member NAME lead SHARE times as often as a member with share 1.
 
-    Weights do not affect quorums.
+    Each member still has one vote. With Raft, shares only decide which member leads first in an epoch.
     """
-    from bftkit.admin.member_changes import with_weight
+    from bftkit.admin.member_changes import with_leader_share
 
-    change = EpochChange(f"weight {weight} of {name}", lambda config: with_weight(config, name, weight))
+    change = EpochChange(f"leader share {share} of {name}", lambda config: with_leader_share(config, name, share))
     change.member = name
     return change
 

@@ -9,7 +9,7 @@ import msgspec
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import Limits, Operators
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
-from bftkit.core.leader_schedule import MAX_WEIGHT
+from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.limits import HIGHEST
 from bftkit.core.membership import Member, name_problem
 from bftkit.core.public_key import public_key_problem
@@ -194,20 +194,20 @@ class MemberSection(msgspec.Struct, frozen=True, kw_only=True):
         str, key("Initial client address. Defaults to the port after peer_address.", RESTART, reachable_address_rule)
     ] = ""
     public_key: Annotated[str, key("Ed25519 public key, 64 hexadecimal digits.", CLUSTER_CHANGE, _public_key_rule)]
-    weight: Annotated[
+    leader_share: Annotated[
         int,
         key(
             "How often this member leads, relative to the others. With Raft it only decides which member leads "
             "first in an epoch.",
             CLUSTER_CHANGE,
             ge=1,
-            le=MAX_WEIGHT,
+            le=MAX_LEADER_SHARE,
         ),
     ] = 1
 
     def member(self) -> Member:
         """Convert this section to a `Member`."""
-        return Member(self.name, bytes.fromhex(self.public_key), self.weight)
+        return Member(self.name, bytes.fromhex(self.public_key), self.leader_share)
 
 
 class SlotsSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -394,14 +394,16 @@ def _check_quorum(file: ConfigFile, members: int, fault_model: FaultModel, min_f
 def _check_membership(
     file: ConfigFile, members: Sequence[Values], engine: EngineSpec, options: Values, limits: Limits
 ) -> None:
-    """Report weights or a checkpoint interval that could stall the engine permanently."""
+    """Report leader shares or a checkpoint interval that could stall the engine permanently."""
     sections = msgspec.convert(members, tuple[MemberSection, ...])
     membership = Membership(tuple(section.member() for section in sections), engine.fault_model)
     chosen = msgspec.convert(options, engine.options_type)
     problem = engine.leaders_problem(membership, chosen)
     if problem is not None:
-        heaviest = max(sections, key=lambda section: section.weight).name
-        file.note(("members", [each["name"] for each in file.content["members"]].index(heaviest), "weight"), problem)
+        heaviest = max(sections, key=lambda section: section.leader_share).name
+        file.note(
+            ("members", [each["name"] for each in file.content["members"]].index(heaviest), "leader_share"), problem
+        )
     problem = engine.window_problem(EngineContext(0, membership, chosen, limits))
     if problem is not None:
         file.note(("limits", "checkpoint_interval"), problem)

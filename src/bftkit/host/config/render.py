@@ -168,7 +168,7 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
     for member in genesis.members:
         found += [
             (f"members.{member.name}.public_key", member.public_key.lower()),
-            (f"members.{member.name}.weight", member.weight),
+            (f"members.{member.name}.leader_share", member.leader_share),
         ]
     return sorted((name, "" if value is None else toml_value(value)) for name, value in found)
 

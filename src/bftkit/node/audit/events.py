@@ -168,7 +168,7 @@ def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
         yield "engine to fall back to", f"{config.fallback.engine} after {config.fallback.after_ms} ms"
     for place, replicas in (("member", config.members), ("learner", config.learners)):
         for replica in sorted_by_name(replicas):
-            yield f"{place} {replica.name}", {"key": replica.public_key.hex(), "weight": replica.weight}
+            yield f"{place} {replica.name}", {"key": replica.public_key.hex(), "leader_share": replica.leader_share}
     if config.first_turn is not msgspec.UNSET:
         yield "first turn of the leader schedule", config.first_turn
     for each in config.revoked:

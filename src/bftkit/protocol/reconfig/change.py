@@ -1,6 +1,6 @@
 """Reconfiguration requests and the rules that they must satisfy.
 
-A configuration comprises the engine, its options, and the members with their keys and weights. Operators sign the next
+A configuration comprises the engine, its options, and the members with their keys and shares. Operators sign the next
 configuration as a whole. The same request appears in the log, in the signed epoch transition, and in light client
 proofs.
 """

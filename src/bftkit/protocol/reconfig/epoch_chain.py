@@ -161,7 +161,7 @@ def fallback_request(abandoned: EpochConfig, certificate: QuorumCertificate) -> 
 
 
 def same_members(old: EpochConfig, new: EpochConfig) -> bool:
-    """Return whether two epochs have the same members with the same keys, ignoring weights."""
+    """Return whether two epochs have the same members with the same keys, ignoring leader shares."""
     return keys_of(old.members) == keys_of(new.members)
 
 

@@ -117,7 +117,7 @@ class ReplicaSettings:
     """A replica's index, engine and configuration for one epoch.
 
     Raises:
-        ValueError: The engine could stall permanently with these weights or this number of members, or if the
+        ValueError: The engine could stall permanently with these leader shares or this number of members, or if the
             installed application cannot run the epoch.
     """
 

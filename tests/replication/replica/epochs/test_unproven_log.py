@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from bftkit.admin.member_changes import with_weight
+from bftkit.admin.member_changes import with_leader_share
 from bftkit.client.reconfigure import with_engine
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.inputs import Received
@@ -267,7 +267,7 @@ def test_a_hidden_transition_does_not_make_a_false_checkpoint_count():
     net.fill("before")
     net.away(3)
     net.fill("missed", THERE)
-    net.change(THERE, config=with_weight(net.genesis.config, "n1", 2), allow_missing=True)
+    net.change(THERE, config=with_leader_share(net.genesis.config, "n1", 2), allow_missing=True)
     net.change(THERE, allow_missing=True)
     lie(net, 6)
     false = net[3].replica.checkpoints.own_checkpoint(4)
