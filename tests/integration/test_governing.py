@@ -50,7 +50,7 @@ async def test_the_application_removes_an_equivocator_adds_a_member_and_changes_
             assert (await client.call(Council.history))[1] == [("n1", 0)]
             prepared = await shell("cluster", "prepare", "n5")
             assert prepared["directory"] is None
-            await client.call(Council.change, [Member("n5", bytes.fromhex(prepared["public_key"]))], [], 10**6)
+            await client.call(Council.change, [Member("n5", bytes.fromhex(prepared["public_key"]), 2)], [], 10**6)
             while (await shell("cluster", "prepare", "n5"))["directory"] is None:
                 await anyio.sleep(0.1)
             cluster.start("n5")

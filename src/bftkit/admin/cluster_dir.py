@@ -92,6 +92,9 @@ class ClusterDirectory:
             Rejected: The member has already joined, or an address is taken or differs from the member's configuration.
         """
         member = Member(name, public_key or self._public_key_of(name))
+        # An application that has added the member may have chosen its leader share.
+        added = {(each.name, each.public_key): each for each in config.members + config.learners}
+        member = added.get((name, member.public_key), member)
         if member in config.members and self.node_dir(name) is not None:
             raise Rejected(f"{name} is already a member or a learner: choose another name")
         here = self._addresses_here(config)

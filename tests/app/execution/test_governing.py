@@ -1,16 +1,18 @@
 """What an application requests of its group, and what it learns: by the log alone, one block after the other."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from bftkit import EngineChoice, Member, change_members, load_engine, members
+from bftkit import EngineChoice, Member, Rejected, change_members, load_engine, members
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.first_state import begin
-from bftkit.app.execution.governing import NOT_GOVERNED
+from bftkit.app.execution.governing import NOT_GOVERNED, GroupCalls, GroupView, in_group
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.typed.machine import state_machine_of
+from bftkit.core.authority import Authority
 from bftkit.core.batch import make_batch
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Genesis, Governed
@@ -27,7 +29,7 @@ from bftkit.protocol.reconfig.commands import (
     ready_statement,
 )
 from bftkit.protocol.reconfig.governance import MAX_REQUESTS
-from bftkit.protocol.wire.auth import verify
+from bftkit.protocol.wire.auth import SigningKey, verify
 from tests.app.typed.agenda import Chain
 from tests.app.typed.council import Council
 from tests.replication.replica.epochs.changes import change_of, next_config
@@ -121,6 +123,38 @@ def test_a_change_that_the_group_must_not_make_is_rejected(arguments, reason):
     group = Group()
     assert reason in group.call(Council.change, *arguments).reason
     assert group.change is None
+
+
+def test_a_leader_share_changes_in_one_step():
+    group = Group()
+    for shares, reason in (({"n1": 1}, "nothing would change"), ({"n9": 2}, "not a member"), ({"n1": 9}, "1 and 8")):
+        assert reason in group.call(Council.share, shares).reason
+    group.call(Council.share, {"n1": 3, "n0": 1})
+    assert [member.leader_share for member in group.change.config.members] == [1, 3, 1, 1, 1]
+    group.carry_out()
+    assert group.outcomes == ["done with 5"]
+
+
+def admitted(member: Member, *names: str) -> Member:
+    """Return the member that `change_members` requests in a group with the named authorities."""
+    config = governing().config
+    config = replace(
+        config,
+        authorities=tuple(Authority(name, (SigningKey.generate().public_key,)) for name in names),
+        members=tuple(replace(each, authority=names[0]) for each in config.members),
+    )
+    runner: Any = SimpleNamespace(group_calls=GroupCalls(GroupView(config), 1), running=(1, 0))
+    with in_group(config, runner):
+        change_members(add=[member])
+    return runner.group_calls.requests[0].add[0]
+
+
+def test_a_new_member_names_its_authority_unless_there_is_only_one():
+    assert admitted(N5, "acme").authority == "acme"
+    assert admitted(replace(N5, authority="bolt"), "acme", "bolt").authority == "bolt"
+    for member in (N5, replace(N5, authority="other")):
+        with pytest.raises(Rejected, match="one of acme, bolt"):
+            admitted(member, "acme", "bolt")
 
 
 def test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated():

@@ -39,6 +39,10 @@ class Council(Replicated):
             raise Rejected("refused")
 
     @command
+    def share(self, shares: dict[str, int]) -> None:
+        change_members(leader_shares=shares)
+
+    @command
     def swap(self, engine: EngineChoice, allow_downgrade: bool = False) -> None:
         change_engine(engine, allow_downgrade=allow_downgrade)
 

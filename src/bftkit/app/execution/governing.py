@@ -1,6 +1,6 @@
 """Let an application inspect its group and request reconfigurations (decision 0076)."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Protocol
@@ -147,15 +147,22 @@ def members() -> tuple[Member, ...]:
     return sorted_by_name(_config().members)
 
 
-def change_members(*, add: Iterable[Member] = (), remove: Iterable[str] = (), lasts: int = LASTS) -> None:
+def change_members(
+    *,
+    add: Iterable[Member] = (),
+    remove: Iterable[str] = (),
+    leader_shares: Mapping[str, int] | None = None,
+    lasts: int = LASTS,
+) -> None:
     """Request a membership change from a command or hook.
 
     The request is discarded if the command raises. Otherwise it runs after earlier requests, and `@on_change` receives
     its outcome. New members join as learners, and the whole change takes effect once they have caught up.
 
     Args:
-        add: The members to add.
+        add: The members to add. Each must name its `authority`, unless the group has only one.
         remove: The names of the members to remove.
+        leader_shares: New values of `Member.leader_share` for current members, by name, from 1 to 8.
         lasts: The number of heights that each step may take before the request fails.
 
     Raises:
@@ -165,7 +172,8 @@ def change_members(*, add: Iterable[Member] = (), remove: Iterable[str] = (), la
     """
     if isinstance(remove, str):
         raise TypeError(f"`remove` must be a list of names, not a string: write remove=[{remove!r}]")
-    _request(RequestedChange(0, lasts, tuple(add), tuple(remove)))
+    shares = tuple(sorted(dict(leader_shares or {}).items()))
+    _request(RequestedChange(0, lasts, tuple(add), tuple(remove), leader_shares=shares))
 
 
 def change_engine(engine: EngineChoice, *, allow_downgrade: bool = False, lasts: int = LASTS) -> None:
@@ -210,6 +218,9 @@ def _request(request: RequestedChange) -> None:
         raise TypeError(f"malformed reconfiguration request: {error}") from error
     if not 1 <= request.lasts <= MAX_LASTS:
         raise Rejected(f"`lasts` must be between 1 and {MAX_LASTS:,} heights, got {request.lasts}")
+    if len(config.authorities) == 1:
+        only = config.authorities[0].name
+        request = replace(request, add=tuple(replace(each, authority=each.authority or only) for each in request.add))
     height, index = runner.running
     runner.group_calls.add(index, config, replace(request, height=height))
 

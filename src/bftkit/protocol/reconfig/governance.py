@@ -11,11 +11,12 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from bftkit.core.bounds import Name, Number, Payload
+from bftkit.core.bounds import Integer, Name, Number, Payload
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Governed
-from bftkit.core.ids import canonical
+from bftkit.core.ids import MAX_MEMBERS, canonical
+from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.membership import Members, Names
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Rejected
@@ -71,6 +72,8 @@ class RequestedChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     remove: Names = ()
     engine: EngineChoice | None = None
     allow_downgrade: bool = False
+    leader_shares: Annotated[tuple[tuple[Name, Integer], ...], Meta(max_length=MAX_MEMBERS)] = ()
+    """The names of current members with their new leader shares, sorted by name."""
 
 
 class ChangeOutcome(msgspec.Struct, frozen=True):
@@ -110,7 +113,12 @@ class Agenda(msgspec.Struct, frozen=True):
 def config_with(config: EpochConfig, request: RequestedChange) -> EpochConfig:
     """Return the configuration that results from applying a whole request, without validating it."""
     gone = {*request.remove, *(member.name for member in request.add)}
-    members = (*(each for each in config.members if each.name not in gone), *request.add)
+    shares = dict(request.leader_shares)
+    staying = (each for each in config.members if each.name not in gone)
+    members = (
+        *(replace(each, leader_share=shares.get(each.name, each.leader_share)) for each in staying),
+        *request.add,
+    )
     learners = tuple(each for each in config.learners if each.name not in gone)
     config = replace(config, epoch=config.epoch + 1, members=members, learners=learners, fallback=None)
     engine = request.engine
@@ -156,15 +164,23 @@ def _request_problem(config: EpochConfig, request: RequestedChange) -> str | Non
     if len(set(request.remove)) < len(request.remove):
         return "a member is removed twice"
     members = {member.name for member in config.members}
-    learners = {learner.name: learner.public_key for learner in config.learners}
+    learners = {learner.name: (learner.public_key, learner.authority) for learner in config.learners}
     for name in request.remove:
         if name not in members and name not in learners:
             return f"{name} is not a member, or its removal has already been requested"
+    for name, share in request.leader_shares:
+        if not 1 <= share <= MAX_LEADER_SHARE:
+            return f"the leader share of {name} must be between 1 and {MAX_LEADER_SHARE}, got {share}"
+        if name not in members or name in request.remove:
+            return f"{name} cannot get a leader share: it is not a member, or its removal has been requested"
+    authorities = [authority.name for authority in config.authorities]
     for member in request.add:
+        if authorities and member.authority not in authorities:
+            return f"{member.name} has no configured authority: set `authority` to one of {', '.join(authorities)}"
         if member.name in members or member.name in request.remove:
-            return f"the name {member.name} is taken; choose an unused name for the new member"
-        if learners.get(member.name, member.public_key) != member.public_key:
-            return f"{member.name} is already a learner with another key"
+            return f"the name {member.name} is taken; choose an unused name for a new member, or pass `leader_shares`"
+        if member.name in learners and learners[member.name] != (member.public_key, member.authority):
+            return f"{member.name} is already a learner with another key or authority"
     return (
         None
         if members.difference(request.remove)
