@@ -180,6 +180,8 @@ class CommittedBatch(msgspec.Struct, frozen=True, gc=False):
     """Name of the member that created the batch."""
     group: Any = None
     """The block's `GroupView`, if the application governs the group or receives evidence in this block."""
+    holders: tuple[str, ...] = ()
+    """The session holder for each entry of `clients`, or an empty tuple if the holders have no names."""
 
 
 _SHORTEST_COMMAND_BYTES = 2

@@ -38,6 +38,8 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Number of log positions between consecutive checkpoints (K in PBFT §4.3)."""
     max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
     """Maximum number of open client sessions. At the limit, a new session evicts another (see `EvictionOrder`)."""
+    authority_bytes: Annotated[int, Meta(ge=1, le=1 << 38)] = 536_870_912
+    """Budget in bytes for the sessions, unacknowledged results and idempotency keys of each authority's clients."""
     session_window: Annotated[int, Meta(ge=1, le=MAX_SESSION_WINDOW)] = 65_536
     """How far the sequence numbers of a session may run ahead of the last result that the client acknowledged."""
     session_reply_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 4_194_304

@@ -16,6 +16,11 @@ class CommandContext(msgspec.Struct, frozen=True, gc=False):
     """The client's public key, or None in a hook."""
     application_version: int
     limits: Limits = Limits()
+    holder: str = ""
+    """The holder of the command's session, such as ``acme/shop``.
+
+    The name is empty in a hook, in a check before ordering, and in a group without authorities.
+    """
 
 
 _current: ContextVar[CommandContext | None] = ContextVar("bftkit_command", default=None)

@@ -455,7 +455,7 @@ class Executor:
         def runs() -> Iterator[ClientRun]:
             for index, entry in accepted:
                 session, envelope, start = entry.session, entry.envelope, len(results)
-                yield session.public_key, entry.commands, sessions.room(session, envelope.first)
+                yield session.public_key, "", entry.commands, sessions.room(session, envelope.first)
                 own = tuple(results[start:])
                 reply = sessions.finish(session, envelope.first, envelope.count, envelope.acknowledged, height, own)
                 answers[index] = Answer(session.public_key, reply, session.nonce[-TAG_BYTES:])

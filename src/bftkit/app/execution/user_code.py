@@ -98,8 +98,8 @@ class FailedCall(msgspec.Struct, frozen=True):
     """Whether the exception came from a check rather than a query."""
 
 
-ClientRun = tuple[bytes, Sequence[bytes], int]
-"""A client's public key, its consecutive commands, and their result budget in bytes."""
+ClientRun = tuple[bytes, str, Sequence[bytes], int]
+"""A client's public key, its holder, its consecutive commands, and their result budget in bytes."""
 
 ReportFailure = Callable[[FailedCall], None]
 """Callback that receives each failure on the execution thread."""
@@ -175,8 +175,9 @@ class CommandRunner:
         """
         results: list[Result] = []
         runs, start = [], 0
-        for client, count in batch.clients or ((b"", len(batch.commands)),):
-            runs.append((client, batch.commands[start : start + count], sys.maxsize))
+        clients = batch.clients or ((b"", len(batch.commands)),)
+        for (client, count), holder in zip(clients, batch.holders or [""] * len(clients), strict=True):
+            runs.append((client, holder, batch.commands[start : start + count], sys.maxsize))
             start += count
         self.run_within(BlockHeader.of(batch), batch.application_version, batch.limits, runs, results, batch.group)
         return results
@@ -226,9 +227,9 @@ class CommandRunner:
                 self._run_hook(hook, height, version, limits)
                 if self.emitted.is_full:
                     break
-            for client, commands, room in runs:
+            for client, holder, commands, room in runs:
                 # No `executing` for each client: that would cost as much as ten quick commands.
-                set_context(CommandContext(client, version, limits))
+                set_context(CommandContext(client, version, limits, holder))
                 with localcontext(_DECIMALS):
                     if self._apply_batch is None:
                         self._run_each(commands, room, height, limits, results)

@@ -129,6 +129,15 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
             le=HIGHEST["max_sessions"],
         ),
     ] = _LIMITS.max_sessions
+    authority_bytes: Annotated[
+        int,
+        key(
+            "Budget for the sessions, unacknowledged results and idempotency keys of each authority's clients.",
+            CLUSTER_CHANGE,
+            ge=1,
+            le=HIGHEST["authority_bytes"],
+        ),
+    ] = _LIMITS.authority_bytes
     session_window: Annotated[
         int, key("Maximum in-flight commands per client session.", CLUSTER_CHANGE, ge=1, le=1 << 24)
     ] = _LIMITS.session_window
