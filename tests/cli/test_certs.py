@@ -31,7 +31,7 @@ def renew(capsys, *arguments: str) -> list[tuple[str, str, bool]]:
     renewed = json.loads(capsys.readouterr().out)["renewed"]
     for one in renewed:
         files = read_credentials(Path(one["directory"]))
-        client_context(files)
+        client_context(files, ())
         assert (files.role, files.name) == (one["role"], one["name"])
     return [(one["role"], one["name"], one["in_place"]) for one in renewed]
 

@@ -140,7 +140,9 @@ async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_tha
 async def refusal_by(node: Node, directory: str) -> str:
     """Return why one node refuses the certificate in a client's directory."""
     files, key = read_credentials(Path(directory, "keys")), read_signing_key(Path(directory, "keys/signing.key"))
-    identity = LocalIdentity(cluster=files.cluster_id, role="client", name=files.name, key=key, nonce=b"")
+    identity = LocalIdentity(cluster=files.cluster_id, role="client", name=files.name, key=key, nonce=b"").in_epoch(
+        node.runtime.settings.genesis.config
+    )
     with pytest.raises(HandshakeRefused) as refusal:
         await connect_client(node.runtime._parts.port.address, lambda: identity, {}, credentials=files)
     return refusal.value.reason
@@ -206,8 +208,6 @@ async def test_a_restored_cluster_refuses_a_revoked_client_whatever_the_age_of_t
         await bftkit(f"clients revoke web --cluster net --timeout {PATIENCE_S}")
         await bftkit("snapshot save after --cluster net")
     await bftkit(f"snapshot restore {backup} clone")
-    # The certificate of an authority is public, so the client can trust the new one.
-    shutil.copy("clone/authority/authority.pem", Path(directory, "keys"))
     async with Node.open("clone/n0", Dict()) as node, Client.open("clone", open_timeout_s=PATIENCE_S) as client:
         assert await client.within(PATIENCE_S).call(Dict.get, "a") == "b"
         await refusal_by(node, directory)

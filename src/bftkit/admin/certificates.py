@@ -18,14 +18,11 @@ from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_DIR, read_client_file
 from bftkit.core.authority import CertificateRole
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError
-from bftkit.host.clock import SystemClock
 from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_proved_links
 from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.loader import NODE_FILE, load_genesis
 from bftkit.host.config.observer_file import is_observer, load_observer_file
-from bftkit.host.network.certificate_watch import is_issued_by
 from bftkit.host.network.credentials import (
-    AUTHORITY_FILE,
     AUTHORITY_KEY_FILE,
     CERTIFICATE_DAYS,
     CERTIFICATE_FILE,
@@ -69,8 +66,8 @@ class _Owner(msgspec.Struct, frozen=True):
 
     name: str
     role: CertificateRole
-    files: tuple[Path, Path, Path] | None = None
-    """Paths of the key, certificate and CA certificate, or None if the owner has no local directory."""
+    files: tuple[Path, Path] | None = None
+    """Paths of the key and the certificate, or None if the owner has no local directory."""
 
 
 def renew(
@@ -109,20 +106,13 @@ def renew(
         (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, directory)))
         for owner in owners
     ]
-    for owner, credentials in issued:
-        trusted = owner.files[-1] if owner.files else None
-        if trusted and trusted.is_file() and not is_issued_by(credentials.certificate_pem, trusted.read_bytes()):
-            raise ConfigurationError(
-                f"CA mismatch: {owner.name} trusts the authority in {trusted}, not the one in {directory}; select the "
-                "trusted authority with --authority"
-            )
     renewed = []
     for owner, credentials in issued:
         if owner.role != "node":
             record_issued(directory, owner.name, credentials)
         own = None if out or _is_read_only(owner) else owner.files
         files = own or _files_in((out or cluster / RENEWED_DIR) / owner.name)
-        _write(credentials, files, is_in_use=own is not None)
+        _write(credentials, files)
         expires_at = x509.load_pem_x509_certificate(credentials.certificate_pem).not_valid_after_utc
         renewed.append(Renewed(owner.name, owner.role, str(files[1].parent), own is not None, expires_at))
     return renewed
@@ -142,19 +132,13 @@ def valid_authority(directory: Path) -> CertificateAuthority:
     """Load the certificate authority from a directory.
 
     Raises:
-        ConfigurationError: The authority is missing or has expired.
+        ConfigurationError: The authority is missing or invalid.
     """
     if not (directory / AUTHORITY_KEY_FILE).is_file():
         raise ConfigurationError(
             f"CA key {AUTHORITY_KEY_FILE} not found in {directory}: specify its directory with --authority"
         )
-    issuer = read_authority(directory)
-    if (end := issuer.certificate.not_valid_after_utc) < SystemClock().wall_time():
-        raise ConfigurationError(
-            f"the authority in {directory} expired on {end:%Y-%m-%d}: create a new authority and reissue all "
-            f"certificates"
-        )
-    return issuer
+    return read_authority(directory)
 
 
 def _without_revoked(owners: list[_Owner], names: Sequence[str], configs: Sequence[EpochConfig]) -> list[_Owner]:
@@ -250,7 +234,7 @@ def _owner_of(directory: Path) -> _Owner | None:
     if (directory / NODE_FILE).is_file():
         node = read_node_file(directory)
         keys = node.keys
-        files = (directory / keys.tls_key, directory / keys.tls_certificate, directory / keys.authority)
+        files = (directory / keys.tls_key, directory / keys.tls_certificate)
         return _Owner(node.node.name, "node", files)
     if (files := _files_in(directory / Path(OPERATOR_TLS_DIR).name))[1].is_file():
         return _Owner(certificate_owner(files[1])[1], "admin", files)
@@ -273,20 +257,18 @@ def _members(cluster: Path, epochs: Sequence[EpochConfig]) -> list[str]:
     return sorted({name for each in names.values() for name in each}) or [member.name for member in genesis.members]
 
 
-def _files_in(directory: Path) -> tuple[Path, Path, Path]:
-    return directory / CERTIFICATE_KEY_FILE, directory / CERTIFICATE_FILE, directory / AUTHORITY_FILE
+def _files_in(directory: Path) -> tuple[Path, Path]:
+    return directory / CERTIFICATE_KEY_FILE, directory / CERTIFICATE_FILE
 
 
-def _write(credentials: Credentials, files: tuple[Path, Path, Path], *, is_in_use: bool) -> None:
-    """Write the key, certificate and CA certificate, replacing each file atomically.
+def _write(credentials: Credentials, files: tuple[Path, Path]) -> None:
+    """Write the key and the certificate, replacing each file atomically.
 
     An interruption may leave mismatched files, which the next renewal repairs.
     """
-    key, certificate, authority = files
+    key, certificate = files
     try:
         (replace_file if key.exists() else write_private_file)(key, credentials.key_pem)
         replace_file(certificate, credentials.certificate_pem)
-        if not (is_in_use and authority.is_file()):
-            replace_file(authority, credentials.authority_pem)
     except ConfigurationError as error:
         raise ConfigurationError(f"{error}; --out writes the files to another directory") from error

@@ -91,7 +91,8 @@ class ClusterDirectory:
         Raises:
             Rejected: The member has already joined, or an address is taken or differs from the member's configuration.
         """
-        member = Member(name, public_key or self._public_key_of(name))
+        authority = config.authorities[0].name if len(config.authorities) == 1 else ""
+        member = Member(name, public_key or self._public_key_of(name), authority=authority)
         # An application that has added the member may have chosen its leader share.
         added = {(each.name, each.public_key): each for each in config.members + config.learners}
         member = added.get((name, member.public_key), member)

@@ -1,14 +1,10 @@
 """Check a cluster's files offline for mismatches that would make members or clients reject each other."""
 
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from bftkit.admin.each_group import hosted_groups
 from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, read_client_file
@@ -22,19 +18,10 @@ from bftkit.host.config.loader import GenesisConfig, NodeConfig, check_files, lo
 from bftkit.host.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.host.config.signer_file import SIGNER_FILE, load_signer_file
 from bftkit.host.config.toml_file import ConfigFile
-from bftkit.host.network.certificate_watch import has_issued
-from bftkit.host.network.credentials import CredentialFiles, client_context, fingerprint, read_credentials
+from bftkit.host.network.credentials import read_credentials, read_holder
 from bftkit.node.from_files import checked_credentials, checked_start, own_keys
 
 _REFUSED = "members with different settings refuse each other"
-
-
-class _Certificates(NamedTuple):
-    """A member's or client's own certificate and trusted CA certificates."""
-
-    files: CredentialFiles
-    own: x509.Certificate
-    trusted: list[x509.Certificate]
 
 
 def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem]:
@@ -93,14 +80,12 @@ class _Comparison:
         self._members: dict[str, NodeConfig] = {}
         self._genesis: dict[str, tuple[str, GenesisConfig]] = {}
         self._insecure: dict[str, str] = {}
-        self._certificates: dict[str, _Certificates] = {}
         for node in nodes:
             self.problems += _problems_of(node.path, partial(self._add_node, node))
         self.problems += differing_settings(self._genesis)
         self._compare_own_files()
         for file in clients:
             self.problems += _problems_of(file, partial(self._add_client, file, engines))
-        self.problems += _distrust(self._certificates)
 
     def _add_node(self, node: NodeConfig) -> None:
         name = node.node.name
@@ -116,7 +101,7 @@ class _Comparison:
         if name in self._genesis:
             self._genesis[name] = node.node.genesis, in_force
         if not node.runtime.insecure:
-            self._certificates[name] = _read_certificates(checked_credentials(node))
+            read_holder(checked_credentials(node))
 
     def _compare_own_files(self) -> None:
         """Compare the `bftkit.toml` settings that must be identical on all members."""
@@ -146,43 +131,4 @@ class _Comparison:
             if odd == name:
                 ConfigFile(path, self.problems).note(("insecure",), message, "the members refuse this client")
         if not client.insecure:
-            self._certificates[name] = _read_certificates(read_credentials(path.parent / client.keys))
-
-
-def _read_certificates(files: CredentialFiles) -> _Certificates:
-    """Load certificates, using a TLS context to validate them.
-
-    Raises:
-        ConfigurationError: A credential file is invalid, or the key does not match the certificate.
-    """
-    trusted = client_context(files).get_ca_certs(binary_form=True)
-    own = x509.load_pem_x509_certificate(files.certificate.read_bytes())
-    return _Certificates(files, own, [x509.load_der_x509_certificate(der) for der in trusted])
-
-
-def _distrust(parties: dict[str, _Certificates]) -> Iterator[Problem]:
-    """Yield a problem for each member or client whose certificate or CA is incompatible with the rest of the cluster.
-
-    The party with the most conflicts is reported first.
-    """
-    failures = [
-        (owner, judge)
-        for owner in parties
-        for judge in parties
-        if not any(has_issued(authority, parties[owner].own) for authority in parties[judge].trusted)
-    ]
-    while failures:
-        name = Counter(party for pair in failures for party in pair).most_common(1)[0][0]
-        owner, judge = next(pair for pair in failures if name in pair)
-        failures = [pair for pair in failures if name not in pair]
-        files = parties[name].files
-        trusts = (f"{party} trusts {_fingerprints(parties[party])}" for party in dict.fromkeys((judge, owner)))
-        yield Problem(
-            file=str(files.certificate if name == owner else files.authority),
-            message=f"another authority: {judge} does not accept the certificate of {owner}; {', '.join(trusts)}",
-            suggestion="all certificates of a cluster come from one authority",
-        )
-
-
-def _fingerprints(party: _Certificates) -> str:
-    return " and ".join(fingerprint(each.public_bytes(Encoding.DER)) for each in party.trusted) or "none"
+            read_holder(read_credentials(path.parent / client.keys))

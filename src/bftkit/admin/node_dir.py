@@ -28,7 +28,6 @@ from bftkit.host.config.loader import (
 from bftkit.host.config.schema import split_address
 from bftkit.host.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE
 from bftkit.host.network.credentials import (
-    AUTHORITY_FILE,
     CERTIFICATE_FILE,
     CERTIFICATE_KEY_FILE,
     CertificateAuthority,
@@ -113,10 +112,9 @@ def write_identity(directory: Path, name: str, key: SigningKey, authority: Certi
     """
     keys = directory / KEYS_DIR
     keys.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # `write_credentials` writes this file last. Without it, the others may be from an interrupted attempt.
-    if not (keys / AUTHORITY_FILE).is_file():
-        for half_done in (CERTIFICATE_KEY_FILE, CERTIFICATE_FILE):
-            (keys / half_done).unlink(missing_ok=True)
+    # `write_credentials` writes this file last. Without it, the key may be from an interrupted attempt.
+    if not (keys / CERTIFICATE_FILE).is_file():
+        (keys / CERTIFICATE_KEY_FILE).unlink(missing_ok=True)
         write_credentials(issue(authority, "node", name), keys)
     if not (keys / CONSENSUS_KEY_FILE).is_file():
         write_signing_key(keys / CONSENSUS_KEY_FILE, key)
@@ -159,7 +157,6 @@ def write_node(
             consensus=f"{KEYS_DIR}/{CONSENSUS_KEY_FILE}",
             tls_key=f"{KEYS_DIR}/{CERTIFICATE_KEY_FILE}",
             tls_certificate=f"{KEYS_DIR}/{CERTIFICATE_FILE}",
-            authority=f"{KEYS_DIR}/{AUTHORITY_FILE}",
         ),
         runtime=RuntimeSection(insecure=insecure),
     )

@@ -18,8 +18,6 @@ from bftkit.host.config.observer_file import refuse_observer
 from bftkit.host.config.render import render_node, with_table
 from bftkit.host.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE, TLS_DIR, ServiceSection, SignerFile
 from bftkit.host.network.credentials import (
-    AUTHORITY_DAYS,
-    AUTHORITY_FILE,
     CERTIFICATE_FILE,
     CERTIFICATE_KEY_FILE,
     certificate_owner,
@@ -49,6 +47,7 @@ from bftkit.replication.signer.machine import SignerRecord, first_record
 
 DEFAULT_ADDRESS = f"{UNIX}socket"
 _LONGEST_SOCKET_PATH = 103
+_PAIR_DAYS = 3650
 _PAIR = "signer-link"
 
 
@@ -122,15 +121,14 @@ def write_certificates(directory: Path, out: Path) -> None:
         raise ConfigurationError(f"{out} contains files other than signer certificates: choose another directory")
     authority = create_authority(_PAIR)
     for target, credentials in (
-        (out, issue(authority, "client", _PAIR, valid_days=AUTHORITY_DAYS)),
-        (directory / TLS_DIR, issue(authority, "node", _PAIR, valid_days=AUTHORITY_DAYS)),
+        (out, issue(authority, "client", _PAIR, valid_days=_PAIR_DAYS)),
+        (directory / TLS_DIR, issue(authority, "node", _PAIR, valid_days=_PAIR_DAYS)),
     ):
         if not (target / CERTIFICATE_FILE).exists():
             write_credentials(credentials, target)
             continue
         replace_file(target / CERTIFICATE_KEY_FILE, credentials.key_pem)
         replace_file(target / CERTIFICATE_FILE, credentials.certificate_pem)
-        replace_file(target / AUTHORITY_FILE, credentials.authority_pem)
 
 
 def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> SignerRecord:

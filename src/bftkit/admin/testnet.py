@@ -35,7 +35,7 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.config.addresses import next_port
 from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.file_format import FORMAT_LINES
-from bftkit.host.config.genesis_schema import GroupSection
+from bftkit.host.config.genesis_schema import AuthoritySection, GroupSection
 from bftkit.host.config.groups import PORTS_PER_GROUP, group_genesis
 from bftkit.host.config.loader import (
     ClusterSection,
@@ -161,6 +161,7 @@ def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log
     machines = cluster.machines or _on_loopback(cluster)
     keys = {name: SigningKey.generate() for name in machines}
     operators = [SigningKey.generate() for _ in range(cluster.operators)]
+    authority = create_authority(cluster.cluster_id)
     genesis = GenesisConfig(
         cluster=ClusterSection(
             id=cluster.cluster_id,
@@ -176,12 +177,16 @@ def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log
             keys=tuple(operator.public_key.hex() for operator in operators),
             threshold=cluster.threshold or max(1, cluster.operators),
         ),
+        authorities=()
+        if cluster.insecure
+        else (AuthoritySection.of(authority.entry(each.public_key for each in operators)),),
         members=tuple(
             MemberSection(
                 name=name,
                 peer_address=address,
                 client_address=next_port(address),
                 public_key=keys[name].public_key.hex(),
+                authority="" if cluster.insecure else authority.name,
             )
             for name, address in machines.items()
         ),
@@ -191,7 +196,6 @@ def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log
         governed = epoch_config(group_genesis(genesis, 0), spec, 0) if cluster.application_governs else None
         try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits(), governed)
     text, checked = _write_genesis(directory, genesis, spec, cluster.initial_state, show)
-    authority = create_authority(cluster.cluster_id)
     write_authority(authority, _directory(directory / AUTHORITY_DIR))
     for number, operator in enumerate(operators, 1):
         path = OPERATOR_DIR if number == 1 else f"{OPERATOR_DIR}-{number}"

@@ -6,7 +6,7 @@
     client/chain.json                the trust anchor: the epochs so far; the client adds those that it verifies
     client/genesis.toml              the cluster: members, addresses, engine
     client/keys/signing.key          the key that signs commands: the client's identity
-    client/keys/certificate.pem, certificate.key, authority.pem      for TLS
+    client/keys/certificate.pem, certificate.key     for TLS
 """
 
 import tomllib
@@ -269,7 +269,7 @@ def client_parts(
         # The authenticator fills in a new nonce for each handshake.
         nonce=b"",
         genesis=first.cluster_digest(),
-    )
+    ).in_epoch(config)
     hints = (chain.addresses if chain else {}, address_hints(genesis))
     book = AddressBook(first.cluster_digest(), peers=peers, hints=hints, for_clients=True)
     dial, introduction = _Dialer(book, identity, credentials), None
@@ -391,6 +391,7 @@ async def _dial(
 
     Errors from `MemberSearch.run` propagate.
     """
+    identity = msgspec.structs.replace(identity, replicas=(member,))
     async with _dial_semaphore(member, credentials):
         endpoint = Authenticator(lambda: identity, {member.name: member.public_key}, credentials=credentials)
         connection = await MemberSearch(

@@ -231,13 +231,14 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(replica.name for replica in self.membership().replicas)
 
     def in_order(self) -> "EpochConfig":
-        """Normalize the order of the replicas.
+        """Normalize the order of the replicas and the authorities.
 
         Returns:
-            A copy with the members and the learners sorted by name.
+            A copy with the members, the learners and the authorities sorted by name.
         """
         members, learners = sorted_by_name(self.members), sorted_by_name(self.learners)
-        return msgspec.structs.replace(self, members=members, learners=learners)
+        authorities = tuple(sorted(self.authorities, key=lambda each: each.name))
+        return msgspec.structs.replace(self, members=members, learners=learners, authorities=authorities)
 
     def digest(self) -> bytes:
         """Hash the configuration.

@@ -38,7 +38,6 @@ from bftkit.host.network.addresses.exchange import AddressExchange
 from bftkit.host.network.certificate_watch import CertificateWatch
 from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.credentials import (
-    AUTHORITY_FILE,
     CERTIFICATE_FILE,
     CredentialFiles,
     credential_files,
@@ -265,7 +264,7 @@ def connected_parts(
         accept_other_results=config.node.accept_other_results,
         max_observers=config.runtime.max_observers,
         history_bytes=config.history.limit(),
-        certificate=None if credentials is None else CertificateWatch(credentials, users, clock),
+        certificate=None if credentials is None else CertificateWatch(credentials, users, clock, hello),
         failure_domain=config.node.failure_domain,
         metrics_address=config.metrics.address,
         workers=_workers(config, own.address, others),
@@ -313,7 +312,7 @@ def _audit(config: NodeConfig) -> AuditParts:
         return AuditParts()
     watched = {NODE_FILE: config.path, GENESIS_FILE: config.node.genesis}
     if not config.runtime.insecure:
-        watched |= {CERTIFICATE_FILE: config.keys.tls_certificate, AUTHORITY_FILE: config.keys.authority}
+        watched |= {CERTIFICATE_FILE: config.keys.tls_certificate}
     return AuditParts(
         storage=FileStorage(config.node.data),
         keep_files=config.audit.keep_files,
@@ -413,7 +412,7 @@ def checked_credentials(config: NodeConfig, now: datetime | None = None) -> Cred
         ConfigurationError: The certificate was not issued to this node or is not valid at `now`.
     """
     keys = config.keys
-    files = credential_files(Path(keys.tls_certificate), Path(keys.tls_key), Path(keys.authority), now=now)
+    files = credential_files(Path(keys.tls_certificate), Path(keys.tls_key), now=now)
     if (files.cluster_id, files.role, files.name) != (config.genesis.cluster.id, "node", config.node.name):
         raise ConfigurationError(
             f"certificate mismatch: {keys.tls_certificate} is for {files.role} {files.name} of cluster "
@@ -433,6 +432,7 @@ def _by_key(settings: Mapping[str, bytes], genesis: GenesisConfig) -> dict[str, 
     entries["members.name"] = " ".join(member.name for member in members).encode()
     entries["members.public_key"] = " ".join(member.public_key[:8].lower() for member in members).encode()
     entries["members.leader_share"] = " ".join(str(member.leader_share) for member in members).encode()
+    entries["members.authority"] = " ".join(member.authority for member in members).encode()
     return entries
 
 
@@ -452,9 +452,8 @@ def hello_of(
         key=key,
         nonce=b"",
         genesis=genesis.cluster_digest(),
-        epoch=genesis.config.epoch,
         config_digest=sha256(canonical(sorted(settings.items()))).digest(),
         config=shown_settings({**_by_key(settings, config.genesis), **skip}),
-    )
+    ).in_epoch(genesis.config)
     later_keys = later_keys or partial(read_rotated_keys, Path(config.keys.consensus).parent)
     return HelloFactory(first, {**{name: settings[name] for name in _IMMUTABLE_SETTINGS}, **skip}, later_keys)

@@ -1,17 +1,19 @@
 """Configure a node in code, without configuration files."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from bftkit.core.authority import Authority
 from bftkit.core.epoch import Limits, Operators
 from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, EngineError
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.genesis_schema import (
+    AuthoritySection,
     ClusterSection,
     GenesisConfig,
     LimitsSection,
@@ -83,6 +85,11 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
     limits: Limits = Limits()
     operators: Operators = Operators()
     """The operators who may reconfigure the running group."""
+    authorities: Sequence[Authority] = ()
+    """The organizations of the first epoch; if there are several, each member must name its own.
+
+    The default is the issuer of `tls`. List that authority here, with its first key, before you replace its key.
+    """
     application_governs: bool = False
     """Whether the application may also change the membership and the engine."""
 
@@ -121,12 +128,17 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
 
     def _config(self, options: dict[str, Any]) -> NodeConfig:
         """Convert this setup to the equivalent of loaded configuration files."""
+        authorities = self.authorities
+        if self.tls is not None and not authorities:
+            authorities = [Authority(self.tls.grant.authority, (self.tls.grant.issuer,), self.operators.keys)]
+        only = authorities[0].name if len(authorities) == 1 else ""
         members = (
             MemberSection(
                 name=member.name,
                 peer_address=self.addresses.get(member.name, ""),
                 public_key=member.public_key.hex(),
                 leader_share=member.leader_share,
+                authority=member.authority or only,
             )
             for member in self.members
         )
@@ -151,6 +163,7 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
                 operators=OperatorsSection(
                     keys=tuple(key.hex() for key in self.operators.keys), threshold=self.operators.threshold
                 ),
+                authorities=tuple(map(AuthoritySection.of, authorities)),
                 members=tuple(members),
             ),
         )

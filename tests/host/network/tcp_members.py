@@ -67,6 +67,7 @@ class Cluster:
         """Return a hello factory of a member, with some fields changed."""
         fields = {"cluster": "demo", "role": "peer", "name": name, "nonce": b"", "genesis": GENESIS}
         fields["key"] = self.keys.get(name) or SigningKey.generate()
+        fields["authorities"] = (self.authority.entry(),) if self.secure else ()
         fields.update(changes)
         return lambda: LocalIdentity(**fields)
 

@@ -18,15 +18,14 @@ from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.errors import Problem
-from bftkit.host.config.loader import NODE_FILE, load_genesis
+from bftkit.host.config.loader import NODE_FILE, GenesisConfig, load_genesis
 from bftkit.host.config.node_schema import UNIX
-from bftkit.host.network.certificate_watch import has_issued
 from bftkit.host.network.credentials import (
-    AUTHORITY_FILE,
     CERTIFICATE_FILE,
     certificate_expiry,
     client_context,
     credential_files,
+    read_grant,
     read_signing_key,
 )
 from bftkit.host.platform import private_file_problem
@@ -91,7 +90,7 @@ def file_modes(site: Site) -> Iterator[Observation]:
         keys = settings.keys
         private += map(Path, filter(None, (keys.consensus, keys.tls_key, keys.operator)))
         private += Path(keys.consensus).parent.glob("consensus-*.key")
-        others += map(Path, (settings.path, settings.node.genesis, settings.node.data, keys.authority))
+        others += map(Path, (settings.path, settings.node.genesis, settings.node.data))
     private = [path for path in dict.fromkeys(private) if path.exists()]
     for path in private:
         if problem := private_file_problem(path, path.stat()):
@@ -177,8 +176,8 @@ def certificate(node: LocalNode) -> Iterator[Observation]:
     path, key = Path(settings.keys.tls_certificate), Path(settings.keys.tls_key)
     _require_private(key)
     try:
-        files = credential_files(path, key, Path(settings.keys.authority))
-        client_context(files)
+        files = credential_files(path, key)
+        client_context(files, ())
     except ConfigurationError as error:
         yield _failure(error, RENEW)
         return
@@ -192,7 +191,7 @@ def authority(node: LocalNode) -> Iterator[Observation]:
     """Check that the trusted CA issued the node's certificate and is not about to expire."""
     if node.config.runtime.insecure:
         raise CannotCheck("TLS is off")
-    yield _judge_authority(Path(node.config.keys.tls_certificate), Path(node.config.keys.authority))
+    yield _judge_authority(Path(node.config.keys.tls_certificate), node.config.genesis)
 
 
 def client(site: Site) -> Iterator[Observation]:
@@ -200,33 +199,28 @@ def client(site: Site) -> Iterator[Observation]:
     site.require_cluster()
     try:
         directory, file = site.client()
-        load_genesis(directory / file.genesis, load_engines())
+        genesis = load_genesis(directory / file.genesis, load_engines())
     except ConfigurationError as error:
         yield Observation("FAIL", str(error).splitlines()[0], "Correct the file, or copy the client's directory again.")
         return
     if file.insecure:
         raise CannotCheck("TLS is off")
     path = directory / file.keys / CERTIFICATE_FILE
-    trust = _judge_authority(path, directory / file.keys / AUTHORITY_FILE)
+    trust = _judge_authority(path, genesis)
     if trust.status != "PASS":
         yield trust._replace(subject="its authority")
     if trust.status != "FAIL":
         yield judge_expiry(_days_until(x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc), RENEW)
 
 
-def _judge_authority(path: Path, authority_path: Path) -> Observation:
-    copy = f"Copy the cluster's {AUTHORITY_FILE} here, and a certificate that it has issued: `bftkit certs renew`."
+def _judge_authority(path: Path, genesis: GenesisConfig) -> Observation:
     try:
-        issued = x509.load_pem_x509_certificate(path.read_bytes())
-        trusted = x509.load_pem_x509_certificates(authority_path.read_bytes())
-    except (OSError, ValueError) as error:
-        return Observation("FAIL", f"{path.name} or {authority_path.name} cannot be read: {error}", copy)
-    for issuer in trusted:
-        if not has_issued(issuer, issued):
-            continue
-        way_out = "Create a new authority, and reissue all certificates."
-        return judge_expiry(_days_until(issuer.not_valid_after_utc), way_out)
-    return Observation("FAIL", f"{authority_path.name} has not issued {path.name}", copy)
+        grant = read_grant(path)
+    except ConfigurationError as error:
+        return _failure(error, RENEW)
+    if grant.has_issuer_in(genesis.first_authorities()):
+        return Observation("PASS", f"issued by {grant.authority}")
+    return Observation("FAIL", f"no authority of the cluster has issued {path.name}", RENEW)
 
 
 def _days_until(moment: datetime) -> int:

@@ -238,6 +238,7 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
             "members": sorted_by_name(tuple(member.member() for member in file.members)),
             "limits": file.limits.limits(),
             "operators": file.operators.operators(),
+            "authorities": file.first_authorities(),
         }
     except (OSError, ValueError) as error:
         raise ConfigurationError(f"cannot load genesis file {path}: {error}") from error

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from bftkit.core.authority import Authority
 from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import Limits, Operators
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
@@ -40,6 +41,12 @@ def _digest_rule(value: str) -> str | None:
 def _operator_keys_rule(value: tuple[str, ...]) -> str | None:
     problems = (_public_key_rule(each) for each in value)
     return next((f"operator {number}: {problem}" for number, problem in enumerate(problems) if problem), None)
+
+
+def _authority_keys_rule(value: tuple[str, ...]) -> str | None:
+    if not 1 <= len(value) <= 2:
+        return f"an authority must have one or two keys, not {len(value)}"
+    return next(filter(None, map(_public_key_rule, value)), None)
 
 
 # The next three rules cannot be msgspec bounds, which do not support optional types.
@@ -213,10 +220,41 @@ class MemberSection(msgspec.Struct, frozen=True, kw_only=True):
             le=MAX_LEADER_SHARE,
         ),
     ] = 1
+    authority: Annotated[
+        str, key("Name of the authority that issues this member's certificate. Empty only without TLS.", CLUSTER_CHANGE)
+    ] = ""
 
     def member(self) -> Member:
         """Convert this section to a `Member`."""
-        return Member(self.name, bytes.fromhex(self.public_key), self.leader_share)
+        return Member(self.name, bytes.fromhex(self.public_key), self.leader_share, self.authority)
+
+
+class AuthoritySection(msgspec.Struct, frozen=True, kw_only=True):
+    """`[[authorities]]`: an organization, which issues the certificates of its own nodes, operators and clients."""
+
+    name: Annotated[str, key("Name of the organization.", CLUSTER_CHANGE, name_problem)]
+    keys: Annotated[
+        tuple[str, ...],
+        key(
+            "Ed25519 public keys that sign its certificates: one, or two while a key is being replaced.",
+            CLUSTER_CHANGE,
+            _authority_keys_rule,
+        ),
+    ]
+    operators: Annotated[
+        tuple[str, ...],
+        key("The keys in operators.keys that belong to this organization.", CLUSTER_CHANGE, _operator_keys_rule),
+    ] = ()
+
+    @classmethod
+    def of(cls, authority: Authority) -> "AuthoritySection":
+        """Return the section that describes an `Authority`."""
+        keys, operators = tuple(map(bytes.hex, authority.keys)), tuple(map(bytes.hex, authority.operators))
+        return cls(name=authority.name, keys=keys, operators=operators)
+
+    def authority(self) -> Authority:
+        """Convert this section to an `Authority`."""
+        return Authority(self.name, tuple(map(bytes.fromhex, self.keys)), tuple(map(bytes.fromhex, self.operators)))
 
 
 class SlotsSection(msgspec.Struct, frozen=True, kw_only=True):
@@ -374,6 +412,8 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     """
     limits: LimitsSection = LimitsSection()
     operators: OperatorsSection = OperatorsSection()
+    authorities: tuple[AuthoritySection, ...] = ()
+    """The organizations that issue certificates; empty in a cluster without TLS."""
     members: tuple[MemberSection, ...]
     groups: tuple[GroupSection, ...] = ()
     """The groups of a sharded cluster.
@@ -387,6 +427,10 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     Members may have different schedules, because a node with an operator's key only proposes the swaps in its own file.
     """
+
+    def first_authorities(self) -> tuple[Authority, ...]:
+        """Return the authorities of the first epoch, sorted by name."""
+        return tuple(each.authority() for each in sorted(self.authorities, key=lambda each: each.name))
 
     def machines(self) -> tuple[MemberSection, ...]:
         """Return every machine listed in the genesis file."""

@@ -239,6 +239,7 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
         members=tuple(member.member() for member in genesis.members),
         limits=genesis.limits.limits(),
         operators=genesis.operators.operators(),
+        authorities=genesis.first_authorities(),
         application=genesis.cluster.required_application(),
         application_version=genesis.start.application_version,
         governed=Governed(genesis.cluster.min_faults or 0) if genesis.cluster.application_governs else msgspec.UNSET,

@@ -175,9 +175,6 @@ class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
     tls_certificate: Annotated[str, key("Certificate for TLS connections.", RESTART, file_rule)] = (
         "keys/certificate.pem"
     )
-    authority: Annotated[str, key("Certificate of the cluster's certificate authority.", RESTART, file_rule)] = (
-        "keys/authority.pem"
-    )
     operator: Annotated[
         str,
         key(

@@ -91,6 +91,7 @@ def render_genesis(genesis: GenesisConfig) -> str:
     lines += ["", *_section("[limits]", genesis.limits), "", *_section("[operators]", genesis.operators)]
     slots = (genesis.slots,) if genesis.slots.origin is not None else ()
     tables = (
+        ("[[authorities]]", genesis.authorities),
         ("[[members]]", genesis.members),
         ("[[groups]]", genesis.groups),
         ("[slots]", slots),
@@ -170,6 +171,11 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
             (f"members.{member.name}.public_key", member.public_key.lower()),
             (f"members.{member.name}.leader_share", member.leader_share),
         ]
+        if member.authority:
+            found.append((f"members.{member.name}.authority", member.authority))
+    if authorities := genesis.first_authorities():
+        names, digest = ", ".join(each.name for each in authorities), digest_of("authorities", authorities).hex()[:32]
+        found.append(("authorities", f"{names} with the digest {digest}"))
     return sorted((name, "" if value is None else toml_value(value)) for name, value in found)
 
 

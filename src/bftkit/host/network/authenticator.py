@@ -23,10 +23,11 @@ from bftkit.host.network.connection import FramedConnection, NetworkTuning, clos
 from bftkit.host.network.credentials import (
     SERVER_ROLES,
     CredentialFiles,
+    add_issuers,
     certificate_file_digest,
     client_context,
-    fingerprint,
     peer_identity,
+    read_grant,
     server_context,
     tls_refusal,
 )
@@ -42,7 +43,14 @@ from bftkit.protocol.wire.framing import (
     FrameDecoder,
     FrameType,
 )
-from bftkit.protocol.wire.handshake import NONCE_BYTES, ChannelIdentity, Handshake, LocalIdentity, refuse_frame
+from bftkit.protocol.wire.handshake import (
+    NONCE_BYTES,
+    ChannelIdentity,
+    Handshake,
+    LocalIdentity,
+    grant_problem,
+    refuse_frame,
+)
 
 HelloFactory = Callable[[], LocalIdentity]
 """A callable that returns the local identity for the *current* epoch.
@@ -122,6 +130,11 @@ class Authenticator:
         """Event loop time until which each member's inbound handshakes are delayed."""
         self._server: ssl.SSLContext | None = None
         self._client: ssl.SSLContext | None = None
+        self._issuers: set[bytes] = set()
+        """The authority keys that `_server` accepts.
+
+        OpenSSL cannot drop a trust anchor, so the set may include removed keys, which `grant_problem` refuses.
+        """
         self._digest = b""
         self._own_certificate = ""
         """Certificate details to append to TLS errors, because OpenSSL does not identify the rejected certificate."""
@@ -139,15 +152,15 @@ class Authenticator:
         Raises:
             ConfigurationError: The new credentials are invalid. The previous credentials stay in use.
         """
-        client = client_context(credentials)
+        client = client_context(credentials, None)
         # TLS accepts only a node's certificate at the listening end (extended key usage).
-        server = server_context(credentials) if credentials.role in SERVER_ROLES else None
+        server = server_context(credentials, ()) if credentials.role in SERVER_ROLES else None
         # Not `credentials.digest`: a client dials with the same paths after its files were renewed.
-        digest = certificate_file_digest(credentials.certificate)
+        digest, grant = certificate_file_digest(credentials.certificate), read_grant(credentials.certificate)
         self._client, self._server, self._digest = client, server, digest
-        trusted = ", ".join(map(fingerprint, self._client.get_ca_certs(binary_form=True)))
-        until = f"{credentials.expires_at:%Y-%m-%d %H:%M} UTC"
-        self._own_certificate = f" ({credentials.name} trusts authority {trusted}; its certificate expires on {until})"
+        self._issuers.clear()
+        issuer, until = grant.issuer.hex()[:16], f"{credentials.expires_at:%Y-%m-%d %H:%M} UTC"
+        self._own_certificate = f" (the certificate of {grant.holder} is from key {issuer} and expires on {until})"
 
     async def authenticate(
         self,
@@ -220,7 +233,10 @@ class Authenticator:
         channel: ChannelIdentity | None = None
         if self.is_secure:
             stream, channel = await self._secure(stream, local, initiator=initiator)
-        peer = channel.name if channel is not None else expected_name or ""
+        peer = expected_name or ""
+        if channel is not None and not initiator:
+            # Any organization can issue a client certificate under a member's name.
+            peer = channel.grant.name if channel.grant.role == "node" else channel.grant.holder
         if not initiator:
             await self._wait_for_turn(peer)
         key = self._key_for(peer, local)
@@ -284,6 +300,10 @@ class Authenticator:
         context = self._client if initiator else self._server
         if context is None:
             raise HandshakeRefused("cannot accept TLS connections without a node or observer certificate")
+        if not initiator:
+            issuers = {key for authority in local.authorities for key in authority.keys}
+            add_issuers(context, issuers - self._issuers)
+            self._issuers |= issuers
         claim = server_name(local, self._digest + self._own_certificate.encode()) if initiator else None
         tls = TlsStream(stream, context, server_side=not initiator, server_name=claim)
         try:
@@ -294,10 +314,15 @@ class Authenticator:
                 await _refuse(stream, "TLS is required: the `insecure` settings differ")
             raise
         try:
-            return tls, peer_identity(tls, local.cluster)
+            channel = peer_identity(tls, local.cluster)
         except HandshakeRefused as refusal:
             await _refuse(tls, refusal.reason)
             raise
+        # Refuse a false name before it counts against the rate limit of its owner.
+        if not initiator and (problem := grant_problem(local, channel.grant)):
+            await _refuse(tls, problem)
+            raise HandshakeRefused(problem)
+        return tls, channel
 
 
 async def _shake_hands(stream: ByteStream, handshake: Handshake, decoder: FrameDecoder) -> None:

@@ -8,13 +8,12 @@ from typing import Final
 
 import anyio
 import anyio.to_thread
-from cryptography import x509
-from cryptography.exceptions import InvalidSignature
 
 from bftkit.errors import ConfigurationError
 from bftkit.host.clock import Clock
 from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.host.network.credentials import CredentialFiles, credential_files, server_context
+from bftkit.protocol.wire.handshake import LocalIdentity, grant_problem
 
 EXPIRY_WARNING_DAYS: Final = 30
 """Number of days before expiry at which the node starts warning."""
@@ -30,16 +29,22 @@ class CertificateWatch:
     """Tracks a node's current certificate and polls its files for a renewal."""
 
     def __init__(
-        self, files: CredentialFiles, users: Sequence[Callable[[CredentialFiles], None]], clock: Clock
+        self,
+        files: CredentialFiles,
+        users: Sequence[Callable[[CredentialFiles], None]],
+        clock: Clock,
+        hello: Callable[[], LocalIdentity],
     ) -> None:
         """Watch `files`.
 
-        After a renewal, each callback in `users` receives the new credentials.
+        After a renewal, each callback in `users` receives the new credentials. `hello` returns the node's current
+        identity, which lists the trusted authorities.
         """
         self.files: CredentialFiles = files
         """The credentials in use."""
         self._users = users
         self._clock = clock
+        self._hello = hello
         self._contents = _contents(files)
 
     def days_left(self) -> int:
@@ -95,52 +100,26 @@ class CertificateWatch:
         old, contents = self.files, _contents(self.files)
         if contents == self._contents:
             return None
-        new = credential_files(old.certificate, old.key, old.authority, now=self._clock.wall_time())
-        if (new.cluster_id, new.role, new.name) != (old.cluster_id, old.role, old.name):
+        new = credential_files(old.certificate, old.key, now=self._clock.wall_time())
+        if (new.cluster_id, new.role, new.grant.holder) != (old.cluster_id, old.role, old.grant.holder):
             raise ConfigurationError(
-                f"certificate identity mismatch: {new.certificate} is for {new.role} {new.name} of cluster "
-                f"{new.cluster_id}; expected {old.role} {old.name} of cluster {old.cluster_id}"
+                f"certificate identity mismatch: {new.certificate} is for {new.role} {new.grant.holder} of cluster "
+                f"{new.cluster_id}; expected {old.role} {old.grant.holder} of cluster {old.cluster_id}"
             )
-        certificate, _, authority = contents
-        if not is_issued_by(certificate, authority):
-            raise ConfigurationError(f"{new.certificate} was not issued by the authority in {new.authority}")
-        if not is_issued_by(certificate, self._contents[-1]):
-            raise ConfigurationError(
-                f"untrusted certificate: {new.certificate} was not issued by the authority that the node trusts"
-            )
-        server_context(new)  # raises if the key is incomplete or does not match the certificate
+        # The files are checked again every second, so the node adopts them as soon as an epoch lists their issuer.
+        if problem := grant_problem(self._hello(), new.grant):
+            raise ConfigurationError(f"cannot use {new.certificate}: {problem}")
+        server_context(new, ())  # raises if the key is incomplete or does not match the certificate
         return new, contents
 
 
-def is_issued_by(certificate_pem: bytes, authorities_pem: bytes) -> bool:
-    """Return whether any of the given authorities signed the certificate.
-
-    The result is False if either PEM input is malformed.
-    """
-    try:
-        certificate = x509.load_pem_x509_certificate(certificate_pem)
-        authorities = x509.load_pem_x509_certificates(authorities_pem)
-    except ValueError:
-        return False
-    return any(has_issued(authority, certificate) for authority in authorities)
-
-
-def has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
-    """Return whether the given CA signed the given certificate."""
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
-        return False
-    return True
-
-
 def _contents(files: CredentialFiles) -> tuple[bytes, ...]:
-    """Read the certificate, a digest of the private key, and the CA certificate.
+    """Read the certificate and a digest of the private key.
 
     Raises:
         ConfigurationError: A file cannot be read.
     """
-    return _read(files.certificate), sha256(_read(files.key)).digest(), _read(files.authority)
+    return _read(files.certificate), sha256(_read(files.key)).digest()
 
 
 def _read(path: Path) -> bytes:

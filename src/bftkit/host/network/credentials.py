@@ -1,35 +1,40 @@
-"""Manage a cluster's private certificate authority, credential files and TLS contexts.
+"""Manage an organization's certificate authority, credential files and TLS contexts.
 
-Every certificate names its owner in a URI, ``bftkit://<cluster>/<role>/<name>``. `peer_identity` reads it after the TLS
-handshake; host names are not checked. TLS keys are ECDSA P-256, which every TLS library supports. The keys that sign
-votes and commands are separate ones (Ed25519, `write_signing_key`).
+Every certificate carries a `Grant` in an extension, and that grant is the holder's identity; host names are not
+checked. This module verifies that a certificate and its grant come from the same key. Whether that key belongs to an
+authority of the group depends on the epoch, and `bftkit.protocol.wire.handshake.trust_problem` decides it.
 """
 
-import ipaddress
 import re
 import ssl
-from collections.abc import Sequence
-from datetime import datetime, timedelta
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, Protocol, get_args
 
 import msgspec
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from bftkit.core.authority import CertificateRole
-from bftkit.errors import ConfigurationError, HandshakeRefused, TemporaryProblem
+from bftkit.core.authority import Authority, CertificateRole, Grant
+from bftkit.core.bounds import Name
+from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, TemporaryProblem
 from bftkit.host.clock import SystemClock
 from bftkit.host.network.hsm import TokenKey, create_token_key
-from bftkit.host.storage.plain_file import create_file, read_private_file, replace_file
-from bftkit.protocol.wire.auth import SigningKey
+from bftkit.host.storage.plain_file import create_file, decoding_file, read_private_file, replace_file
+from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.handshake import ChannelIdentity
 
-AUTHORITY_FILE: Final = "authority.pem"
-"""File name of the CA certificate, which is copied to every node and client."""
+DEFAULT_AUTHORITY: Final = "main"
+"""Name of the only authority of a cluster that has one owner."""
+AUTHORITY_FILE: Final = "authority.json"
+"""Name of the file that records the authority's name and cluster, next to its key."""
 AUTHORITY_KEY_FILE: Final = "authority.key"
 """File name of the CA's private key, which only the operator holds."""
 CERTIFICATE_FILE: Final = "certificate.pem"
@@ -41,58 +46,64 @@ ROLES: Final[tuple[str, ...]] = get_args(CertificateRole)
 """The valid certificate roles."""
 SERVER_ROLES: Final = ("node", "observer")
 """The certificate roles that may accept connections."""
-AUTHORITY_DAYS: Final = 3650
-"""Default validity period of a CA certificate, in days."""
 CERTIFICATE_DAYS: Final = 825
 """Default validity period of a certificate, in days."""
 CLOCK_SKEW: Final = timedelta(hours=1)
 """Margin by which certificates are backdated to allow for clock skew."""
-LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
-"""Loopback hosts included in every certificate, for tools that require a host name or IP address."""
 
-_URI_SCHEME: Final = "bftkit://"
-_READER: Final = x509.UniformResourceIdentifier("urn:bftkit:reader")
-"""The additional subject alternative name that allows a client to read blocks and proofs."""
+_GRANT_OID: Final = x509.ObjectIdentifier("2.25.163274930518846107245583412097760139521")
+"""The extension that holds the cluster name and the grant, in the arc that needs no registration (ITU-T X.667)."""
+_GRANT: Codec[tuple[str, Grant]] = Codec(tuple[Name, Grant])
+_OCTET_STRING: Final = 4
+_PARSE_ERRORS: Final = (
+    ValueError,
+    UnsupportedAlgorithm,
+    MalformedMessage,
+    x509.DuplicateExtension,
+    x509.ExtensionNotFound,
+    x509.InvalidVersion,
+    x509.UnsupportedGeneralNameType,
+)
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _TOKEN_LINES: Final = re.compile(r"(pkcs11:.*)(?:\npublic:([0-9a-f]{64}))?\n?")
 _SEED_LINE: Final = re.compile(r"ed25519:([0-9a-f]{64})\n?")
 
 
-class CertificateAuthority:
-    """A cluster's certificate authority.
+class CertificateAuthority(msgspec.Struct, frozen=True):
+    """The private side of an organization's authority."""
 
-    The repr omits the private key.
-    """
+    cluster_id: str
+    """The cluster that the authority issues certificates for."""
+    name: str
+    """The organization's name in the configuration."""
+    key: SigningKey
+    """The key that signs grants and certificates."""
 
-    __slots__ = ("certificate", "cluster_id", "key")
+    def entry(self, operators: Iterable[bytes] = ()) -> Authority:
+        """Return the authority's entry for a configuration, given the public keys of its operators."""
+        return Authority(self.name, (self.key.public_key,), tuple(operators))
 
-    def __init__(self, cluster_id: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
-        self.cluster_id: str = cluster_id
-        """The cluster that the authority issues certificates for."""
-        self.certificate: x509.Certificate = certificate
-        """The authority's self-signed certificate."""
-        self.key: ec.EllipticCurvePrivateKey = key
-        """The private key that signs certificates."""
 
-    def __repr__(self) -> str:
-        return f"<CertificateAuthority of {self.cluster_id!r}>"
+class _AuthorityFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    cluster: str
+    name: str
 
 
 class Credentials:
-    """A certificate, its private key and the CA certificate.
+    """A certificate, its private key and its grant.
 
     The repr omits the private key.
     """
 
-    __slots__ = ("authority_pem", "certificate_pem", "key_pem")
+    __slots__ = ("certificate_pem", "grant", "key_pem")
 
-    def __init__(self, certificate_pem: bytes, key_pem: bytes, authority_pem: bytes) -> None:
+    def __init__(self, certificate_pem: bytes, key_pem: bytes, grant: Grant) -> None:
         self.certificate_pem: bytes = certificate_pem
         """The certificate, in PEM format."""
         self.key_pem: bytes = key_pem
         """The private key, in PEM format."""
-        self.authority_pem: bytes = authority_pem
-        """The issuing CA's certificate, in PEM format."""
+        self.grant: Grant = grant
+        """The grant in the certificate."""
 
     def __repr__(self) -> str:
         return f"<Credentials {certificate_digest(self.certificate_pem).hex()[:16]}>"
@@ -105,18 +116,24 @@ class CredentialFiles(msgspec.Struct, frozen=True):
     """Path of the certificate."""
     key: Path
     """Path of the certificate's private key."""
-    authority: Path
-    """Path of the cluster's CA certificate."""
     cluster_id: str
     """The cluster ID in the certificate."""
-    role: str
-    """The role in the certificate."""
-    name: str
-    """The owner's name in the certificate."""
+    grant: Grant
+    """The grant in the certificate."""
     digest: bytes
     """SHA-256 digest of the certificate's signed part, which is sent during the handshake."""
     expires_at: datetime
     """When the certificate expires."""
+
+    @property
+    def role(self) -> CertificateRole:
+        """The role in the certificate."""
+        return self.grant.role
+
+    @property
+    def name(self) -> str:
+        """The holder's name within its organization."""
+        return self.grant.name
 
 
 class TLSObject(Protocol):
@@ -129,27 +146,11 @@ class TLSObject(Protocol):
 # --- Issuing -------------------------------------------------------------------------------------------------------
 
 
-def create_authority(
-    cluster_id: str, *, now: datetime | None = None, valid_days: int = AUTHORITY_DAYS
-) -> CertificateAuthority:
-    """Create a private certificate authority for a cluster.
-
-    Tests can pass `now` to override the current time.
-    """
+def create_authority(cluster_id: str, name: str = DEFAULT_AUTHORITY) -> CertificateAuthority:
+    """Create an organization's authority for a cluster, with a new key."""
     _check_name("cluster", cluster_id)
-    key = ec.generate_private_key(ec.SECP256R1())
-    subject = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, f"bftkit {cluster_id}")])
-    builder = (
-        _dated(x509.CertificateBuilder(), now, valid_days)
-        .subject_name(subject)
-        .issuer_name(subject)
-        .public_key(key.public_key())
-        # The authority may issue only leaf certificates, not intermediate CAs (RFC 5280 §4.2.1.9).
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage(authority=True), critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-    )
-    return CertificateAuthority(cluster_id, builder.sign(key, hashes.SHA256()), key)
+    _check_name("authority", name)
+    return CertificateAuthority(cluster_id, name, SigningKey.generate())
 
 
 def issue(
@@ -157,53 +158,58 @@ def issue(
     role: CertificateRole,
     name: str,
     *,
-    hosts: Sequence[str] = (),
     now: datetime | None = None,
     valid_days: int = CERTIFICATE_DAYS,
     is_reader: bool = False,
 ) -> Credentials:
     """Issue a certificate with a new private key.
 
-    `hosts` lists additional host names or IP addresses to include. If `is_reader` is true, the certificate allows a
-    client to read blocks and proofs. Tests can pass `now` to override the current time.
+    If `is_reader` is true, the certificate allows a client to read blocks and proofs. Tests can pass `now` to override
+    the current time.
     """
     if role not in ROLES:
         raise ConfigurationError(f"unknown certificate role {role!r}; choose from {', '.join(ROLES)}")
     _check_name(role, name)
-    key = ec.generate_private_key(ec.SECP256R1())
+    key, issuer = Ed25519PrivateKey.generate(), Ed25519PrivateKey.from_private_bytes(authority.key.seed())
+    start = (now or SystemClock().wall_time()).replace(microsecond=0)
+    end = start + timedelta(days=valid_days)
+    public_key = key.public_key().public_bytes_raw()
+    grant = Grant(authority.name, authority.key.public_key, role, name, public_key, _unix_ms(end), is_reader)
+    grant = msgspec.structs.replace(grant, signature=authority.key.sign(grant.statement(authority.cluster_id)))
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if role in SERVER_ROLES:
         # Only nodes may be TLS servers, so that a client's certificate cannot be used to impersonate one.
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
-    uri = x509.UniformResourceIdentifier(f"{_URI_SCHEME}{authority.cluster_id}/{role}/{name}")
-    names = [uri, *([_READER] if is_reader else []), *map(_host_name, dict.fromkeys((*LOOPBACK_HOSTS, *hosts)))]
     builder = (
-        _dated(x509.CertificateBuilder(), now, valid_days)
+        x509.CertificateBuilder()
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(start - CLOCK_SKEW)
+        .not_valid_after(end)
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
-        .issuer_name(authority.certificate.subject)
+        .issuer_name(_issuer_name(grant.issuer))
         .public_key(key.public_key())
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(x509.SubjectAlternativeName(names), critical=False)
+        .add_extension(_grant_extension(authority.cluster_id, grant), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(
             # RFC 5280 §4.2.1.1 requires it, and OpenSSL rejects a certificate without it under `VERIFY_X509_STRICT`.
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key()),
             critical=False,
         )
     )
-    certificate = builder.sign(authority.key, hashes.SHA256())
-    return Credentials(_pem(certificate), _private_pem(key), _pem(authority.certificate))
+    return Credentials(_pem(builder.sign(issuer, None)), _private_pem(key), grant)
 
 
 # --- Files ---------------------------------------------------------------------------------------------------------
 
 
 def write_authority(authority: CertificateAuthority, directory: Path) -> None:
-    """Write a CA's certificate and private key without overwriting existing files."""
-    write_private_file(directory / AUTHORITY_KEY_FILE, _private_pem(authority.key))
-    create_file(directory / AUTHORITY_FILE, _pem(authority.certificate), 0o644)
+    """Write an authority's name and private key without overwriting existing files."""
+    write_signing_key(directory / AUTHORITY_KEY_FILE, authority.key)
+    content = msgspec.json.encode(_AuthorityFile(authority.cluster_id, authority.name))
+    create_file(directory / AUTHORITY_FILE, content + b"\n", 0o644)
 
 
 def read_authority(directory: Path) -> CertificateAuthority:
@@ -212,25 +218,18 @@ def read_authority(directory: Path) -> CertificateAuthority:
     Raises:
         ConfigurationError: A file is unreadable or invalid.
     """
-    certificate = _read_certificate(directory / AUTHORITY_FILE)
-    path = directory / AUTHORITY_KEY_FILE
-    try:
-        key = serialization.load_pem_private_key(read_private_file(path), None)
-    except (ValueError, TypeError):
-        raise ConfigurationError(f"{path} does not contain an unencrypted private key") from None
-    if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
-        raise ConfigurationError(f"{path} does not match the certificate {directory / AUTHORITY_FILE}")
-    organization = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
-    cluster_id = str(organization[0].value).removeprefix("bftkit ") if organization else ""
-    _check_name("cluster", cluster_id)
-    return CertificateAuthority(cluster_id, certificate, key)
+    path = directory / AUTHORITY_FILE
+    with decoding_file(path, "description of an authority"):
+        file = msgspec.json.decode(path.read_bytes(), type=_AuthorityFile)
+    _check_name("cluster", file.cluster)
+    _check_name("authority", file.name)
+    return CertificateAuthority(file.cluster, file.name, read_signing_key(directory / AUTHORITY_KEY_FILE))
 
 
 def write_credentials(credentials: Credentials, directory: Path) -> None:
-    """Write a certificate, its private key and the CA certificate without overwriting existing files."""
+    """Write a certificate and its private key without overwriting existing files."""
     write_private_file(directory / CERTIFICATE_KEY_FILE, credentials.key_pem)
     create_file(directory / CERTIFICATE_FILE, credentials.certificate_pem, 0o644)
-    create_file(directory / AUTHORITY_FILE, credentials.authority_pem, 0o644)
 
 
 def read_credentials(directory: Path, *, now: datetime | None = None) -> CredentialFiles:
@@ -248,13 +247,11 @@ def read_credentials(directory: Path, *, now: datetime | None = None) -> Credent
     Raises:
         ConfigurationError: Any check fails.
     """
-    return credential_files(
-        directory / CERTIFICATE_FILE, directory / CERTIFICATE_KEY_FILE, directory / AUTHORITY_FILE, now=now
-    )
+    return credential_files(directory / CERTIFICATE_FILE, directory / CERTIFICATE_KEY_FILE, now=now)
 
 
-def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | None = None) -> CredentialFiles:
-    """Validate a certificate, its private key file and the CA certificate.
+def credential_files(path: Path, key: Path, *, now: datetime | None = None) -> CredentialFiles:
+    """Validate a certificate and its private key file.
 
     The certificate must be valid at `now`, which defaults to the current time.
 
@@ -263,11 +260,7 @@ def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | 
     """
     certificate = _read_certificate(path)
     check_private_file(key)
-    _read_certificate(authority)
-    try:
-        cluster_id, role, name = _identity(certificate)
-    except HandshakeRefused as refusal:
-        raise ConfigurationError(f"{path}: {refusal.reason}") from None
+    cluster_id, grant = _identity_in(path, certificate)
     now = now or SystemClock().wall_time()
     if now > certificate.not_valid_after_utc:
         raise ConfigurationError(
@@ -281,13 +274,36 @@ def credential_files(path: Path, key: Path, authority: Path, *, now: datetime | 
     return CredentialFiles(
         certificate=path,
         key=key,
-        authority=authority,
         cluster_id=cluster_id,
-        role=role,
-        name=name,
+        grant=grant,
         digest=_digest(certificate),
         expires_at=certificate.not_valid_after_utc,
     )
+
+
+def read_holder(files: CredentialFiles) -> tuple[Grant, SigningKey]:
+    """Read the grant and its private key from the files, which may have been renewed since they were validated.
+
+    Raises:
+        ConfigurationError: A file is unreadable or invalid, or the key does not match the certificate.
+    """
+    grant = read_grant(files.certificate)
+    try:
+        key = serialization.load_pem_private_key(read_private_file(files.key), None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        raise ConfigurationError(f"{files.key} does not contain an unencrypted private key") from None
+    if not isinstance(key, Ed25519PrivateKey) or key.public_key().public_bytes_raw() != grant.public_key:
+        raise ConfigurationError(f"private key {files.key} does not match the certificate {files.certificate}")
+    return grant, SigningKey(key.private_bytes_raw())
+
+
+def read_grant(path: Path) -> Grant:
+    """Return the grant in a certificate file, even if the certificate has expired.
+
+    Raises:
+        ConfigurationError: The file is unreadable or invalid.
+    """
+    return _identity_in(path, _read_certificate(path))[1]
 
 
 def certificate_owner(path: Path) -> tuple[str, str]:
@@ -296,10 +312,8 @@ def certificate_owner(path: Path) -> tuple[str, str]:
     Raises:
         ConfigurationError: The file is unreadable or invalid.
     """
-    try:
-        return _identity(_read_certificate(path))[1:]
-    except HandshakeRefused as refusal:
-        raise ConfigurationError(f"{path}: {refusal.reason}") from None
+    grant = read_grant(path)
+    return grant.role, grant.name
 
 
 def is_reader_certificate(path: Path) -> bool:
@@ -308,7 +322,7 @@ def is_reader_certificate(path: Path) -> bool:
     Raises:
         ConfigurationError: The file is unreadable or invalid.
     """
-    return _is_reader(_read_certificate(path))
+    return read_grant(path).is_reader
 
 
 def certificate_expiry(path: Path) -> datetime:
@@ -423,35 +437,50 @@ def check_private_file(path: Path) -> None:
 # --- TLS -----------------------------------------------------------------------------------------------------------
 
 
-def server_context(files: CredentialFiles) -> ssl.SSLContext:
-    """Return a TLS 1.3 server context that requires a client certificate from the cluster's CA."""
-    return _context(ssl.PROTOCOL_TLS_SERVER, files)
+def server_context(files: CredentialFiles, issuers: Iterable[bytes]) -> ssl.SSLContext:
+    """Return a TLS 1.3 server context that requires a client certificate from one of the keys in `issuers`."""
+    return _context(ssl.PROTOCOL_TLS_SERVER, files, issuers)
 
 
-def client_context(files: CredentialFiles) -> ssl.SSLContext:
-    """Return a TLS 1.3 client context that requires a server certificate from the cluster's CA."""
-    return _context(ssl.PROTOCOL_TLS_CLIENT, files)
+def client_context(files: CredentialFiles, issuers: Iterable[bytes] | None) -> ssl.SSLContext:
+    """Return a TLS 1.3 client context that requires a server certificate from one of the keys in `issuers`.
+
+    If `issuers` is None, TLS proves only that the server holds the key of its certificate. The caller must then call
+    `peer_identity`, and decide whether to trust the grant.
+    """
+    return _context(ssl.PROTOCOL_TLS_CLIENT, files, issuers)
+
+
+def add_issuers(context: ssl.SSLContext, issuers: Iterable[bytes]) -> None:
+    """Make a TLS context accept the certificates that these keys have signed."""
+    for issuer in issuers:
+        context.load_verify_locations(cadata=_trust_anchor(issuer))
 
 
 def peer_identity(tls: TLSObject, cluster_id: str) -> ChannelIdentity:
-    """Return the identity in the peer's certificate.
+    """Return the identity in the peer's certificate, without checking that its issuer is an authority.
 
     Raises:
-        HandshakeRefused: The certificate is missing or malformed, or belongs to another cluster.
+        HandshakeRefused: The certificate is missing, malformed or expired, or belongs to another cluster.
     """
     der = tls.getpeercert(True)
     if not isinstance(der, bytes):
         raise HandshakeRefused("the peer presented no certificate")
     try:
         certificate = x509.load_der_x509_certificate(der)
-        cluster, role, name = _identity(certificate)
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except _PARSE_ERRORS:
         raise HandshakeRefused("invalid peer certificate: cannot parse it as X.509") from None
+    cluster, grant = _identity(certificate)
     if cluster != cluster_id:
         raise HandshakeRefused(
             f"cluster mismatch: the certificate belongs to cluster {cluster!r}; this is cluster {cluster_id!r}"
         )
-    return ChannelIdentity(role, name, _digest(certificate), _is_reader(certificate))
+    now = SystemClock().wall_time()
+    if now < certificate.not_valid_before_utc:
+        raise HandshakeRefused(f"the certificate of {grant.holder} is not valid yet; are both clocks right?")
+    if now > certificate.not_valid_after_utc:
+        raise HandshakeRefused(f"the certificate of {grant.holder} has expired; renew it (or set the clock)")
+    return ChannelIdentity(grant, _digest(certificate))
 
 
 def certificate_digest(certificate_pem: bytes) -> bytes:
@@ -461,13 +490,7 @@ def certificate_digest(certificate_pem: bytes) -> bytes:
 
 def _digest(certificate: x509.Certificate) -> bytes:
     """Return the SHA-256 of the certificate's signed part (TBSCertificate)."""
-    # Exclude the signature: ECDSA is malleable, so the holder could change the digest without any key.
     return sha256(certificate.tbs_certificate_bytes).digest()
-
-
-def fingerprint(der: bytes) -> str:
-    """Return a prefix of a certificate's SHA-256, which identifies an authority in error messages."""
-    return sha256(der).hexdigest()[:16]
 
 
 _VERIFY_REASONS: Final = {
@@ -509,12 +532,13 @@ def tls_refusal(error: ssl.SSLError) -> HandshakeRefused:
 # --- Parts ---------------------------------------------------------------------------------------------------------
 
 
-def _context(protocol: int, files: CredentialFiles) -> ssl.SSLContext:
+def _context(protocol: int, files: CredentialFiles, issuers: Iterable[bytes] | None) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The URI in the certificate identifies the other side; host names and addresses may change.
+    # The grant in the certificate identifies the other side; host names and addresses may change.
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_mode = ssl.CERT_NONE if issuers is None else ssl.CERT_REQUIRED
+    add_issuers(context, issuers or ())
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION
     if protocol == ssl.PROTOCOL_TLS_SERVER:
@@ -524,42 +548,80 @@ def _context(protocol: int, files: CredentialFiles) -> ssl.SSLContext:
     try:
         # With an empty passphrase, an encrypted key is an error; without one, OpenSSL would prompt on the terminal.
         context.load_cert_chain(files.certificate, files.key, password="")
-        context.load_verify_locations(files.authority)
     except (ssl.SSLError, OSError) as error:
         reason = getattr(error, "reason", None) or error.strerror
         if reason == "KEY_VALUES_MISMATCH":
             raise ConfigurationError(
                 f"private key {files.key} does not match the certificate {files.certificate}"
             ) from error
-        raise ConfigurationError(
-            f"cannot load {files.certificate}, {files.key} or {files.authority}: {reason}"
-        ) from error
+        raise ConfigurationError(f"cannot load {files.certificate} or {files.key}: {reason}") from error
     return context
 
 
-def _identity(certificate: x509.Certificate) -> tuple[str, str, str]:
-    """Return the cluster, role and name from a certificate's bftkit URI.
+@lru_cache(maxsize=1_024)
+def _trust_anchor(issuer: bytes) -> bytes:
+    """Wrap an authority's key in a CA certificate, the only form in which OpenSSL accepts a trust anchor.
+
+    A trust anchor is only a name and a key (RFC 5280 §6.1.1). Its signature is not verified, so any key can sign it.
+    """
+    name, key = _issuer_name(issuer), Ed25519PublicKey.from_public_bytes(issuer)
+    builder = (
+        x509.CertificateBuilder(name, name, key, serial_number=1)
+        .not_valid_before(datetime(1970, 1, 1, tzinfo=UTC))
+        .not_valid_after(datetime(9999, 1, 1, tzinfo=UTC))
+        # The authority may issue only leaf certificates, not intermediate CAs (RFC 5280 §4.2.1.9).
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_key_usage(authority=True), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+    )
+    return builder.sign(Ed25519PrivateKey.from_private_bytes(bytes(32)), None).public_bytes(serialization.Encoding.DER)
+
+
+def _issuer_name(issuer: bytes) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, issuer.hex())])
+
+
+def _grant_extension(cluster_id: str, grant: Grant) -> x509.UnrecognizedExtension:
+    """Encode a grant as a DER octet string, whose length takes the long form because it exceeds 127 bytes."""
+    content = _GRANT.encode((cluster_id, grant))
+    length = len(content).to_bytes(2).lstrip(b"\0")
+    return x509.UnrecognizedExtension(_GRANT_OID, bytes([_OCTET_STRING, 0x80 | len(length)]) + length + content)
+
+
+def _identity(certificate: x509.Certificate) -> tuple[str, Grant]:
+    """Return the cluster and the grant in a certificate.
 
     Raises:
-        HandshakeRefused: The certificate does not contain exactly one valid bftkit URI.
+        HandshakeRefused: The grant is missing or invalid, or was not issued together with this certificate.
     """
     try:
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        raise HandshakeRefused("invalid certificate: missing subject alternative name") from None
-    uris = [uri for uri in names.get_values_for_type(x509.UniformResourceIdentifier) if uri.startswith(_URI_SCHEME)]
-    # With two such names, the owner would depend on which of them a program reads.
-    parts = uris[0].removeprefix(_URI_SCHEME).split("/") if len(uris) == 1 else []
-    if len(parts) != 3 or parts[1] not in ROLES or not all(map(_NAME.fullmatch, parts)):
-        raise HandshakeRefused(
-            f"invalid certificate: expected exactly one URI of the form {_URI_SCHEME}<cluster>/<role>/<name>"
-        )
-    return parts[0], parts[1], parts[2]
+        value = certificate.extensions.get_extension_for_oid(_GRANT_OID).value.public_bytes()
+        cluster, grant = _GRANT.decode(value[2 + (int.from_bytes(value[1:2]) & 0x7F) :])
+        is_own = certificate.public_key() == Ed25519PublicKey.from_public_bytes(grant.public_key)
+        start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    except _PARSE_ERRORS:
+        raise HandshakeRefused("invalid certificate: the grant is missing or malformed") from None
+    if not all(map(_NAME.fullmatch, (cluster, grant.authority, grant.name))):
+        raise HandshakeRefused("invalid certificate: the grant contains an invalid name")
+    if not is_own or start > end or grant.expires_ms != _unix_ms(end):
+        raise HandshakeRefused("invalid certificate: the grant is for another key or validity period")
+    # Grants are public, so another authority could copy one into a certificate of its own.
+    if not verify(grant.issuer, certificate.tbs_certificate_bytes, certificate.signature):
+        raise HandshakeRefused("invalid certificate: it is not signed by the issuer of its grant")
+    if not verify(*grant.claim(cluster)):
+        raise HandshakeRefused("invalid certificate: the signature on the grant is invalid")
+    return cluster, grant
 
 
-def _is_reader(certificate: x509.Certificate) -> bool:
-    names = (each.value for each in certificate.extensions if isinstance(each.value, x509.SubjectAlternativeName))
-    return any(_READER in each for each in names)
+def _identity_in(path: Path, certificate: x509.Certificate) -> tuple[str, Grant]:
+    try:
+        return _identity(certificate)
+    except HandshakeRefused as refusal:
+        raise ConfigurationError(f"{path}: {refusal.reason}") from None
+
+
+def _unix_ms(moment: datetime) -> int:
+    return int(moment.timestamp()) * 1_000
 
 
 def _check_name(what: str, name: str) -> None:
@@ -567,22 +629,6 @@ def _check_name(what: str, name: str) -> None:
         raise ConfigurationError(
             f"invalid {what} name {name!r}: use 1 to 64 letters, digits or ._-, starting with a letter or digit"
         )
-
-
-def _host_name(host: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
-
-
-def _dated(builder: x509.CertificateBuilder, now: datetime | None, valid_days: int) -> x509.CertificateBuilder:
-    start = now or SystemClock().wall_time()
-    return (
-        builder.serial_number(x509.random_serial_number())
-        .not_valid_before(start - CLOCK_SKEW)
-        .not_valid_after(start + timedelta(days=valid_days))
-    )
 
 
 def _key_usage(*, authority: bool) -> x509.KeyUsage:
@@ -603,7 +649,7 @@ def _pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def _private_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _private_pem(key: Ed25519PrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
@@ -614,5 +660,5 @@ def _read_certificate(path: Path) -> x509.Certificate:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except OSError as error:
         raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
-    except ValueError:
+    except _PARSE_ERRORS:
         raise ConfigurationError(f"{path} does not contain a certificate in PEM format") from None

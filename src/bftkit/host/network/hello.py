@@ -71,9 +71,8 @@ class HelloFactory:
         settings = msgspec.structs.asdict(config)
         included = {name: msgspec.json.encode(value) for name, value in settings.items() if name not in _EXCLUDED}
         self._identity = msgspec.structs.replace(
-            self._identity,
+            self._identity.in_epoch(config),
             key=key,
-            epoch=config.epoch,
             config_digest=config.digest(),
             revoked=config.revoked,
         )

@@ -233,7 +233,9 @@ class _Standby:
             addresses=self._addresses,
             max_connections=MAX_STANDBY_CLIENTS,
         )
-        self._certificate = None if tls is None else CertificateWatch(tls, (self._port.use_credentials,), clock)
+        self._certificate = (
+            None if tls is None else CertificateWatch(tls, (self._port.use_credentials,), clock, self._hello)
+        )
         self._domain = config.node.failure_domain
         self._is_over = anyio.Event()
 

@@ -52,7 +52,7 @@ class ObserverParts:
         key = read_signing_key(Path(own.signing_key))
         self.identity: LocalIdentity = LocalIdentity(
             genesis.cluster.id, "observer", own.name, key, b"", self.first.cluster_digest()
-        )
+        ).in_epoch(self.links[-1].config if self.links else self.first.config)
         credentials = None if own.insecure else self._credentials()
         self.storage: Storage = open_data_dir(Path(own.data))
         self.port: ClientListener = ClientListener(
@@ -69,7 +69,7 @@ class ObserverParts:
         )
         users = self.port.use_credentials, self.dialling.use_credentials
         self.certificate: CertificateWatch | None = (
-            None if credentials is None else CertificateWatch(credentials, users, self.clock)
+            None if credentials is None else CertificateWatch(credentials, users, self.clock, lambda: self.identity)
         )
 
     def _credentials(self) -> CredentialFiles:
@@ -86,5 +86,5 @@ class ObserverParts:
 
         Open connections that use a revoked certificate are closed, and new connections are refused.
         """
-        self.identity = msgspec.structs.replace(self.identity, epoch=config.epoch, revoked=config.revoked)
+        self.identity = msgspec.structs.replace(self.identity.in_epoch(config), revoked=config.revoked)
         self.port.close_revoked()

@@ -151,4 +151,7 @@ def signer_tls(signer: SignerSection) -> ssl.SSLContext | None:
     Raises:
         ConfigurationError: The TLS files are unusable.
     """
-    return None if signer.address.startswith(UNIX) else client_context(read_credentials(Path(signer.certificates)))
+    if signer.address.startswith(UNIX):
+        return None
+    files = read_credentials(Path(signer.certificates))
+    return client_context(files, [files.grant.issuer])

@@ -115,7 +115,9 @@ class SignerService:
         """
         self._directory, self._forgets = directory, forget_checkpoints
         own = self._own = load_signer_file(directory)
-        self._tls = None if own.listen.startswith(UNIX) else server_context(read_credentials(directory / TLS_DIR))
+        files = None if own.listen.startswith(UNIX) else read_credentials(directory / TLS_DIR)
+        # The issuer has signed only this certificate and the node's. No authority of the cluster is trusted here.
+        self._tls = None if files is None else server_context(files, [files.grant.issuer])
         self._failpoints = parse_failpoints(os.environ.get(VARIABLE, ""))
         self._keys_dir = (directory / FIRST_KEY_FILE).parent
         self._seen = self._key_files()

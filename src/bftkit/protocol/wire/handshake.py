@@ -24,10 +24,11 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from bftkit.core.authority import CertificateRole
+from bftkit.core.authority import Authority, CertificateRole, Grant
 from bftkit.core.bounds import Number
-from bftkit.core.epoch import Revocation
+from bftkit.core.epoch import EpochConfig, Revocation
 from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, RUN_SIGNATURE_BYTES, SIGNATURE_BYTES
+from bftkit.core.membership import Member
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, WireError
@@ -76,14 +77,10 @@ _Setting = tuple[
 class ChannelIdentity(msgspec.Struct, frozen=True):
     """The identity in the other side's TLS certificate."""
 
-    role: str
-    """The certificate's role: "node", "observer", "client" or "admin"."""
-    name: str
-    """The name of the certificate's owner."""
+    grant: Grant
+    """The grant in the certificate; its signature is valid, but its issuer may be any key."""
     certificate_digest: bytes
     """SHA-256 of the certificate's signed part."""
-    is_reader: bool = False
-    """Whether the certificate grants the right to read blocks and proofs."""
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
@@ -101,8 +98,18 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     """The negotiated protocol version, which is the highest that both sides support."""
     certificate_digest: bytes = b""
     """SHA-256 of the signed part of the peer's certificate, or empty on an insecure channel."""
-    is_reader: bool = False
-    """Whether the peer's certificate grants the right to read blocks and proofs."""
+    grant: Grant | None = None
+    """The grant in the peer's certificate, or None on an insecure channel."""
+
+    @property
+    def holder(self) -> str:
+        """The peer's name including its authority, or the name that it claims on an insecure channel."""
+        return self.name if self.grant is None else self.grant.holder
+
+    @property
+    def is_reader(self) -> bool:
+        """Whether the peer's grant includes the right to read blocks and proofs."""
+        return self.grant is not None and self.grant.is_reader
 
 
 class HelloMessage(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -178,6 +185,15 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     """
     revoked: tuple[Revocation, ...] = ()
     """Revoked client and observer certificates, which this side refuses."""
+    authorities: tuple[Authority, ...] = ()
+    """The authorities in `epoch`, whose grants this side accepts."""
+    replicas: tuple[Member, ...] = ()
+    """The members and learners that this side knows, each of which must present a grant from its own authority."""
+
+    def in_epoch(self, config: EpochConfig) -> "LocalIdentity":
+        """Return a copy that trusts the authorities and replicas of the given epoch."""
+        replicas = config.members + config.learners
+        return msgspec.structs.replace(self, epoch=config.epoch, authorities=config.authorities, replicas=replicas)
 
 
 # The codecs accept only canonical encodings, so signing a hello's bytes is equivalent to signing its content.
@@ -207,6 +223,31 @@ def revocation_problem(local: LocalIdentity, name: str, certificate_digest: byte
         if each.certificate == certificate_digest or (not certificate_digest and each.name == name):
             return f"the operators have revoked the certificate of {name!r} in epoch {each.epoch}"
     return None
+
+
+def grant_problem(local: LocalIdentity, grant: Grant) -> str | None:
+    """Return why a correctly signed grant is not valid in the local epoch, or None if it is valid."""
+    if not grant.has_issuer_in(local.authorities):
+        return (
+            f"unknown authority: the certificate of {grant.holder} was issued by key {grant.issuer.hex()[:16]}, "
+            f"which is not a key of {grant.authority} in epoch {local.epoch}"
+        )
+    for replica in local.replicas if grant.role == "node" else ():
+        if replica.name == grant.name and replica.authority != grant.authority:
+            return f"authority mismatch: {replica.name} belongs to {replica.authority}, not to {grant.authority}"
+    return None
+
+
+def trust_problem(local: LocalIdentity, grant: Grant, public_key: bytes, epoch: int) -> str | None:
+    """Return why a party with this grant, signing key and epoch is not trusted, or None if it is.
+
+    A member in a later epoch may have a certificate from a key that this side can only learn by catching up. Its
+    consensus key identifies such a member.
+    """
+    known = ((each.authority, each.name, each.public_key) for each in local.replicas)
+    if grant.role == "node" and epoch > local.epoch and (grant.authority, grant.name, public_key) in known:
+        return None
+    return grant_problem(local, grant)
 
 
 def refuse_frame(reason: str, key: str = "") -> bytes:
@@ -345,7 +386,7 @@ class Handshake:
             remote.epoch,
             self._protocol,
             remote.certificate_digest,
-            self._channel is not None and self._channel.is_reader,
+            None if self._channel is None else self._channel.grant,
         )
         # The initiator proves its identity only after it has verified the responder's.
         return [self._proof()] if self._initiator else []
@@ -441,14 +482,15 @@ class Handshake:
             raise HandshakeRefused(
                 f"the hello from {remote.name!r} does not match the TLS certificate; check for a TLS proxy"
             )
-        if channel.role != CERTIFICATE_ROLES[remote.role]:
+        grant = channel.grant
+        if grant.role != CERTIFICATE_ROLES[remote.role]:
             raise HandshakeRefused(
-                f"certificate role mismatch: a certificate for role {channel.role!r} cannot be used as {remote.role!r}"
+                f"certificate role mismatch: a certificate for role {grant.role!r} cannot be used as {remote.role!r}"
             )
-        if channel.name != remote.name:
-            raise HandshakeRefused(
-                f"certificate name mismatch: issued to {channel.name!r}, presented by {remote.name!r}"
-            )
+        if grant.name != remote.name:
+            raise HandshakeRefused(f"certificate name mismatch: issued to {grant.name!r}, presented by {remote.name!r}")
+        if problem := trust_problem(self._local, grant, remote.public_key, remote.epoch):
+            raise HandshakeRefused(problem)
 
     def _check_member(self, remote: HelloMessage) -> None:
         if not self._checks_members:

@@ -53,7 +53,6 @@ BFTKIT_NODE__DATA: /data/{{ . }}
 BFTKIT_KEYS__CONSENSUS: consensus.key
 BFTKIT_KEYS__TLS_KEY: certificate.key
 BFTKIT_KEYS__TLS_CERTIFICATE: certificate.pem
-BFTKIT_KEYS__AUTHORITY: authority.pem
 BFTKIT_METRICS__ADDRESS: 0.0.0.0:27102
 {{- end }}
 
