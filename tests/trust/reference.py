@@ -42,7 +42,7 @@ class Reference:
 
     def _record(self, batch: CommittedBatch) -> list[Any]:
         results, runner = self._execute(batch), self._machine._runner
-        body = block_body(batch, results, runner.hook_failures, runner.emitted.events)
+        body = block_body(batch, results, runner.hook_failures, runner.emitted)
         self.blocks[batch.height] = BlockSummary(BlockHeader.of(batch), sha256(body).digest(), len(body)), body
         self._results |= {each: (batch.height, result) for each, result in zip(batch.commands, results, strict=True)}
         return results

@@ -175,7 +175,7 @@ class Sandbox:
             0, self._header.height + 1, commands, clients, self._version, self._limits, time_ms, self._hash, "n0"
         )
         results, self._header = runner.run(batch), BlockHeader.of(batch)
-        body = block_body(batch, results, runner.hook_failures, runner.emitted.events)
+        body = block_body(batch, results, runner.hook_failures, runner.emitted)
         self._hash = block_hash(self._header, sha256(body).digest())
         self._events += with_shapes(runner.emitted.events)
         self._raise_failure()

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Protocol, Self
 import msgspec
 from msgspec import Meta
 
-from bftkit.app.execution.events import BlockEvent
+from bftkit.app.execution.events import BlockEvent, BlockEvents
 from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.core.batch import MAX_TIME_MS, CommittedBatch, TimeMs
 from bftkit.core.bounds import Digest, Name, Number, OptionalDigest, Payload, PublicKey
@@ -21,6 +21,7 @@ from bftkit.core.checkpoint import GENERATION_SPAN, generation_of
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.errors import Rejected
+from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
@@ -84,6 +85,15 @@ class BlockBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     without changing block hashes.
     """
     events: Annotated[Sequence[BlockEvent], _ENTRIES]
+    transactions: Annotated[Sequence[Number], _ENTRIES] = ()
+    """The indexes of the commands that were executed as signed transactions."""
+
+    def executed_transactions(self) -> dict[int, SignedTransaction]:
+        """Return the transactions that this block executed, by their index in `commands` and `results`.
+
+        Forged, refused and repeated transactions are omitted, so a hash occurs in at most one block of a cluster.
+        """
+        return {index: SignedTransaction.decode(self.commands[index]) for index in self.transactions}
 
 
 class BlockSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -123,10 +133,10 @@ class BlockKeeper(Protocol):
 
 
 def block_body(
-    batch: CommittedBatch, results: Sequence[Result], failures: Sequence[CommandFailure], events: Sequence[BlockEvent]
+    batch: CommittedBatch, results: Sequence[Result], failures: Sequence[CommandFailure], emitted: BlockEvents
 ) -> bytes:
     """Encode the body of an executed block, including the hook failures in `failures`."""
-    return canonical(BlockBody(batch.clients, batch.commands, results, failures, events))
+    return canonical(BlockBody(batch.clients, batch.commands, results, failures, emitted.events, emitted.transactions))
 
 
 def block_hash(header: BlockHeader, body_digest: bytes) -> bytes:

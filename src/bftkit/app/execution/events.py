@@ -51,7 +51,7 @@ def with_shapes(events: Iterable[BlockEvent]) -> list[BlockEvent]:
 
 
 class BlockEvents:
-    """Collects the events of one block."""
+    """Collects the events of one block, and the indexes of its signed transactions."""
 
     def __init__(self, running: Callable[[], int]) -> None:
         """Create an empty event collector.
@@ -61,6 +61,7 @@ class BlockEvents:
         """
         self._running = running
         self.events: list[BlockEvent] = []
+        self.transactions: list[int] = []
         self._described: set[str] = set()
         self._bytes = 0
         self._call, self._bytes_before_call = 0, 0
@@ -69,6 +70,17 @@ class BlockEvents:
     def is_full(self) -> bool:
         """Return whether the remaining scheduled commands must wait for the next block."""
         return self._bytes >= BLOCK_EVENT_BYTES
+
+    def begin_transaction(self) -> None:
+        """Mark the running command as a signed transaction whose outcome is final.
+
+        Raises:
+            Rejected: The block may lack room for the command's events. A relay could otherwise fill a block to make
+                the transaction fail permanently.
+        """
+        if self._bytes + CALL_EVENT_BYTES > BLOCK_EVENT_BYTES:
+            raise Rejected("the block has no room for more events; relay the transaction again")
+        self.transactions.append(self._running())
 
     def add(self, kind: str, data: bytes, shape: bytes = b"") -> None:
         """Append an event for the running call.

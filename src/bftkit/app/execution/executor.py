@@ -477,7 +477,7 @@ class Executor:
             origin,
             group,
         )
-        body = block_body(batch, results, self.runner.hook_failures, self.runner.emitted.events)
+        body = block_body(batch, results, self.runner.hook_failures, self.runner.emitted)
         summary = BlockSummary(header, sha256(body).digest(), len(body))
         self.last_block = LastBlock(header, summary.hash)
         if self._history is not None:

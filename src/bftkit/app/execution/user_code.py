@@ -200,7 +200,7 @@ class CommandRunner:
             ApplicationError: The state machine raised an exception that requires this node to stop.
         """
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
-        if self.emitted.events:
+        if self.emitted.events or self.emitted.transactions:
             self.emitted = BlockEvents(self._running_index)
         token = current_block.set((header, self._hooks.timers, limits))
         events_token = current_events.set(self.emitted)

@@ -50,7 +50,7 @@ class Block(msgspec.Struct, frozen=True):
     commands: tuple[bytes, ...]
     """The client commands in execution order, including those that raised an exception."""
     callers: tuple[bytes, ...]
-    """The public key of each command's client."""
+    """The public key of each command's client or, if the command is an executed transaction, of its signer."""
     results: tuple[bytes | CommandFailure, ...]
     """The encoded return value or the failure of each command."""
     events: tuple[BlockEvent, ...]
@@ -73,8 +73,10 @@ class Block(msgspec.Struct, frozen=True):
     @classmethod
     def _of(cls, summary: BlockSummary, data: bytes) -> Self:
         header, body = summary.header, _decode_body(data)
-        callers = tuple(client for client, count in body.clients for _ in range(count))
-        contents = tuple(body.commands), callers, tuple(body.results), tuple(with_shapes(body.events))
+        callers = [client for client, count in body.clients for _ in range(count)]
+        for index, transaction in body.executed_transactions().items():
+            callers[index] = transaction.signer
+        contents = tuple(body.commands), tuple(callers), tuple(body.results), tuple(with_shapes(body.events))
         return cls(header.height, header.time, summary.hash, header.parent, header.origin, *contents)
 
 
