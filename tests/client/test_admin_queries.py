@@ -1,6 +1,7 @@
 """Admin queries of a client: quorum replies, first replies and refusals."""
 
 import math
+import sys
 from functools import partial
 from types import SimpleNamespace
 
@@ -371,3 +372,20 @@ async def test_a_request_waits_for_a_handshake_if_no_replica_is_connected(handsh
         timeout = 0.1 if handshake == "hangs" else math.inf
         answers = await admin.ask(GetStatus(), timeout=timeout, by_all=False, retry=True)
     assert answers["n0"].refusal == {"succeeds": None, "fails": refused, "hangs": NO_ANSWER}[handshake]
+
+
+async def test_a_long_answer_is_kept_only_once_a_correct_replica_has_sent_it():
+    async def read() -> None:
+        accepted.append(await queries.equal_reply(LINEARIZABLE, lambda replica, request: True, lambda reason: None))
+
+    queries, accepted = AdminQueries(Quorum.of(FaultModel.BYZANTINE, 4), NAMES), []
+    true, false = (bytes(1 << 20) + end for end in (b"true", b"false"))
+    references = sys.getrefcount(false)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(read)
+        await anyio.wait_all_tasks_blocked()
+        queries.on_answer(0, AdminResponse(1, false))
+        retained = sys.getrefcount(false) - references
+        for member in (1, 2, 3):
+            queries.on_answer(member, AdminResponse(1, true))
+    assert (retained, accepted) == (0, [AdminResponse(1, true)])

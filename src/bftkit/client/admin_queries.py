@@ -4,8 +4,10 @@ import math
 import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
+from hashlib import sha256
 
 import anyio
+from msgspec.structs import replace
 
 from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.admin_messages import (
@@ -14,6 +16,7 @@ from bftkit.client.admin_messages import (
     AdminRequest,
     AdminResponse,
     AnyQuery,
+    AwaitChange,
     StaleQuery,
 )
 from bftkit.client.equal_answers import EqualAnswers
@@ -33,6 +36,9 @@ LAST_REPLIES_S = 0.25
 MAX_RETRY_S = 1.0
 """Maximum delay before retrying a subscription at a replica that is unreachable or temporarily refuses it."""
 
+KEPT_BYTES = 1_024
+"""Length above which an answer to a query is replaced by a digest until a correct replica has confirmed it."""
+
 SendQuery = Callable[[int, AdminRequest], bool]
 """A function that sends an admin request to one replica and returns False if the replica is unreachable."""
 
@@ -49,6 +55,18 @@ class _PendingQuery:
         self.timeout_scope: anyio.CancelScope | None = None
         """The timeout for the current replica, extended whenever the replica reports progress."""
         self.on_refusal: Callable[[Reason], None] = lambda reason: None
+        self.only_compares = isinstance(operation, AwaitChange)
+        """Whether long bodies are shortened in `responses`, because no single replica's body is used."""
+        self.confirmed: dict[bytes, bytes] = {}
+        """The long bodies that a correct replica has sent, keyed by their short forms."""
+
+    def shortened(self, answer: AdminResponse, weak: int) -> AdminResponse:
+        """Return a response with a short form of its body, and keep the body only if `weak` replicas have sent it."""
+        # The short form exceeds `KEPT_BYTES`, so no body that is kept as it is can equal it.
+        short = answer.body[:KEPT_BYTES] + sha256(answer.body).digest()
+        if 1 + sum(each.body == short for each in self.responses.values()) >= weak:
+            self.confirmed[short] = answer.body
+        return replace(answer, body=short)
 
     def extend_timeout(self) -> None:
         """Restart the timeout for the current replica."""
@@ -111,6 +129,8 @@ class AdminQueries:
             query.extend_timeout()
         else:
             query.missing.discard(replica)
+            if query.only_compares and len(answer.body) > KEPT_BYTES:
+                answer = query.shortened(answer, self.quorum.weak)
             query.responses[replica] = answer
             query.notify()
 
@@ -225,13 +245,14 @@ class AdminQueries:
         is_stale, quorum, weak = isinstance(operation, StaleQuery), self.quorum, self.quorum.weak
         begin = partial(EqualAnswers, weak if is_stale else self.quorum.quorum, weak)
         answers, (number, query) = begin(self._clock.now_ms()), self._send_to_all(operation, send)
-        query.on_refusal = on_refusal
+        query.on_refusal, query.only_compares = on_refusal, True
         try:
             while not self._closed and self.quorum is quorum:
                 counted = query.responses
                 answers.update(counted, len(query.missing), now := self._clock.now_ms())
                 if answers.accepted is not None:
-                    return answers.accepted
+                    body = answers.accepted.body
+                    return replace(answers.accepted, body=query.confirmed[body] if len(body) > KEPT_BYTES else body)
                 for refusal in filter(None, (each.refusal for each in counted.values())):
                     on_refusal(refusal)
                 if answers.gives_up_at is None or now < answers.gives_up_at:
@@ -245,6 +266,8 @@ class AdminQueries:
                     # Discard conflicting answers. A lagging replica catches up even without a quorum.
                     kept = () if answers.differ else (each for each in counted.items() if each[1].is_final)
                     query.responses = dict(kept)
+                    bodies = [each.body for each in query.responses.values()]
+                    query.confirmed = {short: body for short, body in query.confirmed.items() if short in bodies}
                     await anyio.sleep(RETRY_S)
                     answers = begin(self._clock.now_ms())
                     for replica in range(self.quorum.members):
