@@ -139,7 +139,7 @@ MUTANTS = (
         "any number of requests wait",
         "A client fills the memory of a member.",
         "node.history.waiting:Waiting.add",
-        rewriting("self._weights[waiter.client] + waiter.weight > MAX_WAITING", "False"),
+        rewriting("not self._usage.has_room(waiter.holder, 2 * MAX_WAITING, waiter.weight)", "False"),
         test_in_memory.test_a_slow_reader_leaves_nothing_at_the_node_and_waiting_requests_are_limited,
     ),
     _mutant(

@@ -161,7 +161,7 @@ MUTANTS = (
         "member: readers pile up behind slow queries",
         "Readers stay in the bounded queue while many wait for the state machine.",
         "bftkit.replication.member.reads:Readers.end_turn",
-        rewriting("len(self._running) < MAX_READERS", "True"),
+        rewriting("MAX_RUNNING - len(self._running)", "MAX_RUNNING"),
         fails(test_reads.test_readers_do_not_pile_up_behind_slow_queries),
     ),
     Mutant(

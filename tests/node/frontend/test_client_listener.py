@@ -205,6 +205,17 @@ async def test_a_client_with_much_to_read_loses_further_replies_and_keeps_its_co
         assert (served.reason, handler.downs) == (None, [])
 
 
+async def test_the_unread_replies_of_all_connections_are_limited_together(cluster, monkeypatch):
+    async with open_port(cluster) as (_, handler, connect):
+        for count, name in enumerate(["modest"] + ["greedy"] * 3, 1):
+            await connect(name)
+            await handler.until(lambda count=count: len(handler.ups) == count)
+        monkeypatch.setattr("bftkit.node.frontend.client_listener.CLIENT_OUTBOX_BYTES", 10 << 20)
+        for served, megabytes in zip(handler.ups, (5, 3, 2, 2), strict=True):
+            served.send([reply_frame(FrameType.ADMIN_REPLY, AdminResponse(1, bytes(megabytes << 20)))])
+        assert [each.reason is None for each in handler.ups] == [True, False, True, True]
+
+
 async def test_operators_may_connect_beyond_the_limit_of_clients(cluster):
     async with open_port(cluster, max_connections=2) as (port, handler, connect):
         await connect("alice")

@@ -41,8 +41,8 @@ def test_a_suspension_that_only_the_wall_clock_shows_ends_the_lease():
 
 def test_a_sender_that_floods_a_relay_leaves_room_for_the_others():
     relay = ConfirmationRelay[str]()
-    assert sum(relay.admit(b"%d" % each, "flood", "flood", 0) for each in range(1_000)) == RELAYED_PER_SECOND // 4
+    assert sum(relay.admit(b"%d" % each, b"flood", "flood", 0) for each in range(1_000)) == RELAYED_PER_SECOND // 4
     for each in range(10_000):
-        relay.admit(b"%d" % each, each // 100, "flood", 0)
-    assert relay.admit(b"nonce", "other", "other", 0)
+        relay.admit(b"%d" % each, b"%d" % (each // 100), "flood", 0)
+    assert relay.admit(b"nonce", b"other", "other", 0)
     assert [relay.take_requesters(b"nonce", member) for member in (0, 0, 1)] == [["other"], [], ["other"]]

@@ -10,6 +10,7 @@ from bftkit.core.outputs import Commit, ReadIndexReady
 from bftkit.core.quorum import FaultModel
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading, TransmitFrame
 from bftkit.replication.member.reads import (
+    MAX_RUNNING,
     NO_READ_INDEX,
     NOTICE_MS,
     ORDER_AFTER_MS,
@@ -74,7 +75,7 @@ def test_readers_do_not_pile_up_behind_slow_queries():
         ready(driven, 0)
         ready(driven, 0)
     running = sum(len(effect.readers) for effect in driven.of(RunQueries))
-    assert most <= running < 2 * most
+    assert running == MAX_RUNNING
     assert {refused.reason for refused in driven.of(RefuseRead)} == {OVERLOADED}
     assert only(RunQueries, driven.turn(Queried(running)))
 

@@ -150,7 +150,7 @@ def remember_requests(node) -> None:
 
 
 def crowd(node) -> None:
-    node.member.reads._queue._waiting_by_client[b""] += 2_049
+    node.member.reads._queue._usage.add(b"", 2_049)
 
 
 def download_more(node) -> None:

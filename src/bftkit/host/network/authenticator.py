@@ -15,6 +15,7 @@ import anyio
 import msgspec
 from anyio.abc import SocketAttribute, SocketStream
 
+from bftkit.core.fair_share import of_busiest_authority
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import HandshakeRefused, WireError
 from bftkit.host.clock import Clock, SystemClock
@@ -116,8 +117,8 @@ class Authenticator:
         """The clock used for connection timeouts."""
         self.known_hosts: frozenset[str] = frozenset()
         """The latest outbound and inbound address of each member, and the addresses of recent clients."""
-        self._hosts: dict[tuple[str, str], str] = {}
-        """The entries of `known_hosts`, keyed by their source, oldest first."""
+        self._hosts: dict[bytes, str] = {}
+        """The entries of `known_hosts`, keyed by authority and source, oldest first."""
         self._accepted_roles = accepted_roles
         self._checks_members = checks_members
         self._newest_runs: dict[bytes, int] = {}
@@ -202,14 +203,16 @@ class Authenticator:
         if not initiator:
             # One address for each member, so that a Byzantine one cannot displace the others. Clients may share a name.
             peer = connection.peer
-            self._add_host((peer.role, peer.name if peer.role in _REPLICAS else host), host)
+            authority = "" if peer.grant is None else peer.grant.authority
+            self._add_host((peer.role, peer.name if peer.role in _REPLICAS else host), host, authority)
         return connection
 
-    def _add_host(self, reason: tuple[str, str], host: str) -> None:
-        self._hosts.pop(reason, None)
-        self._hosts[reason] = host
+    def _add_host(self, reason: tuple[str, str], host: str, authority: str = "") -> None:
+        source = f"{authority}/{reason[0]}/{reason[1]}".encode()
+        self._hosts.pop(source, None)
+        self._hosts[source] = host
         if len(self._hosts) > ADDRESSES_KEPT:
-            del self._hosts[next(iter(self._hosts))]
+            del self._hosts[of_busiest_authority({each: each for each in self._hosts})[0]]
         self.known_hosts = frozenset(self._hosts.values())
 
     def _refusal(self, error: Exception) -> HandshakeRefused:

@@ -7,9 +7,13 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
+from weakref import WeakValueDictionary
+
+import anyio
 
 from bftkit.app.execution.requests import OVERLOADED
-from bftkit.client.admin_messages import CONFIRMATION, AdminRequest, AdminResponse, AnyQuery, Listen
+from bftkit.client.admin_messages import CONFIRMATION, AdminRequest, AdminResponse, AnyQuery, AwaitChange, Listen
+from bftkit.core.fair_share import authority_of
 from bftkit.core.ids import canonical
 from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
 from bftkit.node.monitoring.traces import MemberTraces
@@ -20,6 +24,20 @@ from bftkit.replication.replica.outputs import SendConfirmation
 
 Reply = Callable[[AdminResponse], None]
 """A callback that receives the response to an admin request."""
+
+
+CONCURRENT_REQUESTS = 8
+"""Maximum number of admin requests of one type that are in progress for a holder; an authority may have twice as many.
+
+Such requests wait in order for the disk or the application's thread, so this bounds how long they delay other parties.
+"""
+
+
+class _Slots:
+    """A semaphore that can be referenced weakly, so that it exists only while requests use it."""
+
+    def __init__(self, count: int) -> None:
+        self.semaphore = anyio.Semaphore(count)
 
 
 class Administration(Protocol):
@@ -54,6 +72,7 @@ class ClientFrames:
         self._wake = wake
         self._admin = admin
         self._start_task = start_task
+        self._slots = WeakValueDictionary[tuple[bytes, type, int], _Slots]()
         self._pauses = Counter[Any]()
         """Number of outstanding pause requests for each connection.
 
@@ -125,9 +144,22 @@ class ClientFrames:
         """
         await connection.wait_for_reader()
         for ask in asks:
-            await self._admin.take_admin(ask, partial(_reply, connection), connection)
+            if connection.reason is not None:
+                break
+            await self._take_in_turn(connection, ask)
             await connection.wait_for_reader()
         self._pause(connection, is_paused=False)
+
+    async def _take_in_turn(self, connection: ClientConnection, ask: AdminRequest) -> None:
+        take, kind = partial(self._admin.take_admin, ask, partial(_reply, connection), connection), type(ask.operation)
+        if kind is AwaitChange:  # only registers the watch; watches take turns when they run
+            await take()
+            return
+        limits = (connection.holder, CONCURRENT_REQUESTS), (authority_of(connection.holder), 2 * CONCURRENT_REQUESTS)
+        own, shared = (self._slots.setdefault((name, kind, count), _Slots(count)) for name, count in limits)
+        async with own.semaphore, shared.semaphore:
+            if connection.reason is None:
+                await take()
 
     def _pause(self, connection: Any, *, is_paused: bool) -> None:
         self._pauses[connection] += 1 if is_paused else -1

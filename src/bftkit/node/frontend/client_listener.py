@@ -3,7 +3,7 @@
 Each connection has its own bounded outbox.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -14,6 +14,7 @@ from anyio.abc import TaskStatus
 from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse
 from bftkit.core.channel import CLIENTS
+from bftkit.core.fair_share import Usage
 from bftkit.host.clock import Clock
 from bftkit.host.config.node_schema import MAX_CLIENTS
 from bftkit.host.network.addresses.exchange import AddressExchange
@@ -32,7 +33,7 @@ CLIENT_ROLES: Final = frozenset({"client", "admin", "observer"})
 MAX_OPERATOR_CONNECTIONS: Final = 64
 """Maximum number of connections per operator.
 
-Operator connections do not count towards the client limit.
+Operator connections do not count towards the client limit. All operators together may have twice as many.
 """
 MAX_OBSERVER_CONNECTIONS: Final = 4
 """Maximum number of connections per observer.
@@ -47,10 +48,12 @@ CLIENT_UNREAD_BYTES: Final = 64 * 1024 * 1024
 The client retries the requests whose replies were dropped.
 """
 CLIENT_OUTBOX_BYTES: Final = 1024 * 1024 * 1024
-"""Default capacity of a client's outbox.
+"""Default capacity of a client's outbox, and the limit for the outboxes of all clients together.
 
 The capacity exceeds `CLIENT_UNREAD_BYTES` plus the largest possible reply.
 """
+UNREAD_STEP_BYTES: Final = 256 * 1024
+"""Growth of one outbox after which the total size of all outboxes is checked."""
 
 _SENDER_ROLES: Final = {
     "client": SenderRole.CLIENT,
@@ -69,6 +72,7 @@ class ClientConnection:
     __slots__ = (
         "__weakref__",
         "_connection",
+        "_on_backlog",
         "address",
         "certificate_digest",
         "holder",
@@ -78,8 +82,10 @@ class ClientConnection:
         "sender_role",
     )
 
-    def __init__(self, connection: FramedConnection) -> None:
+    def __init__(self, connection: FramedConnection, on_backlog: Callable[[], None] = lambda: None) -> None:
+        """Wrap a connection; `on_backlog` is called whenever its outbox has grown by `UNREAD_STEP_BYTES`."""
         self._connection = connection
+        self._on_backlog = on_backlog
         self.role: str = connection.peer.role
         """The role of the remote side.
 
@@ -111,6 +117,11 @@ class ClientConnection:
     def reason(self) -> str | None:
         """The reason why the connection was closed, or None if it is still open."""
         return self._connection.reason
+
+    @property
+    def unread_bytes(self) -> int:
+        """The size of the replies in the outbox."""
+        return self._connection.outbox.waiting_bytes
 
     @property
     def is_backlogged(self) -> bool:
@@ -149,9 +160,14 @@ class ClientConnection:
             False if any reply was dropped because the outbox is too full, and True otherwise.
         """
         connection = self._connection
-        if connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and sum(map(len, buffers)) <= PIECE_PAYLOAD_BYTES:
-            return connection.send(buffers, CLIENTS) or self._give_up()
-        return all(connection.outbox.waiting_bytes < CLIENT_UNREAD_BYTES and self.notify(each) for each in buffers)
+        unread, size = connection.outbox.waiting_bytes, sum(map(len, buffers))
+        if unread < CLIENT_UNREAD_BYTES and size <= PIECE_PAYLOAD_BYTES:
+            is_queued = connection.send(buffers, CLIENTS) or self._give_up()
+        else:
+            is_queued = all(self.unread_bytes < CLIENT_UNREAD_BYTES and self.notify(each) for each in buffers)
+        if unread % UNREAD_STEP_BYTES + size >= UNREAD_STEP_BYTES:
+            self._on_backlog()
+        return is_queued
 
     def notify(self, message: bytes | memoryview) -> bool:
         """Queue a message regardless of the client's backlog.
@@ -245,9 +261,9 @@ class ClientListener:
         self._addresses = addresses
         self._max_connections = client_limit(max_connections)
         self._limit = "runtime.max_clients" if self._max_connections == max_connections else "the limit of open files"
-        self._by_name: dict[str, dict[str, list[ClientConnection]]] = {role: {} for role in sorted(CLIENT_ROLES)}
-        """The connections that count towards the limits, by role and name, oldest first."""
-        self._counts = dict.fromkeys(self._by_name, 0)
+        self._counted: dict[ClientConnection, None] = {}
+        """The connections that count towards the limits, oldest first."""
+        self._usage = {role: Usage() for role in CLIENT_ROLES}
         self._announcements: dict[int, bytes] = {}
 
     @property
@@ -324,7 +340,7 @@ class ClientListener:
         on_refused: OnRefused,
         connection: FramedConnection,
     ) -> None:
-        client = ClientConnection(connection)
+        client = ClientConnection(connection, self._limit_unread)
         # A new epoch may have begun during the handshake.
         fault = revocation_problem(self._endpoint.hello(), client.name, client.certificate_digest)
         if is_observer := client.role == "observer":
@@ -343,8 +359,8 @@ class ClientListener:
         if self._addresses is not None and not is_observer:
             self._addresses.greet(connection)
         self.connections.append(client)
-        self._by_name[client.role].setdefault(client.name, []).append(client)
-        self._counts[client.role] += 1
+        self._counted[client] = None
+        self._usage[client.role].add(client.holder)
         handler.connect(client)
         if self._announcements and not is_observer:
             client.send(list(self._announcements.values()))
@@ -356,35 +372,47 @@ class ClientListener:
             handler.disconnect(client)
 
     def _uncount(self, client: ClientConnection) -> None:
-        by_name = self._by_name[client.role]
-        if client in by_name.get(client.name, ()):
-            self._counts[client.role] -= 1
-            by_name[client.name].remove(client)
-            if not by_name[client.name]:
-                del by_name[client.name]
+        if client in self._counted:
+            del self._counted[client]
+            self._usage[client.role].add(client.holder, -1)
+
+    def _limit_unread(self) -> None:
+        """Close connections of the busiest authority's busiest holder while the outboxes exceed their total limit."""
+        unread = {each: size for each in self._counted if (size := each.unread_bytes)}
+        usage = Usage()
+        for client, size in unread.items():
+            usage.add(client.holder, size)
+        while usage.total > CLIENT_OUTBOX_BYTES:
+            holder = usage.busiest()
+            slowest = max((each for each in unread if each.holder == holder), key=unread.__getitem__)
+            usage.add(slowest.holder, -unread.pop(slowest))
+            slowest.close("the client is reading replies too slowly")
+            self._uncount(slowest)
 
     def _make_room(self, client: ClientConnection) -> str | None:
         """Enforce the connection limits for a new client.
 
-        If the port is full, the client with the most connections loses its newest connection to make room.
+        If the port is full, a busier holder loses its newest connection to make room (see `Usage.displaced_by`).
 
         Returns:
             The reason for refusing `client`, or None if the client is accepted.
         """
-        by_name = self._by_name[client.role]
-        own = len(by_name.get(client.name, ()))
+        usage, most = self._usage[client.role], self._max_connections
+        problem = f"more than {most} clients, the maximum set by {self._limit}"
         if client.role != "client":
             limit = MAX_OPERATOR_CONNECTIONS if client.role == "admin" else MAX_OBSERVER_CONNECTIONS
-            return f"{client.name} has reached its limit of {limit} connections" if own >= limit else None
-        if self._counts[client.role] < self._max_connections:
+            if usage.by_holder[client.holder] >= limit:
+                return f"{client.name} has reached its limit of {limit} connections"
+            if client.role == "observer":  # `GossipServer` limits their total
+                return None
+            most, problem = 2 * limit, f"more than {2 * limit} connections of operators"
+        if usage.total < most:
             return None
-        problem = f"more than {self._max_connections} clients, the maximum set by {self._limit}"
-        most = max(by_name.values(), key=len, default=[])
-        # Two names that differ by one connection would displace each other for ever.
-        if len(most) <= own + 1:
+        if (holder := usage.displaced_by(client.holder)) is None:
             return problem
-        most[-1].close(problem)
-        self._uncount(most[-1])
+        newest = next(each for each in reversed(self._counted) if (each.role, each.holder) == (client.role, holder))
+        newest.close(problem)
+        self._uncount(newest)
         return None
 
 

@@ -3,7 +3,6 @@
 Both the number of pending requests and their waiting time are limited.
 """
 
-from collections import Counter
 from collections.abc import Callable
 
 import anyio
@@ -11,6 +10,7 @@ import msgspec
 
 from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.client.admin_messages import AdminResponse
+from bftkit.core.fair_share import Usage
 
 WAIT_S = 30.0
 """Timeout for a long-poll request, in seconds.
@@ -20,7 +20,7 @@ Requests need no explicit cancellation, because a client that is still intereste
 MAX_WAITING = 8_192
 """Maximum number of pending requests of one kind per client.
 
-Each KiB of a query counts as an extra request.
+Each KiB of a query counts as an extra request. All clients of one authority may have twice as many.
 """
 
 NOTHING_NEW = Reason.unavailable("nothing has changed")
@@ -31,7 +31,7 @@ class Waiter(msgspec.Struct, eq=False):
 
     number: int
     reply: Callable[[AdminResponse], None]
-    client: bytes
+    holder: bytes
     """The name in the client's certificate, or empty for the embedding program."""
     weight: int = 1
     deadline: float = 0.0
@@ -47,7 +47,7 @@ class Waiting:
         """
         self._forget = forget
         self._waiters: dict[Waiter, None] = {}
-        self._weights = Counter[bytes]()
+        self._usage = Usage()
         self._wake = anyio.Event()
 
     def __len__(self) -> int:
@@ -58,10 +58,10 @@ class Waiting:
 
         The request is refused if the client already has too many pending requests.
         """
-        if self._weights[waiter.client] + waiter.weight > MAX_WAITING:
+        if not self._usage.has_room(waiter.holder, 2 * MAX_WAITING, waiter.weight):
             waiter.reply(AdminResponse(waiter.number, refusal=OVERLOADED))
             return False
-        self._weights[waiter.client] += waiter.weight
+        self._usage.add(waiter.holder, waiter.weight)
         self._waiters[waiter], waiter.deadline = None, anyio.current_time() + WAIT_S
         self._wake.set()
         return True
@@ -70,9 +70,7 @@ class Waiting:
         """Respond to a request if it is still pending."""
         if waiter in self._waiters:
             del self._waiters[waiter]
-            self._weights[waiter.client] -= waiter.weight
-            if not self._weights[waiter.client]:
-                del self._weights[waiter.client]
+            self._usage.add(waiter.holder, -waiter.weight)
             self._forget(waiter)
             waiter.reply(AdminResponse(waiter.number, body, refusal=refusal))
 

@@ -6,7 +6,6 @@ one of its dependencies changes: a row, the set of keys, or the current block.
 
 from collections import deque
 from hashlib import sha256
-from itertools import islice
 from time import perf_counter
 
 import anyio
@@ -14,6 +13,7 @@ import anyio
 from bftkit.app.execution.blocks import BlockUse, after_block
 from bftkit.app.execution.executor import Executor
 from bftkit.client.admin_messages import AwaitChange
+from bftkit.core.fair_share import fair_choice
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.history.waiting import Waiter, Waiting
 
@@ -92,16 +92,18 @@ class Watches:
 
     async def run(self) -> None:
         """Rerun the queries whose dependencies have changed, until cancelled."""
+        served_last = b""
         while True:
             self._find_due()
             if not self._due:
                 self._wake = anyio.Event()
                 await self._wake.wait()
                 continue
-            waiters = list(islice(self._due, MAX_QUERIES_PER_ROUND))
+            waiters = fair_choice(list(self._due), MAX_QUERIES_PER_ROUND, served_last)
             requests = [self._requests[waiter] for waiter in waiters]
             outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
             self.queries += len(outcomes)
+            served_last = waiters[len(outcomes) - 1].holder
             for waiter, sources in zip(waiters, outcomes, strict=False):
                 self._settle(waiter, sources)
             await anyio.sleep(max(ROUND_S, PAUSE_FACTOR * took_s))

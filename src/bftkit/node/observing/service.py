@@ -1,12 +1,12 @@
 """Serve queries, blocks, watches, proofs and epochs from an observer's local state."""
 
-from collections import Counter
 from collections.abc import Callable
 
 from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.app.typed.machine import typed_machine_in
 from bftkit.client import admin_messages
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
+from bftkit.core.fair_share import Usage
 from bftkit.errors import NotReady, Rejected
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
@@ -46,7 +46,7 @@ class ObserverService:
         self.watches: Watches = Watches(loop)
         fields = () if (typed := typed_machine_in(loop.executor.application)) is None else typed.interface.fields
         self.prover: Prover = Prover(machine.chain, bodies, loop, self._want_root, fields)
-        self._reading = Counter[bytes]()
+        self._reading = Usage()
         """The total weight of pending reads, by client name."""
         self._is_new = not machine.chain.commits.position
         """Whether the observer started with an empty disk and has not yet caught up with its sources."""
@@ -79,16 +79,16 @@ class ObserverService:
     def read(self, number: int, query: admin_messages.AnyQuery, reply: Reply, asker: ClientConnection | None) -> None:
         """Answer a query from the current state, and include the state's height."""
         client, weight = b"" if asker is None else asker.holder, 1 + len(query.query) // 1024
-        problem = OVERLOADED if self._reading[client] + weight > MAX_WAITING else self._problem_of(query)
+        problem = self._problem_of(query) if self._reading.has_room(client, 2 * MAX_WAITING, weight) else OVERLOADED
         if problem is not None:
             reply(AdminResponse(number, refusal=problem))
             return
 
         def done(outcome: ReadOutcome) -> None:
-            self._reading[client] -= weight
+            self._reading.add(client, -weight)
             reply(outcome.answer(number))
 
-        self._reading[client] += weight
+        self._reading.add(client, weight)
         remote = None if asker is None else RemoteReader(lambda: None, lambda: asker.is_backlogged)
         self.reads.read(query.query, done, remote=remote)
 

@@ -7,10 +7,10 @@ lease expires within `LEASE_MS`.
 """
 
 import struct
-from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
+from bftkit.core.fair_share import Usage, authority_of
 from bftkit.core.ids import DIGEST_BYTES, digest_of
 
 LEASE_MS = 30_000
@@ -20,7 +20,7 @@ An active holder renews its lease halfway through.
 """
 
 RELAYED_PER_SECOND = 256
-"""Maximum number of nonces that one `ConfirmationRelay` forwards in a second."""
+"""Maximum number of nonces that one `ConfirmationRelay` forwards in a second for one authority."""
 
 MAX_RELAYED = 4 * RELAYED_PER_SECOND
 """Number of recently forwarded nonces for which a relay still returns epoch confirmations."""
@@ -96,27 +96,28 @@ class ConfirmationRelay(Generic[Requester]):
 
     Forwarding is rate-limited, because each nonce costs every member a signature. Half of the budget is reserved for
     each sender's first nonce in a second. A sender may use at most half of what the other senders leave of the
-    remainder.
+    remainder. Each authority has such a budget.
     """
 
     def __init__(self) -> None:
-        self._requests: dict[tuple[bytes, Hashable], tuple[Requester, set[int]]] = {}
+        self._requests: dict[tuple[bytes, bytes], tuple[Requester, set[int]]] = {}
         """The requester and the members whose confirmations were already returned, keyed by nonce and sender."""
         self._second = 0
-        self._counts: Counter[Hashable] = Counter()
+        self._usage = Usage()
 
-    def admit(self, nonce: bytes, sender: Hashable, requester: Requester, now: int) -> bool:
+    def admit(self, nonce: bytes, sender: bytes, requester: Requester, now: int) -> bool:
         """Record a confirmation request unless it is a duplicate or `sender` has exceeded its rate limit.
 
         Returns:
             Whether to forward the nonce.
         """
         if now // 1_000 != self._second:
-            self._second, self._counts = now // 1_000, Counter()
-        used, total = self._counts[sender], self._counts.total()
-        if (nonce, sender) in self._requests or used + total >= RELAYED_PER_SECOND // (2 if used else 1):
+            self._second, self._usage = now // 1_000, Usage()
+        used, total = self._usage.by_holder[sender], self._usage.by_authority[authority_of(sender)]
+        budget = total + self._usage.left(sender, RELAYED_PER_SECOND)
+        if (nonce, sender) in self._requests or used + total >= budget // (2 if used else 1):
             return False
-        self._counts[sender] += 1
+        self._usage.add(sender)
         self._requests[nonce, sender] = requester, set()
         if len(self._requests) > MAX_RELAYED:
             del self._requests[next(iter(self._requests))]

@@ -11,6 +11,7 @@ from itertools import islice
 import msgspec
 
 from bftkit.app.execution.requests import Reason
+from bftkit.core.fair_share import fair_choice
 from bftkit.replication.member.context import TurnContext
 from bftkit.replication.member.effects import Checked, RunChecks
 from bftkit.replication.member.reads import Read, Readers
@@ -22,6 +23,7 @@ CONNECTIONS_PER_JOB = 16
 class _Held(msgspec.Struct):
     """Consecutive requests from one connection that are being checked."""
 
+    connection: Hashable
     holder: bytes
     requests: Sequence[bytes]
     then: Callable[[Sequence[Reason | None]], None]
@@ -39,6 +41,7 @@ class Checks:
         """
         self._context = context
         self._reads = reads
+        self._served_last = b""
         self._held: dict[Hashable, _Held] = {}
         self._due: dict[Hashable, None] = {}
         self._running: list[tuple[Hashable, int]] = []
@@ -55,7 +58,7 @@ class Checks:
 
         Unless the connection closes first, the `then` callback receives a refusal or None for each request.
         """
-        self._held[connection] = _Held(holder, requests, then)
+        self._held[connection] = _Held(connection, holder, requests, then)
         self._due[connection] = None
         self._run_next()
 
@@ -68,10 +71,11 @@ class Checks:
         if self._running or not self._due:
             return
         requests: list[bytes] = []
-        for connection in list(islice(self._due, CONNECTIONS_PER_JOB)):
-            del self._due[connection]
-            requests += self._held[connection].requests
-            self._running.append((connection, len(self._held[connection].requests)))
+        for held in fair_choice([self._held[each] for each in self._due], CONNECTIONS_PER_JOB, self._served_last):
+            del self._due[held.connection]
+            requests += held.requests
+            self._running.append((held.connection, len(held.requests)))
+            self._served_last = held.holder
         self._context.effects.append(RunChecks(requests))
 
     def on_checked(self, result: Checked) -> None:

@@ -388,7 +388,7 @@ class MemberMachine:
 
     def _on_nonce(self, observer: bytes, message: FetchConfirmations) -> None:
         # An observer's own nonces have a separate quota, which relayed nonces cannot exhaust.
-        self._done.append(ConfirmationsWanted(0, message.nonce, observer, (observer, message.hops > 0), True))
+        self._done.append(ConfirmationsWanted(0, message.nonce, observer, message.sender(observer), True))
 
     def _send_confirmation(self, output: outputs.SendConfirmation) -> None:
         if isinstance(output.requester, bytes):

@@ -20,10 +20,16 @@ from bftkit.core.outputs import ReadIndexReady
 from bftkit.replication.member.context import MemberContext
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading
 from bftkit.replication.replica.replica import Replica
-from bftkit.replication.replica.sync.read_index import MAX_READERS, READ_TIMEOUT_MS, ReadQueue
+from bftkit.replication.replica.sync.read_index import READ_TIMEOUT_MS, ReadQueue
 
 TICK_MS = 50
 """Interval between checks for timed-out reads."""
+
+MAX_RUNNING = 256
+"""Maximum number of reads that have been passed to the state machine, which answers them in order.
+
+Further reads stay in the queue, where clients take turns.
+"""
 
 NOTICE_MS = 200
 """Interval between keepalive notices for running queries, which stop clients from retrying at another member."""
@@ -127,7 +133,8 @@ class Readers:
         """Run the reads whose read index has been executed, unless too many queries are already running."""
         context = self._context
         position = self._replica.readable_position(context.settings.epoch)
-        due = self._queue.due(position) if len(self._running) < MAX_READERS else []
+        room = MAX_RUNNING - len(self._running)
+        due = self._queue.due(position, room) if room > 0 else []
         for read in due:
             if read.then is not None:
                 read.then(None)

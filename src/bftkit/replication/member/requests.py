@@ -43,6 +43,7 @@ from bftkit.app.execution.requests import (
 from bftkit.app.execution.user_code import failure_of, shown
 from bftkit.core.channel import CLIENTS
 from bftkit.core.epoch import EpochConfig, Limits
+from bftkit.core.fair_share import Usage, fair_queue
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.pipeline import Ticket
 from bftkit.errors import Rejected
@@ -92,6 +93,9 @@ MAX_PASSED_BYTES = 2 << 20
 
 Additional requests are dropped.
 """
+
+MAX_OBSERVER_QUEUES = 64
+"""Maximum number of observers of one authority that have queued requests."""
 
 MAX_OFFLOADED_BYTES = 16_384
 """Maximum size of a request that workers verify.
@@ -199,6 +203,7 @@ class ClientRequests(ABC):
         """The connections to send replies to, by public key and then by tag."""
         self._tokens: OrderedDict[int, _Token] = OrderedDict()
         self._next_token = 0
+        self._served_last = b""
         self.waiting: dict[ConnectedClient, None] = {}
         """The clients with queued requests, in round-robin order."""
         self.replies: dict[ConnectedClient, list[bytes]] = {}
@@ -279,10 +284,11 @@ class ClientRequests(ABC):
         """Validate a bounded number of requests, submit the valid ones together, and pause clients with a backlog."""
         context, waiting, self._limits = self._context, self.waiting, limits
         accepted: list[Submission] = []
-        ready = deque([client for client in waiting if client.is_ready])
+        ready = fair_queue([client for client in waiting if client.is_ready], self._served_last)
         left = PER_TURN
         while ready and left > 0:
             client = ready.popleft()
+            self._served_last = client.holder
             count = min(PER_CLIENT, len(client.requests))
             left -= count
             before = len(accepted)
@@ -478,6 +484,12 @@ class Requests(ClientRequests):
         If the observer's queue is full, the requests are dropped and the clients retry them.
         """
         self._observers = {name: each for name, each in self._observers.items() if each.requests or each.is_held}
+        # Queues outlive their connections, and an authority can connect under a new name each time.
+        queues = Usage()
+        for name in self._observers:
+            queues.add(name)
+        if connection.holder not in self._observers and queues.left(connection.holder, MAX_OBSERVER_QUEUES) <= 0:
+            return
         client = self._observers.setdefault(connection.holder, ConnectedClient(connection, is_observer=True))
         if message.requests and len(client.requests) < MAX_PASSED and sum(map(len, client.requests)) < MAX_PASSED_BYTES:
             client.requests.extend(message.requests)

@@ -112,7 +112,7 @@ class ObserverLease:
     def relay(self, name: bytes, message: FetchConfirmations) -> None:
         """Forward another observer's lease request towards the members."""
         routes = [each for each in self._sources.neighbours.values() if each.connection.holder != name]
-        share = name, message.hops > 0
+        share = message.sender(name)
         if routes and message.hops < MAX_HOPS and self._relay.admit(message.nonce, share, name, self._context.now):
             # Not always the nearest: it may misreport its distance, or drop requests.
             route = min(routes, key=self._sources.distance) if self._draw(4) else routes[self._draw(len(routes))]

@@ -4,12 +4,12 @@ Refusals are not relayed back, because another observer could forge them. If a r
 the client retries it, and the retry takes a different route.
 """
 
-from collections import Counter
 from collections.abc import Sequence
 from hashlib import sha256
 
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import OBSERVERS_HOLDER, AnyRequest, ReadRequest, Reason, decode_request
+from bftkit.core.fair_share import Usage
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.context import MemberContext, Verifier
@@ -55,9 +55,9 @@ class RelayedRequests(ClientRequests):
         self._sources = sources
         self._routes: dict[bytes, bytes] = {}
         """The identity of the neighbour to which each recent request was forwarded, by request digest."""
-        self._own_bytes = self._period_ends_at = 0
-        self._passed_bytes = Counter[bytes]()
-        """Bytes forwarded for each downstream observer in the current period, by name."""
+        self._period_ends_at = self._quota = 0
+        self._own_bytes, self._passed_bytes = Usage(), Usage()
+        """Bytes forwarded in the current period for clients and for downstream observers."""
 
     def take(self) -> None:
         """Validate a bounded number of client requests, and queue the valid requests for forwarding."""
@@ -68,14 +68,16 @@ class RelayedRequests(ClientRequests):
 
     def _begin_period(self) -> None:
         if self._context.now >= self._period_ends_at:
-            self._own_bytes, self._period_ends_at = 0, self._context.now + HEARTBEAT_MS
-            self._passed_bytes.clear()
+            self._own_bytes, self._passed_bytes = Usage(), Usage()
+            self._period_ends_at = self._context.now + HEARTBEAT_MS
+            # Several authorities can together use twice the quota, which must stay within the source's rate limit.
+            self._quota = SHARE_BYTES // (2 if len(self._chain.newest.config.authorities) > 1 else 1)
 
     def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:
         self._begin_period()
-        if self._own_bytes + size > SHARE_BYTES:
+        if size > self._own_bytes.left(client.holder, self._quota):
             return self._period_ends_at - self._context.now
-        self._own_bytes += size + 2 * ITEM_BYTES
+        self._own_bytes.add(client.holder, size + 2 * ITEM_BYTES)
         return 0
 
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
@@ -91,9 +93,10 @@ class RelayedRequests(ClientRequests):
         """Forward another observer's requests, unless they exceed the hop limit or that observer's quota."""
         self._begin_period()
         size = sum(map(len, message.requests)) + 2 * ITEM_BYTES * len(message.requests)
-        used, left = self._passed_bytes[connection.holder] + size, SHARE_BYTES - self._passed_bytes.total() - size
+        used = self._passed_bytes.by_holder[connection.holder] + size
+        left = self._passed_bytes.left(connection.holder, self._quota) - size
         if message.hops < MAX_HOPS and used <= USED_PER_LEFT * left:
-            self._passed_bytes[connection.holder] = used
+            self._passed_bytes.add(connection.holder, size)
             self.pass_on(list(filter(_is_request, message.requests)), message.hops + 1)
 
     def pass_on(self, requests: Sequence[bytes], hops: int = 0) -> None:

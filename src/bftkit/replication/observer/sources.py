@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.fair_share import of_busiest_authority
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.quorum import Quorum
 from bftkit.errors import MalformedMessage
@@ -352,7 +353,10 @@ class Sources:
                 if held is None or held[0].counter < record.counter:
                     self._members[record.public_key] = record, encoded
         self._members = {key: held for key, held in self._members.items() if self._is_member_key(key)}
-        put_bounded(self._referred, neighbour.connection.holder, valid, MAX_REFERRERS)
+        self._referred.pop(neighbour.connection.holder, None)
+        self._referred[neighbour.connection.holder] = valid
+        if len(self._referred) > MAX_REFERRERS:
+            del self._referred[of_busiest_authority({name: name for name in self._referred})[0]]
 
     # -- serving slots ----------------------------------------------------------------------------
 

@@ -3,7 +3,6 @@
 Every input has a `now` field: the monotonic clock in milliseconds.
 """
 
-from collections.abc import Hashable
 from typing import Any
 
 import msgspec
@@ -197,8 +196,8 @@ class ConfirmationsWanted(msgspec.Struct, frozen=True):
     nonce: bytes
     requester: Any
     """The runtime's opaque handle for the requester, echoed by `SendConfirmation`."""
-    sender: Hashable
-    """The key under which the requester is rate-limited."""
+    sender: bytes
+    """The holder name under which the requester is rate-limited."""
     is_observer: bool = False
 
 

@@ -114,6 +114,10 @@ class FetchConfirmations(GossipMessage, frozen=True, tag="fetch-confirmations"):
     hops: _Hops = 0
     """Number of observers that have relayed the request."""
 
+    def sender(self, observer: bytes) -> bytes:
+        """Return the name to rate-limit, which separates an observer's own requests from those that it forwards."""
+        return observer + b"/forwarded" if self.hops else observer
+
 
 class WantRoot(GossipMessage, frozen=True, tag="want-root"):
     """Request a newer `SignedRoot`.

@@ -1,8 +1,8 @@
 """Serve blocks and snapshots to a bounded number of observers.
 
 A source has a few serving *slots*, and only observers that hold a slot receive blocks. Any other observer is a *guest*:
-it receives addresses and the source's progress, and may claim a slot. Claims are granted in order, each evicting the
-longest-standing holder, so faulty observers cannot monopolise the slots.
+it receives addresses and the source's progress, and may claim a slot. Authorities take turns, and each claim evicts
+the longest-standing holder of the authority with the most slots, so faulty observers cannot monopolise the slots.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -11,6 +11,7 @@ from typing import Protocol
 
 from bftkit.core.batch import BatchRef
 from bftkit.core.checkpoint import CheckpointCertificate
+from bftkit.core.fair_share import fair_choice, of_busiest_authority
 from bftkit.core.ids import RUN_SIGNATURE_BYTES, ZERO_DIGEST, canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import MalformedMessage
@@ -125,6 +126,10 @@ class _Visitor:
     is_reading: bool = False
     """Whether a snapshot chunk is being read for this observer."""
 
+    @property
+    def holder(self) -> bytes:
+        return self.connection.holder
+
 
 class GossipServer:
     """Serves the observers that are connected to a member or to another observer."""
@@ -148,6 +153,7 @@ class GossipServer:
         self._holders: dict[_Visitor, int] = {}
         """The time at which each served observer received its serving slot, oldest first."""
         self._claims: dict[_Visitor, None] = {}
+        self._served_last = b""
         self._records: dict[bytes, bytes] = {}
         """Address records for recently connected observers, by name.
 
@@ -170,7 +176,9 @@ class GossipServer:
         self.visitors[connection] = _Visitor(connection, records)
         guests = [visitor for visitor in self.visitors.values() if visitor not in self._holders]
         if len(guests) > MAX_GUESTS:
-            self._close(next(guest for guest in guests if guest not in self._claims).connection, "too many observers")
+            guests = of_busiest_authority({guest: guest.holder for guest in guests})
+            leaving = next((guest for guest in guests if guest not in self._claims), guests[-1])
+            self._close(leaving.connection, "too many observers")
 
     def disconnect(self, connection: Connection) -> None:
         """Unregister a connection and release its slot or claim."""
@@ -207,7 +215,7 @@ class GossipServer:
                 if record:
                     self._records[visitor.connection.holder] = record
                 if len(self._records) > REFERRED:
-                    del self._records[next(iter(self._records))]
+                    del self._records[of_busiest_authority({name: name for name in self._records})[0]]
             case ClaimSlot() if visitor not in self._holders and visitor not in self._claims:
                 self._claims[visitor] = visitor.announced = None
             case FetchSupply() | FetchSnapshot():
@@ -269,14 +277,14 @@ class GossipServer:
         """Wake the state machine so that `end_turn` sends the heartbeat."""
 
     def _grant_slots(self) -> None:
-        for visitor in list(self._claims) if self.slots else ():
+        for visitor in fair_choice(list(self._claims), self.slots, self._served_last):
             if len(self._holders) >= self.slots:
-                longest, since = next(iter(self._holders.items()))
-                if self._context.now < since + TENURE_MS:
+                longest = of_busiest_authority({each: each.holder for each in self._holders})[0]
+                if self._context.now < self._holders[longest] + TENURE_MS:
                     return
                 self._close(longest.connection, "the slot was reassigned to a waiting observer")
             del self._claims[visitor]
-            self._holders[visitor] = self._context.now
+            self._holders[visitor], self._served_last = self._context.now, visitor.holder
 
     def _reached(self) -> Reached:
         log = self._log

@@ -1,26 +1,43 @@
 """A fair queue for client requests.
 
-Clients are served round robin. If the queue is full, the busiest client's requests are evicted first.
+Authorities are served round robin, and so are the clients of each. If the queue is full, the requests of the busiest
+authority's busiest client are evicted first. Unlike `bftkit.core.fair_share.FairQueue`, turns are measured in bytes.
 """
 
 from collections import OrderedDict, deque
 from collections.abc import Iterator
+from operator import attrgetter
 
+from bftkit.core.fair_share import authority_of
 from bftkit.replication.replica.inputs import Submission
 
 TURN_BYTES = 65_536
-"""Number of bytes that each client may add to batches per scheduling round.
+"""Number of bytes that each authority, and each of its clients, may add to batches per scheduling round.
 
 A larger request waits until its client has accumulated enough credit.
 """
+
+_size = attrgetter("size")
+
+
+class _AuthorityQueue:
+    """The queues of one authority's clients, with their total size and their common credit in bytes."""
+
+    __slots__ = ("clients", "credit", "name", "size")
+
+    def __init__(self, name: bytes) -> None:
+        self.name = name
+        self.clients: OrderedDict[bytes, _ClientQueue] = OrderedDict()
+        self.size = self.credit = 0
 
 
 class _ClientQueue:
     """One client's queued requests."""
 
-    __slots__ = ("credit", "requests", "returned", "size")
+    __slots__ = ("authority", "credit", "requests", "returned", "size")
 
-    def __init__(self) -> None:
+    def __init__(self, authority: _AuthorityQueue) -> None:
+        self.authority = authority
         self.requests: deque[Submission] = deque()
         self.returned = 0
         """Number of requests at the front of the queue that were requeued from a batch."""
@@ -37,10 +54,11 @@ class RequestQueue:
     ten times as much as another gets no more than the other once there is not enough room for both.
     """
 
-    __slots__ = ("_queues", "commands", "count", "size")
+    __slots__ = ("_authorities", "_queues", "commands", "count", "size")
 
     def __init__(self) -> None:
-        self._queues: OrderedDict[bytes, _ClientQueue] = OrderedDict()
+        self._authorities: OrderedDict[bytes, _AuthorityQueue] = OrderedDict()
+        self._queues: dict[bytes, _ClientQueue] = {}
         self.count: int = 0
         """Number of queued requests."""
         self.size: int = 0
@@ -59,10 +77,15 @@ class RequestQueue:
         """Add a request to the end of its client's queue."""
         queue = self._queues.get(request.client)
         if queue is None:
-            queue = self._queues[request.client] = _ClientQueue()
+            if (name := authority_of(request.client)) not in self._authorities:
+                self._authorities[name] = _AuthorityQueue(name)
+            authority = self._authorities[name]
+            queue = self._queues[request.client] = authority.clients[request.client] = _ClientQueue(authority)
         queue.requests.append(request)
-        queue.size += len(request.data)
-        self.size += len(request.data)
+        size = len(request.data)
+        queue.size += size
+        queue.authority.size += size
+        self.size += size
         self.commands += request.count
         self.count += 1
 
@@ -80,21 +103,31 @@ class RequestQueue:
         queue.requests.rotate()
         queue.returned += 1
         queue.credit += len(request.data)
-        self._queues.move_to_end(request.client, last=False)
+        queue.authority.credit += len(request.data)
+        queue.authority.clients.move_to_end(request.client, last=False)
+        self._authorities.move_to_end(queue.authority.name, last=False)
 
     def first(self) -> Submission:
         """Return the next request without removing it.
 
         The queue must not be empty.
         """
+        if len(self._queues) == 1:
+            return next(iter(self._queues.values())).requests[0]
+        # A party that is alone needs no credit, as no other party waits for a turn. With several, each pass over the
+        # queues adds credit, so the loop ends even if every request is longer than one turn.
         while True:
-            client, queue = next(iter(self._queues.items()))
-            # A single client needs no credit, as no other client waits for a turn. With several, each pass over the
-            # queues adds credit, so the loop ends even if every request is longer than one turn.
-            if len(self._queues) == 1 or len(queue.requests[0].data) <= queue.credit:
+            authority = next(iter(self._authorities.values()))
+            client, queue = next(iter(authority.clients.items()))
+            size = len(queue.requests[0].data)
+            if size > queue.credit and len(authority.clients) > 1:
+                authority.clients.move_to_end(client)
+                queue.credit += TURN_BYTES
+            elif size > authority.credit and len(self._authorities) > 1:
+                self._authorities.move_to_end(authority.name)
+                authority.credit += TURN_BYTES
+            else:
                 return queue.requests[0]
-            self._queues.move_to_end(client)
-            queue.credit += TURN_BYTES
 
     def popleft(self) -> Submission:
         """Remove and return the next request."""
@@ -104,55 +137,73 @@ class RequestQueue:
         queue.returned -= queue.returned > 0
         # A client that was alone may have spent more than its credit. It must not owe the difference once others
         # arrive.
-        queue.credit = max(0, queue.credit - len(request.data))
+        for party in queue, queue.authority:
+            if party.credit:
+                party.credit = max(0, party.credit - len(request.data))
         self._removed(request, queue)
         return request
 
     def is_heaviest(self, client: bytes, size: int) -> bool:
-        """Return whether `client` would have at least the average backlog after queueing `size` more bytes."""
-        queue = self._queues.get(client)
-        return ((queue.size if queue is not None else 0) + size) * max(1, len(self._queues)) >= self.size
+        """Return whether `size` more bytes give both `client` and its authority at least the average backlog."""
+        own = self._queue_of(client)
+        is_busy_authority = (own.authority.size + size) * max(1, len(self._authorities)) >= self.size
+        return is_busy_authority and (own.size + size) * len(own.authority.clients) >= own.authority.size
+
+    def _queue_of(self, client: bytes) -> _ClientQueue:
+        """Return a client's queue, or an empty queue that is not stored."""
+        name = authority_of(client)
+        return self._queues.get(client) or _ClientQueue(self._authorities.get(name) or _AuthorityQueue(name))
 
     def evict_for(self, client: bytes, size: int, max_bytes: int) -> list[Submission]:
-        """Remove the newest requests of the busiest client until another client's request fits within `max_bytes`.
+        """Remove the newest requests of a busier party until a request of `client` fits within `max_bytes`.
 
-        Return the evicted requests. Nothing is evicted if `client` would become the busiest client.
+        That party is the busiest authority, or else the busiest client of the same authority. Return the evicted
+        requests. Nothing is evicted from a party that would be left with less than the party that gains.
         """
         excess = self.size + size - max_bytes
         if excess <= 0 or self.is_heaviest(client, size):
             return []
-        longest = max(self._queues.values(), key=lambda queue: queue.size)
-        own = self._queues.get(client)
-        if longest.size - excess < (own.size if own is not None else 0) + size:
-            return []
+        own, busiest = self._queue_of(client), max(self._authorities.values(), key=_size)
+        if busiest.size - excess >= own.authority.size + size:
+            queues = sorted(busiest.clients.values(), key=_size, reverse=True)
+        else:
+            queues = [max(own.authority.clients.values(), key=_size, default=own)]
+            if queues[0].size - excess < own.size + size:
+                return []
         taken: list[Submission] = []
-        while excess > 0:
-            request = longest.requests.pop()
-            longest.returned = min(longest.returned, len(longest.requests))
-            excess -= len(request.data)
-            taken.append(request)
-            self._removed(request, longest)
+        for queue in queues:
+            while excess > 0 and queue.requests:
+                taken.append(self._pop_newest(queue))
+                excess -= len(taken[-1].data)
         return taken
+
+    def _pop_newest(self, queue: _ClientQueue) -> Submission:
+        request = queue.requests.pop()
+        queue.returned = min(queue.returned, len(queue.requests))
+        self._removed(request, queue)
+        return request
 
     def remove_client(self, client: bytes) -> list[Submission]:
         """Remove and return all requests queued by `client`."""
-        queue = self._queues.pop(client, None) or _ClientQueue()
-        self.size -= queue.size
-        self.commands -= sum(request.count for request in queue.requests)
-        self.count -= len(queue.requests)
-        return list(queue.requests)
+        queue = self._queue_of(client)
+        return [self._pop_newest(queue) for _ in range(len(queue.requests))][::-1]
 
     def _removed(self, request: Submission, queue: _ClientQueue) -> None:
-        queue.size -= len(request.data)
-        self.size -= len(request.data)
+        size, authority = len(request.data), queue.authority
+        queue.size -= size
+        authority.size -= size
+        self.size -= size
         self.commands -= request.count
         self.count -= 1
         # This also deletes the unused credit of the client: deficit round robin gives credit only to clients with
         # waiting requests.
         if not queue.requests:
-            del self._queues[request.client]
+            del self._queues[request.client], authority.clients[request.client]
+            if not authority.clients:
+                del self._authorities[authority.name]
 
     def clear(self) -> None:
         """Remove all requests."""
         self._queues.clear()
+        self._authorities.clear()
         self.count = self.size = self.commands = 0

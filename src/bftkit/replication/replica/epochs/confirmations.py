@@ -126,7 +126,7 @@ class Confirmations:
             return
         context.emit(Send(sender, self.confirm(message.nonce), early=True))
         wants_relay = message.wants_relay and not settings.distrusts  # only crash-tolerant replicas need a lease
-        if wants_relay and self._for_peers.admit(message.nonce, sender, sender, context.now):
+        if wants_relay and self._for_peers.admit(message.nonce, b"%d" % sender, sender, context.now):
             others = (peer for peer in settings.other_members if peer != sender)
             context.emit(*(Send(peer, ConfirmEpoch(message.nonce), early=True) for peer in others))
 

@@ -7,17 +7,17 @@ one per reader (Raft §6.4). A request without an answer is repeated with a new 
 message or a leader.
 """
 
-from collections import Counter
 from heapq import heapify, heappop, heappush
 from typing import Generic, TypeVar
 
 import msgspec
 
+from bftkit.core.fair_share import Usage, fair_choice
 from bftkit.core.inputs import ReadIndexRequest
 from bftkit.core.outputs import ReadIndexReady
 
 MAX_READERS = 2_048
-"""Maximum number of waiting readers.
+"""Maximum number of waiting readers of one authority.
 
 A single client may use at most half of this capacity.
 """
@@ -39,7 +39,7 @@ class _Waiting(msgspec.Struct, Generic[R], eq=False):
 
     reader: R
     until: int
-    client: bytes
+    holder: bytes
 
 
 class _Query(msgspec.Struct, Generic[R], eq=False):
@@ -73,21 +73,15 @@ class ReadQueue(Generic[R]):
         """A heap of read indices, each with the readers that are waiting for its execution."""
         self._answers = 0
         """Counter that breaks ties between heap entries."""
-        self._waiting_by_client: Counter[bytes] = Counter()
-        """Number of waiting readers per client."""
+        self._usage = Usage()
+        self._served_last = b""
 
     def __len__(self) -> int:
-        return self._waiting_by_client.total()
+        return self._usage.total
 
     def has_room_for(self, client: bytes) -> bool:
-        """Return whether a client may add a reader.
-
-        The client must have fewer waiting readers than the queue has free slots.
-
-        This always leaves room for other clients (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on
-        Networking 1998).
-        """
-        return self._waiting_by_client[client] < MAX_READERS - len(self)
+        """Return whether a client may add a reader, which must leave room for other clients."""
+        return self._usage.has_room(client, MAX_READERS)
 
     def add(
         self, reader: R, now: int, client: bytes = b"", timeout_ms: int = READ_TIMEOUT_MS
@@ -96,13 +90,13 @@ class ReadQueue(Generic[R]):
 
         `client` is empty for local reads.
         """
-        self._waiting_by_client[client] += 1
+        self._usage.add(client)
         self._gathering.append(_Waiting(reader, now + timeout_ms, client))
         return self._start_query(now)
 
     def add_with_index(self, reader: R, now: int, client: bytes, position: int) -> None:
         """Add a reader whose read index is known."""
-        self._waiting_by_client[client] += 1
+        self._usage.add(client)
         self._await_execution(position, [_Waiting(reader, now + READ_TIMEOUT_MS, client)])
 
     def _await_execution(self, position: int, readers: list[_Waiting[R]]) -> None:
@@ -142,17 +136,24 @@ class ReadQueue(Generic[R]):
         self._await_execution(answer.position, query.readers)
         return self._start_query(now)
 
-    def due(self, executed: int) -> list[R]:
-        """Remove and return the readers whose read index has been executed."""
-        readers: list[_Waiting[R]] = []
+    def due(self, executed: int, most: int = MAX_READERS) -> list[R]:
+        """Remove and return up to `most` readers whose read index has been executed, taking turns between clients."""
+        entries = []
         while self._ready and self._ready[0][0] <= executed:
-            readers += heappop(self._ready)[2]
+            entries.append(heappop(self._ready))
+        readers = [one for _, _, group in entries for one in group]
+        if len(readers) > most:
+            readers = fair_choice(readers, most, self._served_last)
+            chosen, self._served_last = set(readers), readers[-1].holder
+            for position, number, group in entries:
+                if rest := [one for one in group if one not in chosen]:
+                    heappush(self._ready, (position, number, rest))
         return self._release(readers)
 
     def _release(self, waiting: list[_Waiting[R]]) -> list[R]:
         """Release the capacity held by removed readers, and return the readers."""
-        if waiting:
-            self._waiting_by_client -= Counter(one.client for one in waiting)
+        for one in waiting:
+            self._usage.add(one.holder, -1)
         return [one.reader for one in waiting]
 
     def tick(self, now: int) -> tuple[list[R], ReadIndexRequest | None]:

@@ -1,0 +1,125 @@
+"""An authority that issues itself many names gets no more of a member's resources than any other authority."""
+
+from collections import Counter
+from types import SimpleNamespace
+from typing import Any
+
+import anyio
+import pytest
+
+from bftkit.client.admin_messages import AdminRequest, GetStatus
+from bftkit.host.network.authenticator import ADDRESSES_KEPT, Authenticator
+from bftkit.node.frontend.client_frames import CONCURRENT_REQUESTS, ClientFrames
+from bftkit.node.history.waiting import Waiter, Waiting
+from bftkit.protocol.reconfig.lease import ConfirmationRelay
+from bftkit.replication.member.checks import Checks
+from bftkit.replication.member.effects import Checked
+from bftkit.replication.member.gossip.messages import ClaimSlot, PassOn
+from bftkit.replication.member.gossip.server import TENURE_MS
+from bftkit.replication.member.requests import MAX_OBSERVER_QUEUES, PER_TURN
+from bftkit.replication.replica.batching.client_queue import RequestQueue
+from bftkit.replication.replica.inputs import Submission
+from bftkit.replication.replica.sync.read_index import ReadQueue
+from tests.replication.member.parts import Driven, Line
+from tests.replication.member.test_requests import Rig, flood
+from tests.replication.observer.test_server import visitor
+
+HOSTILE = [b"evil/%d" % number for number in range(300)]
+HONEST = b"good/shop"
+
+
+def test_signature_verification():
+    rig, requests = Rig(), flood(PER_TURN)
+    for holder in (*HOSTILE[:40], HONEST):
+        rig.requests.connect(line := Line(holder=holder))
+        rig.send(line, *requests)
+    rig.turn()
+    assert Counter(each.client for each in rig.submitted)[HONEST] == PER_TURN // 2
+
+
+def test_checks():
+    context: Any = SimpleNamespace(effects=[])
+    checks = Checks(context, None)
+    for holder in (*HOSTILE, HONEST):
+        checks.add(holder, holder, [holder], lambda refusals: None)
+    checks.on_checked(Checked([None]))
+    assert HONEST in context.effects[-1].requests
+
+
+def test_room_and_turns_in_the_mempool():
+    queue, size = RequestQueue(), 16_384
+    capacity = size * len(HOSTILE)
+    for holder in (*HOSTILE, *[HONEST] * 300, *HOSTILE):
+        queue.evict_for(holder, size, capacity)
+        if queue.size + size <= capacity:
+            queue.append(Submission(1, b"", bytes(size), 1, holder))
+    served = [queue.popleft().client for _ in range(len(queue))]
+    assert served.count(HONEST) == pytest.approx(150, abs=1)
+    assert served[:40].count(HONEST) == 20
+
+
+def test_room_and_turns_for_reads():
+    queue = ReadQueue[bytes](1)
+    for holder in (*HOSTILE, HONEST):
+        while queue.has_room_for(holder):
+            queue.add_with_index(holder, 0, holder, 5)
+    waiting = len(queue)
+    assert [queue.due(5, 1) for _ in range(10)].count([HONEST]) == 5
+    assert queue.due(4) == []
+    assert len(queue.due(5, waiting)) == waiting - 10
+
+
+def test_relayed_confirmations():
+    relay = ConfirmationRelay[None]()
+    assert not all(relay.admit(b"", holder, None, 0) for holder in HOSTILE)
+    assert all(relay.admit(b"%d" % nonce, HONEST, None, 0) for nonce in range(20))
+
+
+def test_the_queue_for_an_observer_slot():
+    driven = Driven()
+    for holder in (*HOSTILE[:50], HONEST, *HOSTILE[50:100]):
+        visitor(driven, holder.decode(), ClaimSlot())
+    driven.turn()
+    driven.wait(3 * TENURE_MS // 2)
+    assert driven.member.observers.served == [HONEST.decode()]
+
+
+def test_requests_that_observers_forward():
+    driven = Driven()
+    for holder in (*HOSTILE, HONEST):
+        visitor(driven, holder.decode(), PassOn((b"request",)))
+    assert driven.member.requests.depth == MAX_OBSERVER_QUEUES + 1
+
+
+def test_known_addresses():
+    endpoint = Authenticator(lambda: None, {}, credentials=None)
+    endpoint._add_host(("client", "192.0.2.1"), "192.0.2.1", "good")
+    for host in (f"2001:db8::{number:x}" for number in range(ADDRESSES_KEPT + 1)):
+        endpoint._add_host(("client", host), host, "evil")
+    assert "192.0.2.1" in endpoint.known_hosts
+
+
+@pytest.mark.anyio
+async def test_watches_and_block_readers():
+    waiting = Waiting(lambda waiter: None)
+    admitted = [waiting.add(Waiter(0, lambda response: None, holder, weight=100)) for holder in (*HOSTILE, HONEST)]
+    assert admitted[-2:] == [False, True]
+
+
+@pytest.mark.anyio
+async def test_admin_requests_in_progress():
+    async def take_admin(ask, reply, asker) -> None:
+        started.append(asker.holder)
+        await finish.wait()
+
+    started, finish = list[bytes](), anyio.Event()
+    admin: Any = SimpleNamespace(take_admin=take_admin)
+    async with anyio.create_task_group() as tasks:
+        frames = ClientFrames(Driven().member.requests, lambda: None, admin, tasks.start_soon, None)
+        for holder in (*HOSTILE, HONEST):
+            connection: Any = SimpleNamespace(holder=holder, reason=None)
+            tasks.start_soon(frames._take_in_turn, connection, AdminRequest(1, GetStatus()))
+        await anyio.wait_all_tasks_blocked()
+        assert (len(started), HONEST in started) == (2 * CONCURRENT_REQUESTS + 1, True)
+        finish.set()
+    assert len(started) == len(HOSTILE) + 1
