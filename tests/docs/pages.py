@@ -183,6 +183,8 @@ class Page:
             line = line.replace("bftkit testnet new ", f"bftkit testnet new --base-port {port} ")
         if "bftkit observer new " in line and "--address" not in line:
             line = line.replace("bftkit observer new ", f"bftkit observer new --address 127.0.0.1:{base_port()} ")
+        if "bftkit org new " in line:
+            line = re.sub(r"(?<==127\.0\.0\.1:)271\d\d", lambda _: base_port(), line)
         if line.startswith("unshare "):
             # It opens the reader's next shell. If that fails, no shell is left to run commands outside the namespaces.
             self._shell.stdin.write(f"exec {line} -o pipefail\n")

@@ -12,6 +12,7 @@ from cryptography import x509
 from bftkit.admin.each_group import groups_in, through_machine
 from bftkit.admin.node_dir import read_node_file
 from bftkit.admin.operator import Operator
+from bftkit.admin.organizations.next_key import activate_next_key
 from bftkit.admin.retirement import removed_dirs
 from bftkit.admin.testnet import AUTHORITY_DIR, CLIENT_NAME, CLIENTS_DIR, ISSUED_DIR, record_issued
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_DIR, read_client_file
@@ -34,6 +35,7 @@ from bftkit.host.network.credentials import (
     is_reader_certificate,
     issue,
     read_authority,
+    read_grant,
     write_private_file,
 )
 from bftkit.host.storage.plain_file import replace_file
@@ -98,9 +100,10 @@ def renew(
         ConfigurationError: A name or the CA is invalid, in which case nothing is written, or a write fails.
     """
     directory = authority or cluster / AUTHORITY_DIR
+    activate_next_key(cluster, directory, newest_configs(cluster, epochs))
     issuer = valid_authority(directory)
     owners = _without_revoked(
-        _chosen(_owners(cluster, epochs), names, role, cluster), names, newest_configs(cluster, epochs)
+        _chosen(_owners(cluster, epochs, issuer.name), names, role, cluster), names, newest_configs(cluster, epochs)
     )
     issued = [
         (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, directory)))
@@ -116,6 +119,17 @@ def renew(
         expires_at = x509.load_pem_x509_certificate(credentials.certificate_pem).not_valid_after_utc
         renewed.append(Renewed(owner.name, owner.role, str(files[1].parent), own is not None, expires_at))
     return renewed
+
+
+def issued_by_another_key(cluster: Path, authority: CertificateAuthority) -> list[str]:
+    """Return the local nodes and operators whose certificates the authority's current key has not issued."""
+    return [
+        owner.name
+        for owner in _owners(cluster, (), authority.name)
+        if owner.role in ("node", "admin")
+        and owner.files
+        and read_grant(owner.files[1]).issuer != authority.key.public_key
+    ]
 
 
 def _is_reader(owner: _Owner, authority: Path) -> bool:
@@ -213,7 +227,7 @@ def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | N
     return chosen
 
 
-def _owners(cluster: Path, epochs: Sequence[EpochConfig]) -> list[_Owner]:
+def _owners(cluster: Path, epochs: Sequence[EpochConfig], authority: str) -> list[_Owner]:
     """Return all certificate owners: local nodes and clients first, then members without a local directory."""
     directories = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
     directories += sorted(cluster.glob(f"{CLIENTS_DIR}/*"))
@@ -223,7 +237,7 @@ def _owners(cluster: Path, epochs: Sequence[EpochConfig]) -> list[_Owner]:
     ]
     nodes = {owner.name for owner in here if owner.role == "node"}
     # In a single node's or client's directory, do not renew the other members listed in the genesis file.
-    members = () if _owner_of(cluster) is not None else _members(cluster, epochs)
+    members = () if _owner_of(cluster) is not None else _members(cluster, epochs, authority)
     return here + [_Owner(name, "node") for name in members if name not in nodes]
 
 
@@ -247,14 +261,16 @@ def _owner_of(directory: Path) -> _Owner | None:
     return _Owner(name, "admin" if role == "admin" else "client", files)
 
 
-def _members(cluster: Path, epochs: Sequence[EpochConfig]) -> list[str]:
-    """Return the names of the members and learners in the newest known epoch of each group."""
+def _members(cluster: Path, epochs: Sequence[EpochConfig], authority: str) -> list[str]:
+    """Return the names of an authority's members and learners in the newest known epoch of each group."""
     if (directory := _genesis_dir(cluster)) is None:
         return []
     genesis = load_genesis(directory / GENESIS_FILE, load_engines())
-    names = {number: list(group.members) for number, group in enumerate(genesis.groups)}
-    names |= {each.group: [one.name for one in each.membership().replicas] for each in newest_configs(cluster, epochs)}
-    return sorted({name for each in names.values() for name in each}) or [member.name for member in genesis.members]
+    first = {each.name: each.member() for each in genesis.members}
+    groups = {number: [first[name] for name in group.members] for number, group in enumerate(genesis.groups)}
+    groups |= {each.group: [*each.members, *each.learners] for each in newest_configs(cluster, epochs)}
+    members = [member for group in groups.values() for member in group] or first.values()
+    return sorted({member.name for member in members if member.authority in (authority, "")})
 
 
 def _files_in(directory: Path) -> tuple[Path, Path]:

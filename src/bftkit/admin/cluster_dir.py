@@ -15,7 +15,7 @@ from bftkit.admin.node_dir import (
 )
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_dirs, retire
-from bftkit.admin.testnet import AUTHORITY_DIR, HOST, are_free, choose_ports
+from bftkit.admin.testnet import AUTHORITY_DIR, HOST, are_free, choose_ports, organization_of
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.membership import Member, name_problem
@@ -70,6 +70,12 @@ class ClusterDirectory:
         self.genesis: GenesisConfig = load_genesis(self._genesis_file, load_engines())
         """The cluster's configuration in its first epoch."""
 
+    def organization(self, config: EpochConfig) -> str:
+        """Return the name of the organization that owns this directory, or an empty string without TLS."""
+        if len(config.authorities) > 1:
+            return organization_of(self.where)
+        return config.authorities[0].name if config.authorities else ""
+
     # -- members ----------------------------------------------------------------------------------
 
     def new_member(
@@ -91,8 +97,7 @@ class ClusterDirectory:
         Raises:
             Rejected: The member has already joined, or an address is taken or differs from the member's configuration.
         """
-        authority = config.authorities[0].name if len(config.authorities) == 1 else ""
-        member = Member(name, public_key or self._public_key_of(name), authority=authority)
+        member = Member(name, public_key or self._public_key_of(name), authority=self.organization(config))
         # An application that has added the member may have chosen its leader share.
         added = {(each.name, each.public_key): each for each in config.members + config.learners}
         member = added.get((name, member.public_key), member)

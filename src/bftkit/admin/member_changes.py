@@ -14,6 +14,7 @@ import msgspec
 
 from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.operator import Operator
+from bftkit.admin.organizations.risks import default_threshold
 from bftkit.admin.request_file import RequestFile
 from bftkit.client.reconfigure import ChangeConditions, ChangePending, EpochRecord, NextConfig
 from bftkit.core.epoch import EpochConfig, Operators
@@ -54,14 +55,14 @@ def with_learner(config: EpochConfig, member: Member) -> EpochConfig:
     """Return the next configuration with `member` added as a non-voting learner."""
     if config.membership().index(member.name) is not None:
         raise Rejected(f"{member.name} is already a member or a learner: choose another name")
-    return msgspec.structs.replace(_next(config, config.members), learners=(*config.learners, member))
+    return msgspec.structs.replace(next_epoch(config, config.members), learners=(*config.learners, member))
 
 
 def with_member(config: EpochConfig, member: Member) -> EpochConfig:
     """Return the next configuration with `member` added as a voter or promoted from learner."""
     if config.membership().voter(member.name) is not None:
         raise Rejected(f"{member.name} is already a member: choose another name")
-    return _next(config, (*config.members, member))
+    return next_epoch(config, (*config.members, member))
 
 
 def without_member(config: EpochConfig, name: str, min_faults: int = 0) -> EpochConfig:
@@ -72,16 +73,21 @@ def without_member(config: EpochConfig, name: str, min_faults: int = 0) -> Epoch
     """
     if any(learner.name == name for learner in config.learners):
         learners = tuple(learner for learner in config.learners if learner.name != name)
-        return msgspec.structs.replace(_next(config, config.members), learners=learners)
+        return msgspec.structs.replace(next_epoch(config, config.members), learners=learners)
     others = _others(config, name)
-    if min_faults and Quorum.of(config.fault_model, len(others)).faults < min_faults:
+    require_faults(config, len(others), min_faults)
+    return next_epoch(config, others)
+
+
+def require_faults(config: EpochConfig, remaining: int, min_faults: int) -> None:
+    """Raise Rejected if `remaining` members would tolerate fewer than `min_faults` faults."""
+    if min_faults and Quorum.of(config.fault_model, remaining).faults < min_faults:
         needed = members_needed(config.fault_model, min_faults)
         faults = f"{min_faults} {config.fault_model.value} faults"
         raise Rejected(
-            f"too few members: the genesis requires at least {needed} to tolerate {faults}, but only {len(others)} "
+            f"too few members: the genesis requires at least {needed} to tolerate {faults}, but only {remaining} "
             "would remain"
         )
-    return _next(config, others)
 
 
 def with_member_for(config: EpochConfig, old: str, member: Member) -> EpochConfig:
@@ -92,13 +98,13 @@ def with_member_for(config: EpochConfig, old: str, member: Member) -> EpochConfi
         raise Rejected(
             f"cannot replace {old}: it is the only member that clients know; add {member.name} first, then remove {old}"
         )
-    return _next(config, (*_others(config, old), member))
+    return next_epoch(config, (*_others(config, old), member))
 
 
 def with_key(config: EpochConfig, name: str, public_key: bytes) -> EpochConfig:
     """Return the next configuration with a new public key for the member `name`."""
     member = msgspec.structs.replace(member_of(config, name), public_key=public_key)
-    return _next(config, (*_others(config, name), member))
+    return next_epoch(config, (*_others(config, name), member))
 
 
 def with_leader_share(config: EpochConfig, name: str, share: int) -> EpochConfig:
@@ -109,16 +115,34 @@ def with_leader_share(config: EpochConfig, name: str, share: int) -> EpochConfig
     """
     if not 1 <= share <= MAX_LEADER_SHARE:
         raise Rejected(f"leader_share must be between 1 and {MAX_LEADER_SHARE}, got {share}")
-    return _next(config, (*_others(config, name), msgspec.structs.replace(member_of(config, name), leader_share=share)))
+    return next_epoch(
+        config, (*_others(config, name), msgspec.structs.replace(member_of(config, name), leader_share=share))
+    )
 
 
-def with_operators(config: EpochConfig, keys: Sequence[bytes], threshold: int = 0) -> EpochConfig:
-    """Return the next configuration with the operator keys replaced by `keys`.
+def with_operators(config: EpochConfig, keys: Sequence[tuple[str, bytes]], threshold: int = 0) -> EpochConfig:
+    """Return the next configuration with other operators, given as pairs of an organization and a key.
 
-    If `threshold` is 0, every operator must sign future changes.
+    The organization may be empty for a current operator, or if the cluster has one owner. If `threshold` is 0, future
+    changes need all operators of a sole owner, or more than two thirds of the operators of several organizations.
+
+    Raises:
+        Rejected: The organization of a key is unknown.
     """
-    operators = Operators(tuple(keys), threshold or len(keys))
-    return msgspec.structs.replace(_next(config, config.members), operators=operators)
+    replace, names = msgspec.structs.replace, [each.name for each in config.authorities]
+    owners = {key: each.name for each in config.authorities for key in each.operators}
+    for name, key in keys:
+        owners[key] = name or owners.get(key, names[0] if len(names) == 1 else "")
+        if names and owners[key] not in names:
+            raise Rejected(
+                f"unknown organization for the key {key.hex()[:16]}: write NAME=KEY with one of {', '.join(names)}"
+            )
+    listed = tuple(key for _, key in keys)
+    authorities = tuple(
+        replace(each, operators=tuple(key for key in listed if owners[key] == each.name)) for each in config.authorities
+    )
+    operators = Operators(listed, threshold or (default_threshold(len(keys)) if len(names) > 1 else len(keys)))
+    return replace(next_epoch(config, config.members), operators=operators, authorities=authorities)
 
 
 def member_of(config: EpochConfig, name: str) -> Member:
@@ -141,7 +165,8 @@ def _others(config: EpochConfig, name: str) -> tuple[Member, ...]:
     return tuple(member for member in config.members if member.name != name)
 
 
-def _next(config: EpochConfig, members: tuple[Member, ...]) -> EpochConfig:
+def next_epoch(config: EpochConfig, members: tuple[Member, ...]) -> EpochConfig:
+    """Return the next configuration with the given voters, which are no longer learners."""
     names = {member.name for member in members}
     return msgspec.structs.replace(
         config,

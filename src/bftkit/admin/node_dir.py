@@ -4,6 +4,7 @@ For a member that joins a running cluster, the second step follows once the grou
 node cannot start, and a retry reuses the same key.
 """
 
+import re
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 import msgspec
 
 from bftkit.admin.deploy import write_unit
+from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.environment import apply_environment
@@ -25,7 +27,7 @@ from bftkit.host.config.loader import (
     load_node_config,
     render_node,
 )
-from bftkit.host.config.schema import split_address
+from bftkit.host.config.schema import address_rule, reachable_address_rule, split_address
 from bftkit.host.config.signer_file import FIRST_KEY_FILE, SIGNER_FILE
 from bftkit.host.network.credentials import (
     CERTIFICATE_FILE,
@@ -47,6 +49,19 @@ CONSENSUS_KEY_FILE = "consensus.key"
 
 See `bftkit.node.reconfig.rotated_keys` for the keys added by rotation.
 """
+_RESERVED = re.compile(r"clients?|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
+"""File and directory names in a cluster directory that cannot be used as member names."""
+
+
+def machine_problem(name: str, address: str) -> str | None:
+    """Return why a new member cannot have this name or peer address, or None."""
+    if _RESERVED.fullmatch(name):
+        return f"{name} is reserved for another directory or file of the cluster"
+    if problem := name_problem(name) or reachable_address_rule(address) or address_rule(address):
+        return problem
+    if split_address(address)[1] == 65_535:
+        return "the port must be below 65535, because clients use the next port"
+    return None
 
 
 def read_node_file(directory: Path) -> NodeFile:

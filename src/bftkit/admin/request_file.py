@@ -12,8 +12,10 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from bftkit.admin.organizations.risks import trust_warnings
 from bftkit.admin.testnet import OPERATOR_DIR
 from bftkit.client.reconfigure import certificate_of, date_of, operator_signatures
+from bftkit.core.authority import Authority
 from bftkit.core.bounds import Name, Signature
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
@@ -184,7 +186,7 @@ def _lines(request: RequestFile) -> list[str]:
         lines.append("as many members as may be faulty need not be ready")
     if change.allow_downgrade:
         lines.append("the next engine need not tolerate Byzantine faults")
-    return lines
+    return lines + trust_warnings(change.config)
 
 
 def _differences(old: EpochConfig, new: EpochConfig) -> Iterator[str]:
@@ -200,6 +202,14 @@ def _differences(old: EpochConfig, new: EpochConfig) -> Iterator[str]:
                 yield from (f"{verb} the certificate {each.certificate.hex()} of {each.name}" for each in changed)
         elif field.name == "members":
             yield from _members(old.members, new.members)
+        elif field.name == "learners":
+            yield from (f"{each.name} is no longer a learner" for each in before if each not in after)
+            yield from (f"{each.name} becomes a learner: {_plain(each)}" for each in after if each not in before)
+        elif field.name == "authorities":
+            yield from _authorities(before, after)
+        elif field.name == "operators" and len(old.authorities) + len(new.authorities) > 2:
+            # Each key belongs to an authority, and is listed with it.
+            yield f"threshold: {before.threshold} of {len(before.keys)} -> {after.threshold} of {len(after.keys)}"
         else:
             yield f"{field.name}: {_plain(before)} -> {_plain(after)}"
 
@@ -228,6 +238,20 @@ def _members(old: Sequence[Member], new: Sequence[Member]) -> Iterator[str]:
             yield f"{name} joins: {_plain(member)}"
         elif before[name] != member:
             yield f"{name}: {_plain(before[name])} -> {_plain(member)}"
+
+
+def _authorities(old: Sequence[Authority], new: Sequence[Authority]) -> Iterator[str]:
+    before, after = ({each.name: each for each in authorities} for authorities in (old, new))
+    yield from (f"the organization {name} leaves, with all its clients" for name in before if name not in after)
+    yield from (f"the organization {name} joins" for name in after if name not in before)
+    for verb, these, others in (("loses", before, after), ("gains", after, before)):
+        for name, entry in these.items():
+            other = others.get(name, Authority(name, ()))
+            for kind, keys, kept in (
+                ("authority", entry.keys, other.keys),
+                ("operator", entry.operators, other.operators),
+            ):
+                yield from (f"{name} {verb} the {kind} key {key.hex()}" for key in keys if key not in kept)
 
 
 def _plain(value: Any) -> str:

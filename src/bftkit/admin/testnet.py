@@ -10,12 +10,14 @@
     net/operator/tls/                the operator's certificate, which members admit beyond their limits
     net/operator-2/                  the same for a second operator, where there are several
     net/authority/                   the private certificate authority; it stays with the operator
+
+The steps are `write_keys`, `write_genesis` and `write_configuration`. `write_testnet` runs all three for a sole owner,
+and `bftkit.admin.organizations` runs them on different machines.
 """
 
 import random
-import re
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -24,20 +26,24 @@ import msgspec
 
 from bftkit.admin.backup.initial_state import import_initial_state, move_start_files
 from bftkit.admin.deploy import write_instructions
-from bftkit.admin.node_dir import listen_for, write_identity, write_node
+from bftkit.admin.node_dir import KEYS_DIR, has_run, listen_for, machine_problem, write_identity, write_node
+from bftkit.admin.organizations.public_file import Organization, PublishedMember
 from bftkit.admin.placement import Placement, choose_leaders, place_groups
-from bftkit.client.config import OPERATOR_TLS_DIR
+from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_DIR, SIGNING_KEY_FILE, find_client_file, read_client_file
+from bftkit.core.authority import CertificateRole
 from bftkit.core.engine import EngineSpec
 from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import MAX_GROUPS
 from bftkit.core.membership import name_problem
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.addresses import next_port
-from bftkit.host.config.chain_file import GENESIS_FILE
+from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, ChainFile, advance_chain
 from bftkit.host.config.file_format import FORMAT_LINES
 from bftkit.host.config.genesis_schema import AuthoritySection, GroupSection
 from bftkit.host.config.groups import PORTS_PER_GROUP, group_genesis
 from bftkit.host.config.loader import (
+    NODE_FILE,
     ClusterSection,
     GenesisConfig,
     LimitsSection,
@@ -48,12 +54,14 @@ from bftkit.host.config.loader import (
     render_genesis,
 )
 from bftkit.host.config.render import toml_key, toml_value
-from bftkit.host.config.schema import reachable_address_rule, split_address
 from bftkit.host.network.credentials import (
+    CERTIFICATE_FILE,
+    CertificateAuthority,
     Credentials,
     certificate_digest,
     create_authority,
     issue,
+    read_grant,
     write_authority,
     write_credentials,
     write_signing_key,
@@ -79,8 +87,6 @@ _BLOCK = 8
 """
 _reserved_ends: list[int] = []
 """The exclusive end of each port range that this process has reserved."""
-_RESERVED = re.compile(r"clients?|authority|container|renewed|operator(-[0-9]+)?|readme\.md|.*\.(toml|json)")
-"""File and directory names in a cluster directory that cannot be used as member names."""
 HOST = "127.0.0.1"
 CLIENT_NAME = "client"
 AUTHORITY_DIR = "authority"
@@ -144,6 +150,24 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
     """Number of operators that must sign a change, or 0 to require all."""
 
 
+class OwnKeys(msgspec.Struct, frozen=True):
+    """The private keys of one organization."""
+
+    authority: CertificateAuthority
+    operators: Sequence[PrivateKey]
+    members: Mapping[str, SigningKey]
+
+    def published(self, machines: Mapping[str, str]) -> Organization:
+        """Return the public keys together with the peer addresses in `machines`."""
+        return Organization(
+            self.authority.cluster_id,
+            self.authority.name,
+            self.authority.key.public_key.hex(),
+            tuple(key.public_key.hex() for key in self.operators),
+            tuple(PublishedMember(name, machines[name], key.public_key.hex()) for name, key in self.members.items()),
+        )
+
+
 def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log_progress) -> GenesisConfig:
     """Write the files for a new cluster, and return the cluster's genesis.
 
@@ -152,19 +176,84 @@ def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log
     Raises:
         ConfigurationError: The directory exists and is not empty, or the cluster description is invalid.
     """
+    require_empty(directory)
+    _require_shape(cluster, len(cluster.machines) or cluster.replicas)  # before any ports are reserved
+    machines = cluster.machines or _on_loopback(cluster)
+    operators = [SigningKey.generate() for _ in range(cluster.operators)]
+    keys = OwnKeys(create_authority(cluster.cluster_id), operators, {name: SigningKey.generate() for name in machines})
+    owner = keys.published(machines)
+    text, genesis = write_genesis(directory, cluster, [owner], show)
+    write_keys(directory, keys)
+    write_configuration(directory, owner, text, genesis, cluster.failure_domains)
+    if cluster.initial_state is not None:
+        move_start_files(directory, genesis, {name: directory / name for name in machines})
+    return genesis
+
+
+def require_empty(directory: Path) -> None:
+    """Raise ConfigurationError unless `directory` is missing or empty."""
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise ConfigurationError(f"{directory} exists and is not empty: choose a new or empty directory")
-    spec = load_engine(cluster.engine)
-    problem = _shape_problem(cluster, spec)
-    if problem is not None:
-        raise ConfigurationError(problem)
-    machines = cluster.machines or _on_loopback(cluster)
-    keys = {name: SigningKey.generate() for name in machines}
-    operators = [SigningKey.generate() for _ in range(cluster.operators)]
-    authority = create_authority(cluster.cluster_id)
+
+
+def write_keys(directory: Path, keys: OwnKeys) -> None:
+    """Write an organization's keys, and issue certificates to its operators, members and first client.
+
+    Existing keys and certificates are kept.
+    """
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not (directory / AUTHORITY_DIR).exists():
+        write_authority(keys.authority, _directory(directory / AUTHORITY_DIR))
+
+    def admit(role: CertificateRole, name: str, key: PrivateKey, key_file: str, certificates: str) -> None:
+        own = directory / name
+        own.mkdir(mode=0o700, exist_ok=True)
+        if isinstance(key, SigningKey) and not (own / key_file).is_file():
+            write_signing_key(own / key_file, key)
+        if not (own / certificates / CERTIFICATE_FILE).is_file():
+            credentials = issue(keys.authority, role, name, is_reader=role == "client")
+            record_issued(directory / AUTHORITY_DIR, name, credentials)
+            write_credentials(credentials, own / certificates)
+
+    for number, operator in enumerate(keys.operators, 1):
+        name = OPERATOR_DIR if number == 1 else f"{OPERATOR_DIR}-{number}"
+        admit("admin", name, operator, OPERATOR_KEY_FILE, Path(OPERATOR_TLS_DIR).name)
+    admit("client", CLIENT_NAME, SigningKey.generate(), f"{KEYS_DIR}/{SIGNING_KEY_FILE}", KEYS_DIR)
+    for name, key in keys.members.items():
+        write_identity(directory / name, name, key, keys.authority)
+
+
+def write_genesis(
+    directory: Path, cluster: NewCluster, organizations: Sequence[Organization], show: ShowProgress
+) -> tuple[str, GenesisConfig]:
+    """Build the genesis from public keys, import the initial state if there is one, and write the genesis file.
+
+    Returns:
+        The file's content, and the settings that a node loads from it.
+
+    Raises:
+        ConfigurationError: The genesis or the initial state is invalid. No files are left in that case.
+    """
+    members = tuple(
+        MemberSection(
+            name=member.name,
+            peer_address=member.peer_address,
+            client_address=next_port(member.peer_address),
+            public_key=member.public_key,
+            authority="" if cluster.insecure else each.name,
+        )
+        for each in organizations
+        for member in each.members
+    )
+    _require_shape(cluster, len(members))
+    operators = tuple(key for each in organizations for key in each.operator_keys)
+    authorities = tuple(
+        AuthoritySection(name=each.name, keys=(each.authority_key,), operators=each.operator_keys)
+        for each in organizations
+    )
     genesis = GenesisConfig(
         cluster=ClusterSection(
-            id=cluster.cluster_id,
+            id=organizations[0].cluster,
             engine=cluster.engine,
             application=cluster.application,
             application_name=name_at(cluster.application),
@@ -173,47 +262,57 @@ def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log
         engine_options=cluster.options,
         genesis_arguments=cluster.genesis_arguments,
         limits=cluster.limits,
-        operators=OperatorsSection(
-            keys=tuple(operator.public_key.hex() for operator in operators),
-            threshold=cluster.threshold or max(1, cluster.operators),
-        ),
-        authorities=()
-        if cluster.insecure
-        else (AuthoritySection.of(authority.entry(each.public_key for each in operators)),),
-        members=tuple(
-            MemberSection(
-                name=name,
-                peer_address=address,
-                client_address=next_port(address),
-                public_key=keys[name].public_key.hex(),
-                authority="" if cluster.insecure else authority.name,
-            )
-            for name, address in machines.items()
-        ),
-        groups=_groups(cluster, list(machines)),
+        operators=OperatorsSection(keys=operators, threshold=cluster.threshold or max(1, len(operators))),
+        authorities=() if cluster.insecure else authorities,
+        members=members,
+        groups=_groups(cluster, [member.name for member in members]),
     )
+    spec = load_engine(cluster.engine)
     if cluster.initial_state is None:
         governed = epoch_config(group_genesis(genesis, 0), spec, 0) if cluster.application_governs else None
         try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits(), governed)
-    text, checked = _write_genesis(directory, genesis, spec, cluster.initial_state, show)
-    write_authority(authority, _directory(directory / AUTHORITY_DIR))
-    for number, operator in enumerate(operators, 1):
-        path = OPERATOR_DIR if number == 1 else f"{OPERATOR_DIR}-{number}"
-        write_signing_key(_directory(directory / path) / OPERATOR_KEY_FILE, operator)
-        credentials = issue(authority, "admin", path)
-        record_issued(directory / AUTHORITY_DIR, path, credentials)
-        write_credentials(credentials, directory / path / Path(OPERATOR_TLS_DIR).name)
+    return _write_checked(directory, genesis, spec, cluster.initial_state, show)
+
+
+def write_configuration(
+    directory: Path,
+    owner: Organization,
+    text: str,
+    genesis: GenesisConfig,
+    failure_domains: Mapping[str, str],
+    chain: ChainFile | None = None,
+) -> None:
+    """Configure an organization's members and first client, unless they are configured already.
+
+    `text` is the content of the genesis file. `chain` is the verified chain of a cluster that is already running.
+    """
+    insecure, machines = not genesis.authorities, {member.name: member.peer_address for member in owner.members}
+    if not (directory / CLIENT_NAME / CLIENT_FILE).is_file():
+        _configure_client(directory / CLIENT_NAME, CLIENT_NAME, text, insecure=insecure)
+    if chain is not None:
+        own = {name: (address, next_port(address)) for name, address in machines.items()}
+        chain = msgspec.structs.replace(chain, addresses=chain.addresses | own)
+        advance_chain(directory / CLIENT_NAME / CHAIN_FILE, chain)
     for name, address in machines.items():
-        write_identity(directory / name, name, keys[name], authority)
-        listen, domain = listen_for(address), cluster.failure_domains.get(name, "")
-        write_node(directory / name, name, text, insecure=cluster.insecure, listen=listen, failure_domain=domain)
-    credentials = issue(authority, "client", CLIENT_NAME, is_reader=True)
-    record_issued(directory / AUTHORITY_DIR, CLIENT_NAME, credentials)
-    write_client(directory / "client", CLIENT_NAME, credentials, text, insecure=cluster.insecure)
-    if cluster.initial_state is not None:
-        move_start_files(directory, checked)
-    write_instructions(directory, checked)
-    return checked
+        if (directory / name / NODE_FILE).is_file() or has_run(directory / name):
+            continue
+        settings: dict[str, Any] = {"listen": listen_for(address), "failure_domain": failure_domains.get(name, "")}
+        if chain is not None:
+            advance_chain(directory / name / CHAIN_FILE, chain)
+            settings |= {"chain": CHAIN_FILE, "address": address}
+        write_node(directory / name, name, text, insecure=insecure, **settings)
+    if machines:
+        write_instructions(directory, genesis, machines)
+
+
+def organization_of(where: Path) -> str:
+    """Return the organization that has admitted the client in a cluster or client directory.
+
+    Raises:
+        ConfigurationError: The client's files are missing or invalid.
+    """
+    path = find_client_file(where)
+    return read_grant(path.parent / read_client_file(path).keys / CERTIFICATE_FILE).authority
 
 
 def with_port(address: str, port: int = DEFAULT_BASE_PORT) -> str:
@@ -236,13 +335,7 @@ def parse_members(texts: Iterable[str]) -> dict[str, str]:
         if not address:
             raise ConfigurationError(f"invalid member {text!r}: expected NAME=HOST[:PORT]")
         address = with_port(address)
-        problem = name_problem(name) or reachable_address_rule(address)
-        if name in machines:
-            problem = f"{name} is named twice"
-        elif _RESERVED.fullmatch(name):
-            problem = f"{name} is reserved for another directory or file of the cluster"
-        elif problem is None and split_address(address)[1] == 65_535:
-            problem = "the port must be below 65535, because clients use the next port"
+        problem = f"{name} is named twice" if name in machines else machine_problem(name, address)
         if problem is not None:
             raise ConfigurationError(f"invalid member {text}: {problem}")
         machines[name] = address
@@ -274,8 +367,12 @@ def _groups(cluster: NewCluster, machines: list[str]) -> tuple[GroupSection, ...
     )
 
 
-def _shape_problem(cluster: NewCluster, spec: EngineSpec) -> str | None:
-    machines = len(cluster.machines) or cluster.replicas
+def _require_shape(cluster: NewCluster, machines: int) -> None:
+    if problem := _shape_problem(cluster, load_engine(cluster.engine), machines):
+        raise ConfigurationError(problem)
+
+
+def _shape_problem(cluster: NewCluster, spec: EngineSpec, machines: int) -> str | None:
     if not 1 <= cluster.groups <= MAX_GROUPS:
         return f"a cluster has from 1 to {MAX_GROUPS} groups, not {cluster.groups}"
     if cluster.replication > machines:
@@ -292,17 +389,10 @@ def size_problem(spec: EngineSpec, replicas: int) -> str | None:
     return f"{spec.name} needs at least {spec.min_members} members, not {replicas}"
 
 
-def _write_genesis(
+def _write_checked(
     directory: Path, genesis: GenesisConfig, spec: EngineSpec, initial_state: Path | None, show: ShowProgress
 ) -> tuple[str, GenesisConfig]:
-    """Import the initial state, if any, and write the genesis file.
-
-    Returns:
-        The file's content, and the settings that a node loads from it.
-
-    Raises:
-        ConfigurationError: The genesis or the initial state is invalid. No files are left in that case.
-    """
+    """Write the genesis file with the roots of the initial state, and validate it by loading it."""
     was_there = directory.exists()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     path = directory / GENESIS_FILE
@@ -430,7 +520,13 @@ def write_client(
     keys = _directory(_directory(directory) / "keys")
     write_signing_key(keys / "signing.key", key or SigningKey.generate())
     write_credentials(credentials, keys)
-    (directory / GENESIS_FILE).write_text(genesis, encoding="utf-8")
+    _configure_client(directory, name, genesis, insecure=insecure, peers=peers)
+
+
+def _configure_client(
+    directory: Path, name: str, genesis: str, *, insecure: bool, peers: Mapping[str, str] | None = None
+) -> None:
+    (directory / GENESIS_FILE).write_bytes(genesis.encode())
     lines = [
         "# A client of this cluster; paths are relative to this file.",
         *FORMAT_LINES,

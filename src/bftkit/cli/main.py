@@ -216,6 +216,7 @@ TASKS: Mapping[str, Mapping[str, str]] = {
     },
     "Create and change a cluster": {
         "cluster": "cluster:cluster",
+        "org": "org:org",
         "engine": "engine:engine",
         "keys": "keys:keys",
         "certs": "certs:certs",

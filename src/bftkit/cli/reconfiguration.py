@@ -12,7 +12,7 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.cluster.status import replica_documents
+from bftkit.cli.cluster.status import print_warnings, replica_documents
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import SECONDS, Decorator, add_options, emit, json_option, new_file, print_progress
 from bftkit.cli.signals import CHANGE_INTERRUPTED, explain_interruption
@@ -88,6 +88,8 @@ class EpochChange:
         return FINE if report.get("possible", True) else CHECK_FAILED
 
     async def _in_group(self, options: ChangeOptions, operator: "Operator") -> Printed:
+        from bftkit.admin.request_file import describe_request
+
         if options.dry_run:
             change = await self.plan(operator, options.conditions)
             tried = await try_change(operator, change, self.second_step)
@@ -96,7 +98,10 @@ class EpochChange:
             file = file_of_group(options.out, options.cluster, operator)
             if file != options.out and file.exists():
                 raise ConfigurationError(f"{file} already exists: choose another name")
-            return saved_draft(file, await self.draft(operator, options.conditions))
+            request = await self.draft(operator, options.conditions)
+            if len(request.genesis.config.authorities) + len(request.change.config.authorities) > 2:
+                print_progress("\n".join(describe_request(request)))  # it may contain another organization's keys
+            return saved_draft(file, request)
         report = await self.make(operator, options.conditions, options.timeout)
         return await with_tolerance(operator, self.where, report, self.words(report))
 
@@ -249,6 +254,7 @@ async def with_tolerance(operator: "Operator", where: Path, report: dict[str, An
 
     tolerance, pending = await operator.tolerance(), operator.requested
     lines = tolerance.sentences()
+    print_warnings(pending or operator.genesis.config)
     if pending is not None and pending.epoch > operator.genesis.config.epoch:
         tolerance = operator.tolerance_after([pending], pending.names(), tolerance)
         lines = [f"afterwards: {line}" for line in tolerance.sentences()]
@@ -283,6 +289,7 @@ async def try_change(operator: "Operator", change: "Change", second_step: "NextC
     ready = [answer for name, answer in answers.items() if name in retained and not answer["problem"]]
     present = [name for name, answer in answers.items() if not answer["problem"]]
     steps = [change.config, *([second_step(change.config)] if second_step else [])]
+    print_warnings(steps[-1])
     tolerance = operator.tolerance_after(steps, present, await operator.tolerance())
     return {
         "tolerance": msgspec.to_builtins(tolerance),

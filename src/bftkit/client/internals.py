@@ -10,6 +10,7 @@ from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.client import Client
 from bftkit.client.following.feed import Feed
 from bftkit.client.schema_check import SchemaCheck
+from bftkit.core.epoch import EpochConfig
 
 
 class ClientInternals:
@@ -30,6 +31,11 @@ class ClientInternals:
     def has_ready_observer(self) -> bool:
         """Whether the client is connected to an observer that can serve requests."""
         return self._client._runtime.has_ready_observer
+
+    @property
+    def config(self) -> EpochConfig | None:
+        """The configuration of the newest verified epoch, or None if the client does not follow epochs."""
+        return self._client._runtime.config
 
     def feed(self) -> Feed:
         """Return the source of blocks and change notifications.

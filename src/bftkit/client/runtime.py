@@ -41,7 +41,7 @@ from bftkit.client.proofs import ClientProofs
 from bftkit.client.replies import ReplyHead, answer_in, decode_reply
 from bftkit.client.session import Transmit
 from bftkit.client.session_pool import SessionPool
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady, Rejected
@@ -515,6 +515,11 @@ class ClientRuntime:
             self._has_dropped = True
         else:
             self._queries.on_answer(replica, AdminResponse(message.id, refusal=UNCONFIRMED))
+
+    @property
+    def config(self) -> EpochConfig | None:
+        """The configuration of the newest verified epoch, or None if the client does not follow epochs."""
+        return None if self._epochs.genesis is None else self._epochs.genesis.config
 
     @property
     def has_ready_observer(self) -> bool:

@@ -1,12 +1,14 @@
 """Import an export into the directory of a new cluster."""
 
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 
 from msgspec.structs import asdict, replace
 
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Genesis
+from bftkit.errors import ConfigurationError
 from bftkit.host.config.genesis_schema import GenesisConfig, LimitsSection, StartSection
 from bftkit.host.config.groups import group_dir, group_genesis
 from bftkit.host.config.loader import first_genesis
@@ -15,6 +17,7 @@ from bftkit.node.backup.from_export import import_export, imported_file
 from bftkit.node.backup.progress import ShowProgress
 from bftkit.node.backup.start_state import START_FILE
 from bftkit.node.load_application import load_application
+from bftkit.plugins import load_engine
 
 _IMPORT_DIR = "_import"
 """Subdirectory of the cluster directory that holds the start files until the members have directories."""
@@ -43,16 +46,31 @@ def import_initial_state(
     return replace(genesis, groups=tuple(sections))
 
 
-def move_start_files(directory: Path, genesis: GenesisConfig) -> None:
-    """Give each member a copy of its groups' start files, and remove the originals.
+def repeat_import(path: Path, genesis: GenesisConfig, directory: Path, show: ShowProgress) -> None:
+    """Build the start files like `import_initial_state`, for a genesis that another party has assembled.
+
+    Raises:
+        ConfigurationError: The export is invalid, or does not produce the state that the genesis names.
+    """
+    groups = tuple(replace(group, start=StartSection()) for group in genesis.groups)
+    empty = replace(genesis, start=StartSection(), groups=groups)
+    if import_initial_state(path, empty, load_engine(genesis.cluster.engine), directory, show) != genesis:
+        raise ConfigurationError(
+            f"initial state mismatch: {path} does not produce the state in the genesis; use the same export and the "
+            "same release of the application, and set every field that has a random default"
+        )
+
+
+def move_start_files(directory: Path, genesis: GenesisConfig, nodes: Mapping[str, Path]) -> None:
+    """Copy the start files from `directory` to the node directories of the named members, and remove the originals.
 
     Raises:
         ConfigurationError: A copy cannot be written.
     """
     scratch = directory / _IMPORT_DIR
     for number, group in enumerate(_groups(genesis)):
-        for member in group.members:
-            (target := group_dir(directory / member.name, group)).mkdir(exist_ok=True)
+        for member in (each for each in group.members if each.name in nodes):
+            (target := group_dir(nodes[member.name], group)).mkdir(exist_ok=True)
             with imported_file(scratch, number).open("rb") as source, writing_private_file(target / START_FILE) as file:
                 shutil.copyfileobj(source, file)
     shutil.rmtree(scratch)

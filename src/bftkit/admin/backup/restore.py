@@ -11,7 +11,7 @@ import msgspec
 
 from bftkit.admin.backup.backup_set import BackupSet
 from bftkit.admin.backup.writing import scratch_dir
-from bftkit.admin.testnet import CLIENTS_DIR
+from bftkit.admin.testnet import CLIENTS_DIR, organization_of
 from bftkit.app.execution.blocks import LastBlock, milliseconds_of
 from bftkit.app.execution.state_machine import supported_version
 from bftkit.app.typed.machine import TypedMachine
@@ -150,7 +150,10 @@ def _restore(
     reset_time: bool,
 ) -> list[RestoredBackup]:
     """Validate the backups of all groups, and then write them into the new cluster."""
-    genesis_files = {member.name: _genesis_of_unused(directory / member.name) for member in genesis.members}
+    members = genesis.members
+    if len(genesis.authorities) > 1:  # each organization restores the backup for its own members
+        members = tuple(member for member in members if member.authority == organization_of(directory))
+    genesis_files = {member.name: _genesis_of_unused(directory / member.name) for member in members}
     for backup in backups:
         if not allow_uncertified:
             require_certified(backup)
@@ -170,6 +173,7 @@ def _restore(
             group_dir(genesis_files[member.name].parent, group) / START_FILE: backup.path
             for backup, group in zip(backups, groups, strict=True)
             for member in group.members
+            if member.name in genesis_files
         }
     )
     for file, content in contents.items():

@@ -3,6 +3,7 @@
 Start with `page.md`.
 """
 
+from collections.abc import Mapping
 from importlib.resources import files
 from pathlib import Path
 from string import Template
@@ -31,16 +32,16 @@ def write_unit(directory: Path, unit: str = UNIT_FILE) -> None:
     replace_file(directory / unit, _text(unit).encode())
 
 
-def write_instructions(directory: Path, genesis: GenesisConfig) -> None:
-    """Write the deployment instructions and the Containerfile into a new cluster directory."""
+def write_instructions(directory: Path, genesis: GenesisConfig, machines: Mapping[str, str]) -> None:
+    """Write the Containerfile, and deployment instructions for the members with the given peer addresses."""
     rows = []
-    for member in genesis.members:
-        (host, port), (_, client_port) = split_address(member.peer_address), split_address(member.client_address)
-        rows.append(f"| `{member.name}` | {host} | {_ports(port, genesis)} | {_ports(client_port, genesis)} |")
-    values = {"cluster": genesis.cluster.id, "name": genesis.members[0].name, "rows": "\n".join(rows)}
+    for name, address in machines.items():
+        host, port = split_address(address)
+        rows.append(f"| `{name}` | {host} | {_ports(port, genesis)} | {_ports(port + 1, genesis)} |")
+    values = {"cluster": genesis.cluster.id, "name": next(iter(machines)), "rows": "\n".join(rows)}
     values["groups"] = _GROUPS.format(len(genesis.groups)) if genesis.groups else ""
     replace_file(directory / PAGE_FILE, Template(_text("page.md")).substitute(values).encode())
-    (directory / CONTAINER_DIR).mkdir()
+    (directory / CONTAINER_DIR).mkdir(exist_ok=True)
     replace_file(directory / CONTAINER_DIR / "Containerfile", _text("Containerfile").encode())
 
 

@@ -81,6 +81,7 @@ CHECKS = (
     DoctorCheck("clock-skew", members.clock_skew, per_group=True),
     DoctorCheck("agreed-time", members.agreed_time, per_group=True),
     DoctorCheck("failure-domains", members.failure_domains, per_group=True),
+    DoctorCheck("organizations", members.organizations, per_group=True),
     DoctorCheck("member-disks", members.member_disks),
     DoctorCheck("member-tls", members.member_tls),
     DoctorCheck("member-signers", members.member_signers, per_group=True),

@@ -10,6 +10,7 @@ from bftkit.admin.config_check import check_cluster_files
 from bftkit.admin.doctor.files import RENEW, START_SIGNER
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry, judge_space, size
 from bftkit.admin.doctor.site import Site
+from bftkit.admin.organizations.risks import trust_risks
 from bftkit.client.status.causes import Survey, agreed_time_ahead, diagnose, grouped, listed, refused_connections
 from bftkit.client.status.machine_report import MachineReport
 from bftkit.client.status.node_status import SilentNode
@@ -235,6 +236,16 @@ def failure_domains(site: Site) -> Iterator[Observation]:
             way_out = "Move members to other machines, racks or zones. A testnet may ignore this."
             yield Observation("WARN", f"{listed(names)} are {place}, and the others do not form a quorum", way_out)
     yield Observation("PASS", f"{len(machines)} members, {len(hosts)} machines, {len(domains)} named failure domains")
+
+
+def organizations(site: Site) -> Iterator[Observation]:
+    """Check that the organizations of a shared cluster do not depend on one of them."""
+    if (config := site.running().config) is None or len(config.authorities) < 2:
+        yield Observation("PASS", "the cluster has one owner")
+        return
+    way_out = "Use PBFT or HotStuff, and spread members and operators evenly over four or more organizations."
+    yield from (Observation("WARN", risk, way_out) for risk in trust_risks(config))
+    yield Observation("PASS", f"none of the {len(config.authorities)} organizations controls the group")
 
 
 def member_disks(site: Site) -> Iterator[Observation]:

@@ -17,8 +17,10 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.client import Client
 from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, ClientFile, cluster_of, find_client_file, read_client_file
+from bftkit.client.internals import ClientInternals
 from bftkit.client.status.machine_report import MachineReport
 from bftkit.client.status.node_status import NodeStatus, SilentNode
+from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.host.config.addresses import OwnAddresses, own_addresses
 from bftkit.host.config.groups import group_genesis
@@ -120,6 +122,8 @@ class Answers:
     machines: dict[str, MachineReport] = field(default_factory=dict)
     asked_ms: tuple[float, float] = (0, 0)
     """The local wall-clock times before and after the machine reports were requested."""
+    config: EpochConfig | None = None
+    """The configuration of the newest verified epoch."""
     problem: str = ""
     """The error that occurred while querying the members, if any."""
 
@@ -250,6 +254,7 @@ class Site:
                 cluster, address=address, group=group, as_operator=True, sessions=0, open_timeout_s=timeout
             ) as client:
                 answers.statuses = await client.admin.status(timeout=timeout)
+                answers.config = ClientInternals(client).config
                 before = time.time()
                 replies = await client.admin.ask(
                     GetMachine(), timeout=timeout, expected=[each.id for each in answers.answering]

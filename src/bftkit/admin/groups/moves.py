@@ -270,7 +270,12 @@ class Mover:
 
     def _next_step(self, config: EpochConfig, move: GroupMove) -> tuple[NextConfig, ChangeConditions] | None:
         if move.new and move.new not in config.names():
-            return learning(Member(move.new, self._keys[move.new])), LEARNING
+            key = self._keys[move.new]
+            owners = {
+                each.public_key: each.authority for chain in self._chains for epoch in chain for each in epoch.members
+            }
+            authority = owners.get(key) or self._directory.organization(config)
+            return learning(Member(move.new, key, authority=authority)), LEARNING
         if learner := next((each for each in config.learners if each.name == move.new), None):
             # The only member cannot be replaced in one step: clients would lose the group.
             return joining(learner, move.old if len(config.members) > 1 else ""), for_learner(self._conditions)

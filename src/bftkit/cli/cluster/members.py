@@ -163,20 +163,28 @@ def leader_share(name: str, share: int) -> EpochChange:
     return change
 
 
-def _public_keys(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[bytes, ...]:
-    return tuple(public_key_of(context, parameter, value) for value in values)
+def _operator_keys(
+    context: click.Context, parameter: click.Parameter, values: tuple[str, ...]
+) -> list[tuple[str, bytes]]:
+    parts = (value.rpartition("=") for value in values)
+    return [(name, public_key_of(context, parameter, key)) for name, _, key in parts]
 
 
 @click.command("operators")
-@click.argument("keys", nargs=-1, required=True, callback=_public_keys)
+@click.argument("keys", nargs=-1, required=True, callback=_operator_keys)
 @click.option(
-    "--threshold", default=0, type=Integer(0), help="Number of signatures required.", show_default="all of them"
+    "--threshold",
+    default=0,
+    type=Integer(0),
+    help="Number of signatures required.",
+    show_default="all, or more than two thirds with several organizations",
 )
 @reconfiguration_command
-def operators(keys: tuple[bytes, ...], threshold: int) -> EpochChange:
+def operators(keys: list[tuple[str, bytes]], threshold: int) -> EpochChange:
     """Replace the cluster's operators with the given public KEYS.
 
-    Use this to revoke a lost or stolen key. The current operators must sign the change.
+    Use this to revoke a lost or stolen key. The current operators must sign the change. If the cluster has several
+    organizations, write a new key as ORGANIZATION=KEY.
     """
     from bftkit.admin.member_changes import with_operators
 

@@ -8,6 +8,7 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.options import (
+    Decorator,
     add_options,
     emit,
     genesis_argument_option,
@@ -27,13 +28,18 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def new_cluster_options(function: F) -> F:
-    """Add the options shared by `cluster new` and `testnet new`.
+member_option: Decorator = click.option(
+    "--member",
+    "members",
+    multiple=True,
+    metavar="NAME=HOST[:PORT]",
+    help="A member and its peer address (default port: 27100). Clients use the next port. May be repeated.",
+)
 
-    The parameter names match the fields of `NewCluster`.
-    """
+
+def genesis_options(function: F) -> F:
+    """Add the options that describe a genesis regardless of who owns the members."""
     options = (
-        click.argument("directory", type=click.Path(path_type=Path)),
         click.option("--engine", default="pbft", show_default=True, help="The consensus engine; see `engine list`."),
         click.option(
             "--application",
@@ -55,14 +61,6 @@ def new_cluster_options(function: F) -> F:
             type=click.IntRange(0),
             help="Number of members per group.",
         ),
-        click.option(
-            "--failure-domain",
-            "failure_domains",
-            multiple=True,
-            metavar="NAME=DOMAIN",
-            callback=lambda context, parameter, values: dict(named_values(context, parameter, values)),
-            help="A machine's rack or zone. Each group is spread over as many domains as possible.",
-        ),
         genesis_argument_option,
         click.option(
             "--initial-state",
@@ -73,6 +71,26 @@ def new_cluster_options(function: F) -> F:
             "--application-governs",
             is_flag=True,
             help="Let the application change the members and the engine, without an operator's key.",
+        ),
+    )
+    return add_options(function, options)
+
+
+def new_cluster_options(function: F) -> F:
+    """Add the options shared by `cluster new` and `testnet new`.
+
+    The parameter names match the fields of `NewCluster`.
+    """
+    options = (
+        click.argument("directory", type=click.Path(path_type=Path)),
+        genesis_options,
+        click.option(
+            "--failure-domain",
+            "failure_domains",
+            multiple=True,
+            metavar="NAME=DOMAIN",
+            callback=lambda context, parameter, values: dict(named_values(context, parameter, values)),
+            help="A machine's rack or zone. Each group is spread over as many domains as possible.",
         ),
         click.option(
             "--operators",
@@ -105,13 +123,7 @@ def print_cluster(directory: Path, genesis: "GenesisConfig", following: str, *, 
 
 
 @click.command("new")
-@click.option(
-    "--member",
-    "members",
-    multiple=True,
-    metavar="NAME=HOST[:PORT]",
-    help="A member and its peer address (default port: 27100). Clients use the next port. May be repeated.",
-)
+@member_option
 @click.option("--id", "cluster_id", default="", help="Name of the cluster.", show_default="name of DIRECTORY")
 @click.option(
     "--kubernetes",

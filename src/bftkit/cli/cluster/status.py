@@ -10,13 +10,16 @@ import msgspec
 import rich_click as click
 
 from bftkit.admin.each_group import by_groups, groups_in, through_machine
+from bftkit.admin.organizations.risks import trust_warnings
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
-from bftkit.cli.options import emit, json_option, table, timeout_option, wrapped
+from bftkit.cli.options import emit, json_option, print_progress, table, timeout_option, wrapped
 from bftkit.client.config import client_parts
+from bftkit.client.internals import ClientInternals
 from bftkit.client.status.causes import Diagnosis, diagnose, grouped, refused_connections, tolerance_in
 from bftkit.client.status.group_overview import GroupRow, group_row, machine_rows, overall
 from bftkit.client.status.node_status import NodeStatus, SilentNode
+from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, NotReady
 from bftkit.protocol.wire.sanitize import printable
 
@@ -226,7 +229,16 @@ async def _ask_groups(
 
 async def _status(cluster: ClusterLocation, timeout: float) -> _Answers:
     async with cluster.client(as_operator=True, sessions=0, open_timeout_s=timeout) as client:
-        return await client.admin.status(timeout=timeout), {}
+        statuses = await client.admin.status(timeout=timeout)
+        if (config := ClientInternals(client).config) is not None:
+            print_warnings(config)
+        return statuses, {}
+
+
+def print_warnings(config: EpochConfig) -> None:
+    """Warn on standard error if the organizations of a group depend on one of them."""
+    for line in trust_warnings(config):
+        print_progress(printable(line if config.first_turn is msgspec.UNSET else f"group {config.group}: {line}"))
 
 
 async def _explain(cluster: ClusterLocation, timeout: float) -> _Answers:

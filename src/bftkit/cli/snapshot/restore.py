@@ -47,8 +47,8 @@ def restore(
 ) -> None:
     """Restore the backup FILE into the new cluster in DIRECTORY.
 
-    First create DIRECTORY with `cluster new` or `testnet new`, but do not start any member. The backup of a sharded
-    cluster is a directory, and the new cluster must have the same number of groups.
+    First create DIRECTORY with `cluster new`, `testnet new` or `org join`, but do not start any member. The backup of a
+    sharded cluster is a directory, and the new cluster must have the same number of groups.
     """
     from bftkit.admin.backup.restore import restore_backup, restore_groups
 
@@ -62,6 +62,7 @@ def restore(
             reset_time=reset_time,
         )
         _warn_of_time(max(each.time_ahead_ms for each in groups))
+        _print_fingerprint(directory)
         lines = [
             f"group {group} starts from height {each.backup_height} on {', '.join(each.members)}"
             + ", without the reconfiguration that was pending" * each.has_dropped_change
@@ -77,6 +78,7 @@ def restore(
         file, directory, allow_uncertified=allow_uncertified, generation=generation, reset_time=reset_time
     )
     _warn_of_time(restored.time_ahead_ms)
+    _print_fingerprint(directory)
     lines = [
         f"{directory} starts from height {restored.backup_height} of the cluster {restored.origin} (genesis "
         f"{restored.origin_genesis[:16]}), with {restored.sessions} client sessions",
@@ -85,6 +87,16 @@ def restore(
         f"next: copy the directories of {', '.join(restored.members)} to their machines, or `bftkit up {directory}`",
     ]
     emit(msgspec.to_builtins(restored), "\n".join(lines), as_json=as_json)
+
+
+def _print_fingerprint(directory: Path) -> None:
+    from bftkit.admin.organizations.founding import fingerprint_of
+    from bftkit.host.config.chain_file import GENESIS_FILE
+    from bftkit.host.config.loader import load_genesis
+    from bftkit.plugins import load_engines
+
+    if len(load_genesis(file := directory / GENESIS_FILE, load_engines()).authorities) > 1:
+        click.echo(f"compare the new fingerprint with all organizations: {fingerprint_of(file.read_bytes())}", err=True)
 
 
 def _warn_of_time(ahead_ms: int) -> None:

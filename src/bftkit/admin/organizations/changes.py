@@ -1,0 +1,158 @@
+"""Plan the reconfigurations that admit or expel an organization, or replace the key of its authority."""
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from bftkit.admin.certificates import issued_by_another_key, valid_authority
+from bftkit.admin.cluster_dir import ClusterDirectory
+from bftkit.admin.member_changes import next_epoch, require_faults
+from bftkit.admin.organizations.next_key import NEXT_KEY_FILE
+from bftkit.admin.organizations.public_file import Organization
+from bftkit.admin.organizations.risks import default_threshold
+from bftkit.client.reconfigure import NextConfig
+from bftkit.core.authority import Authority
+from bftkit.core.epoch import EpochConfig, Operators
+from bftkit.errors import ConfigurationError, Rejected
+from bftkit.host.network.credentials import AUTHORITY_FILE, read_signing_key, write_signing_key
+from bftkit.protocol.wire.auth import SigningKey
+
+
+def with_organization(config: EpochConfig, organization: Organization, threshold: int = 0) -> EpochConfig:
+    """Return the configuration after the next step of admitting an organization or its further members.
+
+    The first step adds the authority, and the members as learners. The second step promotes the learners and adds the
+    operator, so an organization that never starts its nodes cannot block any decision. An organization that already has
+    an operator gets no second one.
+
+    Raises:
+        Rejected: The public file conflicts with the configuration, or both steps are complete.
+    """
+    if problem := _admission_problem(config, organization):
+        raise Rejected(problem)
+    known = {each.name: each for each in config.authorities}
+    authority = known.get(organization.name) or Authority(
+        organization.name, (bytes.fromhex(organization.authority_key),)
+    )
+    present = {each.name for each in config.members + config.learners}
+    if new := tuple(each for each in organization.replicas() if each.name not in present):
+        return _with_authority(replace(next_epoch(config, config.members), learners=config.learners + new), authority)
+    listed = {each.name for each in organization.members}
+    promoted = tuple(each for each in config.learners if each.name in listed)
+    if authority.operators and not promoted:
+        raise Rejected(f"nothing to add: {organization.name} and its listed members are already in the group")
+    keys, needed = config.operators.keys, config.operators.threshold
+    if not authority.operators:
+        authority = replace(authority, operators=tuple(map(bytes.fromhex, organization.operator_keys)))
+        keys += authority.operators
+        needed = max(needed, default_threshold(len(keys)))
+    following = replace(next_epoch(config, config.members + promoted), operators=Operators(keys, threshold or needed))
+    return _with_authority(following, authority)
+
+
+def _admission_problem(config: EpochConfig, organization: Organization) -> str | None:
+    name, replicas = organization.name, {each.name: each for each in config.members + config.learners}
+    if organization.cluster != config.cluster:
+        return f"cluster mismatch: {name} has signed for {organization.cluster}, not for {config.cluster}"
+    owners = {each.public_key.hex(): each.authority for each in replicas.values()}
+    for authority in config.authorities:
+        if authority.name == name and bytes.fromhex(organization.authority_key) not in authority.keys:
+            return f"the organization name {name} is taken, and its authority has not signed this file"
+        owners |= {key.hex(): authority.name for key in authority.keys + authority.operators}
+    for key in organization.public_keys():
+        if owners.get(key, name) != name:
+            return f"the key {key[:16]} already belongs to {owners[key]}"
+    for member in organization.replicas():
+        if replace(replicas.get(member.name, member), leader_share=member.leader_share) != member:
+            return f"the member name {member.name} is taken"
+    return None
+
+
+def without_organization(config: EpochConfig, name: str, threshold: int = 0, min_faults: int = 0) -> EpochConfig:
+    """Return the next configuration without an organization's authority, operators, members and learners.
+
+    Raises:
+        Rejected: The organization is unknown, or the group cannot continue without it.
+    """
+    authority = authority_named(config, name)
+    members = tuple(each for each in config.members if each.authority != name)
+    keys = tuple(key for key in config.operators.keys if key not in authority.operators)
+    if not members or not keys:
+        raise Rejected(f"cannot remove {name}: no {'operator' if members else 'member'} would remain")
+    require_faults(config, len(members), min_faults)
+    needed = config.operators.threshold
+    if authority.operators:
+        needed = max(needed - len(authority.operators), default_threshold(len(keys)))
+    return replace(
+        next_epoch(config, members),
+        learners=tuple(each for each in config.learners if each.authority != name),
+        operators=Operators(keys, threshold or needed),
+        authorities=tuple(each for each in config.authorities if each != authority),
+    )
+
+
+def adding_next_key(cluster: ClusterDirectory, authority: Path, *, is_dry_run: bool = False) -> NextConfig:
+    """Return a reconfiguration that gives the local authority a second key.
+
+    The key is written to the directory `authority` first, and a repeated call reuses it. The current private key may
+    be lost.
+
+    Raises:
+        ConfigurationError: `authority` is not an authority's directory.
+    """
+    if not (authority / AUTHORITY_FILE).is_file():
+        raise ConfigurationError(f"there is no authority in {authority}: specify its directory with --authority")
+    path = authority / NEXT_KEY_FILE
+    key = read_signing_key(path) if path.is_file() else SigningKey.generate()
+
+    def next_config(config: EpochConfig) -> EpochConfig:
+        entry = authority_named(config, cluster.organization(config))
+        if key.public_key not in entry.keys:
+            if len(entry.keys) > 1:
+                raise Rejected(f"{entry.name} already has two keys: first run `bftkit org rotate --finish`")
+            entry = replace(entry, keys=(*entry.keys, key.public_key))
+        if not is_dry_run and not path.is_file():
+            write_signing_key(path, key)
+        return _with_authority(next_epoch(config, config.members), entry)
+
+    return next_config
+
+
+def dropping_old_key(cluster: ClusterDirectory, authority: Path) -> NextConfig:
+    """Return a reconfiguration that leaves the local authority only the key in the directory `authority`.
+
+    Raises:
+        ConfigurationError: The change would invalidate the certificate of a local node or operator.
+    """
+    if (authority / NEXT_KEY_FILE).is_file():
+        raise ConfigurationError("the second key has issued no certificates yet: first run `bftkit certs renew`")
+    own = valid_authority(authority)
+    if stale := issued_by_another_key(cluster.where, own):
+        raise ConfigurationError(
+            f"the certificates of {', '.join(stale)} still depend on the old key: first run `bftkit certs renew`"
+        )
+
+    def next_config(config: EpochConfig) -> EpochConfig:
+        entry = authority_named(config, own.name)
+        if own.key.public_key not in entry.keys:
+            raise Rejected(f"the group does not list the key in {authority}: select the authority with --authority")
+        return _with_authority(next_epoch(config, config.members), replace(entry, keys=(own.key.public_key,)))
+
+    return next_config
+
+
+def authority_named(config: EpochConfig, name: str) -> Authority:
+    """Return the authority of an organization.
+
+    Raises:
+        Rejected: The configuration has no such organization.
+    """
+    known = {each.name: each for each in config.authorities}
+    if name not in known:
+        raise Rejected(f"unknown organization {name}: epoch {config.epoch} has {', '.join(known) or 'none'}")
+    return known[name]
+
+
+def _with_authority(config: EpochConfig, authority: Authority) -> EpochConfig:
+    known = {each.name: each for each in (*config.authorities, authority)}
+    return replace(config, authorities=tuple(known[name] for name in sorted(known)))
