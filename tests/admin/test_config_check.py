@@ -36,7 +36,6 @@ def edit(file, old, new):
 def install(directory, credentials):
     (directory / "keys" / "certificate.key").write_bytes(credentials.key_pem)
     (directory / "keys" / "certificate.pem").write_bytes(credentials.certificate_pem)
-    (directory / "keys" / "authority.pem").write_bytes(credentials.authority_pem)
 
 
 def test_a_new_cluster_and_each_of_its_directories_is_fine(net):
@@ -83,7 +82,7 @@ def test_another_authority(net, directory, role):
     install(net / directory, issue(other, role, directory))
     problem = only_problem(net)
     assert problem.file.startswith(str(net / directory))
-    assert problem.message.startswith("another authority")
+    assert problem.message.startswith("unknown authority")
 
 
 def test_an_expired_certificate_and_that_of_another_member(net):

@@ -74,7 +74,7 @@ def test_a_renewal_mends_an_interrupted_one(net, capsys):
     ("arguments", "problem"),
     [
         (["n0", "n9"], "unknown node or client n9"),
-        (["--authority", "other/authority"], "CA mismatch"),
+        (["--authority", "other/authority"], "unknown authority"),
         (["--cluster", "net/n0"], "--authority"),
         (["../n0", "--role", "node"], "letters, digits"),
     ],

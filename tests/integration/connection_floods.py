@@ -141,7 +141,9 @@ async def measure(cluster: ProcessCluster, kind: str, seconds: float, rate: int)
     hello = msgspec.structs.replace(hello_of(config, first, read_signing_key(keys))(), epoch=1)
     member = Authenticator(lambda: hello, members, credentials=read_credentials(keys.parent))
     files = read_credentials(find_client_file(cluster.directory).parent / "keys")
-    identity = LocalIdentity(first.config.cluster, "client", files.name, SigningKey.generate(), b"")
+    identity = LocalIdentity(first.config.cluster, "client", files.name, SigningKey.generate(), b"").in_epoch(
+        first.config
+    )
     client = Authenticator(lambda: identity, members, credentials=files)
     own = own_addresses(victim.node, victim.genesis)
     ports = [host_and_port(own.listen), host_and_port(own.client_listen)]

@@ -163,7 +163,7 @@ async def _as_peer(net: Net, attack: Callable[[Node], Awaitable[None]]) -> None:
 async def test_a_valid_certificate_with_another_nodes_id(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         keys = net.directory / "n3" / "keys"
-        for file in ("certificate.pem", "certificate.key", "authority.pem"):
+        for file in ("certificate.pem", "certificate.key"):
             (keys / file).unlink()
         authority = read_authority(net.directory / "authority")
         write_credentials(issue(authority, "node", "n1"), keys)
@@ -222,7 +222,7 @@ async def test_a_member_that_is_none(tmp_path: Path) -> None:
         )
         (directory / "keys" / "outsider.key").write_text(f"ed25519:{key.seed().hex()}\n")
         (directory / "keys" / "outsider.key").chmod(0o600)
-        for file in ("certificate.pem", "certificate.key", "authority.pem"):
+        for file in ("certificate.pem", "certificate.key"):
             (directory / "keys" / file).unlink()
             (keys / file).rename(directory / "keys" / file)
         async with Node.open(str(directory / "bftkit.toml"), KeyValue()):
@@ -416,7 +416,14 @@ class RawClient:
         # A key of its own: answers go to every connection of a key.
         key, files = SigningKey.generate(), read_credentials(keys)
         cluster = net.genesis.cluster.id
-        identity = LocalIdentity(cluster=cluster, role=files.role, name=files.name, key=key, nonce=b"")
+        identity = LocalIdentity(
+            cluster=cluster,
+            role=files.role,
+            name=files.name,
+            key=key,
+            nonce=b"",
+            authorities=net.genesis.first_authorities(),
+        )
         members = {member.name: bytes.fromhex(member.public_key) for member in net.genesis.members}
         address = next(member.client_address for member in net.genesis.members if member.name == "n0")
         connection = await connect_client(address, lambda: identity, members, expected_name="n0", credentials=files)

@@ -42,8 +42,7 @@ async def test_two_hundred_workers_and_an_operator_get_in_while_others_at_their_
     with ProcessCluster(tmp_path, replicas=1, engine="raft") as cluster:
         # These workers have the certificate of another authority.
         write_testnet(tmp_path / "other", NewCluster(base_port=0))
-        for file in ("genesis.toml", "keys/authority.pem"):
-            shutil.copy(cluster.directory / "client" / file, tmp_path / "other/client" / file)
+        shutil.copy(cluster.directory / "client/genesis.toml", tmp_path / "other/client")
         async with Client.open(cluster.directory, open_timeout_s=120), anyio.create_task_group() as failing:
             for _ in range(20):
                 failing.start_soon(fail_in_a_loop)

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
@@ -16,10 +17,10 @@ from bftkit.admin.organizations.next_key import activate_next_key
 from bftkit.admin.retirement import removed_dirs
 from bftkit.admin.testnet import AUTHORITY_DIR, CLIENT_NAME, CLIENTS_DIR, ISSUED_DIR, record_issued
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_DIR, read_client_file
-from bftkit.core.authority import CertificateRole
+from bftkit.core.authority import CertificateRole, Grant
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError
-from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_proved_links
+from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_chain, read_proved_links, verify_chain_file
 from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.loader import NODE_FILE, load_genesis
 from bftkit.host.config.observer_file import is_observer, load_observer_file
@@ -43,6 +44,8 @@ from bftkit.plugins import load_engines
 
 RENEWED_DIR = "renewed"
 """Subdirectory of the cluster directory for renewed certificates that cannot be written in place."""
+
+REFRESH_CHAIN = "if the key was added in a later epoch, run `bftkit cluster status` to update the epoch chain"
 
 ASK_S = 3.0
 """Timeout for fetching the current membership from the cluster."""
@@ -109,6 +112,8 @@ def renew(
         (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, directory)))
         for owner in owners
     ]
+    for owner, credentials in issued:
+        _check_renewal(owner, credentials.grant, cluster, directory, epochs)
     renewed = []
     for owner, credentials in issued:
         if owner.role != "node":
@@ -130,6 +135,51 @@ def issued_by_another_key(cluster: Path, authority: CertificateAuthority) -> lis
         and owner.files
         and read_grant(owner.files[1]).issuer != authority.key.public_key
     ]
+
+
+def _check_renewal(owner: _Owner, grant: Grant, cluster: Path, authority: Path, epochs: Sequence[EpochConfig]) -> None:
+    """Raise `ConfigurationError` if a renewal would change the owner's authority or use an untrusted key."""
+    old = None
+    if owner.files is not None:
+        with suppress(ConfigurationError):  # a renewal also replaces a missing or damaged certificate
+            old = read_grant(owner.files[1])
+    if old is not None and old.authority != grant.authority:
+        raise ConfigurationError(
+            f"authority mismatch: {owner.name} belongs to {old.authority}, but {authority} holds the key of "
+            f"{grant.authority}; select the right directory with --authority"
+        )
+    if (directory := _genesis_dir(cluster)) is not None:
+        require_issuer(grant, directory / GENESIS_FILE, authority, epochs)
+
+
+def require_issuer(grant: Grant, genesis: Path, authority: Path, epochs: Sequence[EpochConfig] = ()) -> None:
+    """Raise `ConfigurationError` if the cluster would refuse a new grant from the CA directory `authority`."""
+    if problem := issuer_problem(grant, genesis, (genesis.parent, authority), epochs):
+        raise ConfigurationError(f"{problem}; {REFRESH_CHAIN}, or select another key with --authority")
+
+
+def issuer_problem(
+    grant: Grant, genesis: Path, places: Sequence[Path], epochs: Sequence[EpochConfig] = ()
+) -> str | None:
+    """Return an error message if no group trusts the issuer of a grant, as far as the local files show.
+
+    Args:
+        grant: The grant to check.
+        genesis: The cluster's genesis file.
+        places: Directories that may hold epoch chains, or that may be part of the cluster directory.
+        epochs: Further verified configurations.
+    """
+    around = [parent / CLIENT_NAME for place in places for parent in place.absolute().parents[:2]]
+    paths = [each / CHAIN_FILE for place in (*places, *around) for each in (place, *group_dirs(place).values())]
+    chains = [read_chain(path) for path in dict.fromkeys(map(Path.absolute, paths)) if path.is_file()]
+    known = [*epochs, *(each.links[-1].config for each in chains if each.links and verify_chain_file(each, genesis).ok)]
+    newest = {each.group: each.authorities for each in sorted(known, key=lambda each: each.epoch)}
+    trusted = [one for each in newest.values() for one in each]
+    trusted = trusted or list(load_genesis(genesis, load_engines()).first_authorities())
+    if not trusted or grant.has_issuer_in(trusted):
+        return None
+    epoch = max((each.epoch for each in known), default=0)
+    return f"unknown authority: {grant.issuer.hex()[:16]} is not a key of {grant.authority} in epoch {epoch}"
 
 
 def _is_reader(owner: _Owner, authority: Path) -> bool:
@@ -228,7 +278,7 @@ def _chosen(known: list[_Owner], names: Sequence[str], role: CertificateRole | N
 
 
 def _owners(cluster: Path, epochs: Sequence[EpochConfig], authority: str) -> list[_Owner]:
-    """Return all certificate owners: local nodes and clients first, then members without a local directory."""
+    """Return the local nodes and clients, followed by the authority's members that have no local directory."""
     directories = [cluster, *sorted(path for path in cluster.glob("*") if path.is_dir())]
     directories += sorted(cluster.glob(f"{CLIENTS_DIR}/*"))
     removed = removed_dirs(cluster, epochs)

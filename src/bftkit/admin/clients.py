@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from bftkit.admin.certificates import newest_configs, running_epochs, valid_authority
+from bftkit.admin.certificates import newest_configs, require_issuer, running_epochs, valid_authority
 from bftkit.admin.testnet import AUTHORITY_DIR, CLIENTS_DIR, ISSUED_DIR, record_issued, write_client
 from bftkit.client.config import OPERATOR_TLS_DIR, SIGNING_KEY_FILE, find_client_file, read_client_file
 from bftkit.client.reconfigure import AlreadyDone
@@ -82,6 +82,7 @@ def add_client(
     model, authority = find_client_file(cluster), authority or cluster / AUTHORITY_DIR
     file = read_client_file(model)
     credentials = issue(valid_authority(authority), "client", name, valid_days=days, is_reader=is_reader)
+    require_issuer(credentials.grant, model.parent / file.genesis, authority)
     if _issued(authority, name):
         known = list_clients(authority, newest_configs(cluster, running_epochs(cluster, address)))
         if any(each.name == name and each.revoked_in is None for each in known):

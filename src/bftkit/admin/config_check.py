@@ -6,8 +6,11 @@ from pathlib import Path
 
 import msgspec
 
+from bftkit.admin.certificates import REFRESH_CHAIN, issuer_problem
 from bftkit.admin.each_group import hosted_groups
+from bftkit.admin.node_dir import has_run
 from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, read_client_file
+from bftkit.core.authority import Grant
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_links
 from bftkit.host.config.comparison import differing_settings, unusual_values
@@ -59,6 +62,22 @@ def checked_machine(node: NodeConfig) -> GenesisConfig:
     return msgspec.structs.replace(node.genesis, cluster=cluster, engine_options=first.engine_options)
 
 
+def node_issuer_problem(node: NodeConfig, grant: Grant) -> str | None:
+    """Return why the members would refuse a node's grant, as far as the local files show, or None."""
+    founders = () if node.node.chain else node.genesis.members
+    owner = next((each.authority for each in founders if each.name == grant.name), grant.authority)
+    if owner != grant.authority:
+        return f"authority mismatch: {grant.name} belongs to {owner}, not to {grant.authority}"
+    places = Path(node.path).parent, Path(node.node.chain or node.path).parent, Path(node.node.data)
+    return issuer_problem(grant, Path(node.node.genesis), places)
+
+
+def may_know_later_epochs(node: NodeConfig) -> bool:
+    """Return whether a node's log may hold epochs that no epoch chain on its machine has."""
+    directory = Path(node.path).parent
+    return (bool(node.genesis.groups) or has_run(directory)) and not (directory.parent / CLIENT_DIR).is_dir()
+
+
 def _problems_of(path: Path | str, check: Callable[[], object]) -> Sequence[Problem]:
     try:
         check()
@@ -101,7 +120,9 @@ class _Comparison:
         if name in self._genesis:
             self._genesis[name] = node.node.genesis, in_force
         if not node.runtime.insecure:
-            read_holder(checked_credentials(node))
+            grant, _ = read_holder(checked_credentials(node))
+            if (problem := node_issuer_problem(node, grant)) and not may_know_later_epochs(node):
+                self.problems.append(Problem(file=node.keys.tls_certificate, message=problem, suggestion=REFRESH_CHAIN))
 
     def _compare_own_files(self) -> None:
         """Compare the `bftkit.toml` settings that must be identical on all members."""
@@ -131,4 +152,6 @@ class _Comparison:
             if odd == name:
                 ConfigFile(path, self.problems).note(("insecure",), message, "the members refuse this client")
         if not client.insecure:
-            read_holder(read_credentials(path.parent / client.keys))
+            files = read_credentials(path.parent / client.keys)
+            if unknown := issuer_problem(read_holder(files)[0], genesis_file, [path.parent]):
+                self.problems.append(Problem(file=str(files.certificate), message=unknown, suggestion=REFRESH_CHAIN))

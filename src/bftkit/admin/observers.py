@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from bftkit.admin.certificates import newest_configs, valid_authority
+from bftkit.admin.certificates import newest_configs, require_issuer, valid_authority
 from bftkit.admin.deploy import write_unit
 from bftkit.admin.node_dir import listen_for
 from bftkit.admin.testnet import AUTHORITY_DIR, HOST, ISSUED_DIR, choose_ports, record_issued
@@ -52,6 +52,7 @@ def new_observer(
     _check_name(name, cluster, authority)
     client, address = read_client_file(model), address or f"{HOST}:{choose_ports(0, 1)[0]}"
     credentials = issue(valid_authority(authority), "observer", name)
+    require_issuer(credentials.grant, model.parent / client.genesis, authority)
     own = ObserverSection(
         name=name,
         address=address,

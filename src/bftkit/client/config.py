@@ -20,14 +20,14 @@ import msgspec
 from anyio.lowlevel import RunVar
 
 from bftkit.app.execution.requests import OBSERVERS_HOLDER, client_domain
-from bftkit.client.connector import ObserverConnector, RemoteConnector
+from bftkit.client.connector import ClientSink, ObserverConnector, RemoteConnector
 from bftkit.client.introduction import introduce
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.limits import excess
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
-from bftkit.errors import ConfigurationError, HandshakeRefused, Rejected
+from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, Rejected
 from bftkit.host.config.addresses import address_hints, next_port, peer_problem
 from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.host.config.file_format import FORMAT_KEY, toml_format_problem
@@ -45,7 +45,7 @@ from bftkit.host.storage.plain_file import reading_files
 from bftkit.plugins import load_engines
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.wire.auth import SigningKey
-from bftkit.protocol.wire.handshake import OTHER_GENESIS, OTHER_ROLE, LocalIdentity
+from bftkit.protocol.wire.handshake import OTHER_GENESIS, OTHER_ROLE, UNTRUSTED, LocalIdentity
 
 MAX_CONCURRENT_DIALS = 4
 """Maximum number of concurrent handshakes per member, shared by clients with the same event loop and certificate."""
@@ -275,7 +275,7 @@ def client_parts(
     dial, introduction = _Dialer(book, identity, credentials), None
     if address:
         ports = _ports_of(address, hints, is_sharded=bool(first.groups))
-        endpoint = Authenticator(lambda: identity, {}, credentials=credentials, checks_members=False)
+        endpoint = Authenticator(identity.for_introduction, {}, credentials=credentials, checks_members=False)
         introduction = partial(introduce, endpoint, ports, book, config.epoch)
     return {
         "key": key,
@@ -316,25 +316,63 @@ class _Dialer(msgspec.Struct, frozen=True):
         return await _dial(self.book, self.identity, self.credentials, member)
 
 
-class _ObserverDialer(_Dialer, frozen=True):
-    """Dials an observer, whose `Member.name` is "host:port" or "name@host:port"."""
+class _ObserverDialer(msgspec.Struct, frozen=True):
+    """Dials the observer that a client trusts.
 
+    The client accepts that observer's answers unchecked. The observer must therefore belong to the client's own
+    authority, unless the client names another.
+    """
+
+    book: AddressBook
+    identity: LocalIdentity
+    credentials: CredentialFiles | None
     group: int | None
+    observer: str
+    """The observer, as "[[authority/]name@]host:port"."""
 
-    async def __call__(self, member: Member) -> FramedConnection:
-        (name, _, address), roles = member.name.rpartition("@"), frozenset({"observer"})
-        async with _dial_semaphore(member, self.credentials):
-            endpoint = Authenticator(lambda: self.identity, {}, credentials=self.credentials, accepted_roles=roles)
+    async def __call__(self, sink: ClientSink) -> FramedConnection:
+        async with _dial_semaphore(Member(self.observer, b""), self.credentials):
             try:
-                return await dial_address(endpoint, address, name or None)
+                return await self._dial(sink)
             except HandshakeRefused as error:
                 if self.group is not None and OTHER_GENESIS in error.reason:
                     raise HandshakeRefused(
                         f"group mismatch: the observer does not follow group {self.group} of this cluster"
                     ) from error
+                if error.key == UNTRUSTED:
+                    raise HandshakeRefused(
+                        f"untrusted observer: its certificate is not from a current key of {self._authority()}; to "
+                        "trust another organization's observer, write AUTHORITY/NAME@HOST:PORT"
+                    ) from error
                 if error.key != OTHER_ROLE:
                     raise
                 raise HandshakeRefused("invalid observer address: the peer is a member, not an observer") from error
+
+    def _authority(self) -> str:
+        named = self.observer.rpartition("@")[0].rpartition("/")[0]
+        return named or (self.credentials.grant.authority if self.credentials else "")
+
+    async def _dial(self, sink: ClientSink) -> FramedConnection:
+        holder, _, address = self.observer.rpartition("@")
+        name, roles = holder.rpartition("/")[2] or None, frozenset({"observer"})
+
+        def hello() -> LocalIdentity:
+            local = self.identity.in_epoch(sink.newest_config) if sink.newest_config else self.identity
+            trusted = tuple(each for each in local.authorities if each.name == self._authority())
+            return msgspec.structs.replace(local, authorities=trusted)
+
+        endpoint = partial(Authenticator, members={}, credentials=self.credentials, accepted_roles=roles)
+        try:
+            return await dial_address(endpoint(hello), address, name)
+        except HandshakeRefused as error:
+            if error.key != UNTRUSTED:
+                raise
+            try:
+                # The observer's certificate may come from a key that was added since the client's latest epoch.
+                await introduce(endpoint(hello().for_introduction), [address], self.book, hello().epoch, sink)
+            except NotReady as failure:
+                raise error from failure
+        return await dial_address(endpoint(hello), address, name)
 
 
 def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
@@ -347,9 +385,9 @@ def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
         raise ConfigurationError(f"invalid observer address {observer!r}: {problem}")
     first, links = parts["connector"].dial, parts["settings"].links
     identity = msgspec.structs.replace(first.identity, revoked=links[-1].config.revoked if links else ())
-    dial = _ObserverDialer(first.book, identity, first.credentials, parts["settings"].group)
+    dial = _ObserverDialer(first.book, identity, first.credentials, parts["settings"].group, observer)
     return parts | {
-        "connector": ObserverConnector(observer, dial, first.book),
+        "connector": ObserverConnector(observer, first, first.book, dial),
         "settings": msgspec.structs.replace(parts["settings"], names=(observer,), holder=OBSERVERS_HOLDER),
     }
 

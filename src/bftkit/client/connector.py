@@ -13,7 +13,7 @@ from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.admin_messages import AdminResponse
-from bftkit.core.epoch import Limits
+from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.limits import longest_reply
 from bftkit.core.membership import Member
 from bftkit.errors import BftkitError, HandshakeRefused, WireError
@@ -48,6 +48,11 @@ class ClientSink(Protocol):
 
     limits: Limits
     """The limits of the latest known epoch."""
+
+    @property
+    def newest_config(self) -> EpochConfig | None:
+        """The configuration that the latest verified epoch transition leads to, or None if there is none."""
+        ...
 
     def use_limits(self, limits: Limits) -> None:
         """Apply a new epoch's limits."""
@@ -254,14 +259,14 @@ class RemoteConnector:
 
         with link.scope:
             await keep_connected(
-                partial(self._connect, link.member),
+                partial(self._connect, link.member, sink),
                 lambda connection: self._serve(link, connection, sink),
                 on_failure,
                 SystemClock(),
                 RedialDelays(),
             )
 
-    async def _connect(self, member: Member) -> FramedConnection:
+    async def _connect(self, member: Member, sink: ClientSink) -> FramedConnection:
         """Dial a member.
 
         While the client is opening, retry once if another member supplies a newer address.
@@ -369,7 +374,17 @@ class RemoteConnector:
 class ObserverConnector(RemoteConnector):
     """Maintains a single connection to a trusted observer, which has index 0 in every epoch."""
 
-    def __init__(self, name: str, dial: Dial, book: AddressBook) -> None:
+    def __init__(
+        self,
+        name: str,
+        dial: Dial,
+        book: AddressBook,
+        dial_observer: Callable[[ClientSink], Awaitable[FramedConnection]],
+    ) -> None:
         self.observer: Member = Member(name, b"")
         """A placeholder `Member` that represents the observer."""
         super().__init__((self.observer,), dial, book, ())
+        self._dial_observer = dial_observer
+
+    async def _connect(self, member: Member, sink: ClientSink) -> FramedConnection:
+        return await self._dial_observer(sink)

@@ -398,6 +398,11 @@ class ClientRuntime:
         self._enqueue(self._sessions.on_connected(replica, now))
         self._send_open(self._ordered.on_connected(replica, now))
 
+    @property
+    def newest_config(self) -> EpochConfig | None:
+        """The configuration that the latest verified epoch transition leads to, or None if there is none."""
+        return self._epochs.links[-1].config if self._epochs.links else None
+
     def on_down(self, replica: int, reason: Reason) -> None:
         """Handle a lost connection or a failed connection attempt."""
         self._disconnect(replica, reason)

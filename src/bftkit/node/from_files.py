@@ -419,6 +419,8 @@ def checked_credentials(config: NodeConfig, now: datetime | None = None) -> Cred
             f"{files.cluster_id}, not for node {config.node.name} of {config.genesis.cluster.id}; "
             "use this node's own certificate"
         )
+    if not config.genesis.authorities:
+        raise ConfigurationError(f"cannot use TLS: {config.node.genesis} lists no [[authorities]]")
     return files
 
 

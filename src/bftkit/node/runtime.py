@@ -631,6 +631,7 @@ class NodeRuntime(NodeTasks):
         self.changes.enter(output)
         if self._parts.port is not None:
             self._parts.port.close_revoked()
+            self._parts.port.close_untrusted()
             self._parts.port.broadcast(epoch_notification(self.changes, self.apply_loop.executor.height))
 
     def _on_applied(self, result: ApplyResult) -> None:

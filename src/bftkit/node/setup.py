@@ -28,7 +28,7 @@ from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.from_files import connected_parts
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engine
-from bftkit.protocol.reconfig.change import operators_problem
+from bftkit.protocol.reconfig.change import authorities_problem, operators_problem
 from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 
 
@@ -115,6 +115,8 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
             settings = ReplicaSettings.of(self.name, genesis, spec, ReplicaTuning(max_log_bytes=self.max_log_bytes))
         except (ValueError, EngineError) as error:
             raise ConfigurationError(str(error)) from error
+        if problem := authorities_problem(genesis.config.authorities, genesis.config.members, self.operators):
+            raise ConfigurationError(f"invalid authorities: {problem}")
         if self.key.public_key != settings.membership.public_key(settings.own):
             raise ConfigurationError(f"`key` does not match the public key for {self.name} in `members`")
         if not (self.listen or self.addresses.get(self.name)):

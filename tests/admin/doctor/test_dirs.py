@@ -52,7 +52,6 @@ def move(node: Path, address: str = "db1.invalid:7000") -> None:
 def install(directory: Path, credentials) -> None:
     for name, content in (("pem", credentials.certificate_pem), ("key", credentials.key_pem)):
         (directory / f"keys/certificate.{name}").write_bytes(content)
-    (directory / "keys/authority.pem").write_bytes(credentials.authority_pem)
 
 
 def spoil(file: Path, text: bytes) -> None:
@@ -123,10 +122,10 @@ def test_certificate(net, node):
 
 def test_authority(net, node):
     expect("authority", node, "PASS")
-    install(node, issue(create_authority("testnet", valid_days=20), "node", "n0"))
-    expect("authority", node, "WARN", "19 days left")
-    shutil.copy(net / "n1/keys/authority.pem", node / "keys")
-    expect("authority", node, "FAIL", "has not issued")
+    install(node, issue(create_authority("testnet"), "node", "n0"))
+    expect("authority", node, "FAIL", "not a key of main")
+    install(node, issue(create_authority("testnet", "dark"), "node", "n0"))
+    expect("authority", node, "FAIL", "belongs to main")
 
 
 def test_client(net):

@@ -88,7 +88,7 @@ NODE = render_node(NodeFile(node=NodeSection(name="n0")))
 def directory(tmp_path):
     """A directory with everything in order."""
     (tmp_path / "keys").mkdir()
-    for name in ("consensus.key", "certificate.key", "certificate.pem", "authority.pem"):
+    for name in ("consensus.key", "certificate.key", "certificate.pem"):
         (tmp_path / "keys" / name).write_bytes(b"x")
         (tmp_path / "keys" / name).chmod(0o600)
     (tmp_path / "genesis.toml").write_text(GENESIS)
@@ -364,18 +364,16 @@ def test_private_keys_are_for_their_owner_only(directory, name, mode):
 
 def test_certificates_may_be_read_by_all(directory):
     (directory / "keys" / "certificate.pem").chmod(0o644)
-    (directory / "keys" / "authority.pem").chmod(0o644)
     assert problems_in(directory) == []
 
 
 def test_without_tls_only_the_consensus_key_is_needed(directory):
-    for name in ("consensus.key", "certificate.key", "certificate.pem", "authority.pem"):
+    for name in ("consensus.key", "certificate.key", "certificate.pem"):
         (directory / "keys" / name).unlink()
     assert {problem.key for problem in problems_in(directory)} == {
         "keys.consensus",
         "keys.tls_key",
         "keys.tls_certificate",
-        "keys.authority",
     }
     insecure = render_node(NodeFile(node=NodeSection(name="n0"), runtime=RuntimeSection(insecure=True)))
     assert only_problem(directory, node=insecure).key == "keys.consensus"

@@ -5,7 +5,6 @@ from datetime import UTC, datetime, timedelta
 
 import anyio
 import pytest
-from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from bftkit.errors import HandshakeRefused
@@ -14,7 +13,6 @@ from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.credentials import (
     client_context,
     create_authority,
-    fingerprint,
     issue,
     read_credentials,
     write_credentials,
@@ -86,7 +84,7 @@ async def connect(victim):
 async def raw_tls(cluster, victim):
     """Yield a TLS stream to the victim with a valid certificate of n2, before any frame."""
     async with await connect(victim) as socket:
-        stream = TlsStream(socket, client_context(cluster.files("node", "n2")), server_side=False)
+        stream = TlsStream(socket, client_context(cluster.files("node", "n2"), None), server_side=False)
         await stream.handshake()
         yield stream
 
@@ -138,11 +136,10 @@ async def test_a_valid_certificate_with_the_name_of_another(cluster):
 async def test_a_certificate_of_another_authority(cluster):
     async with under_attack(cluster) as victim:
         files = cluster.files("node", "n0", create_authority("demo"))
-        # The client does not trust the member's certificate either, and is the first to refuse.
-        assert "another authority" in await try_to_connect(cluster, victim, name="n0", files=files)
-        assert "does not know the authority" in await refused(victim)
-        own = fingerprint(cluster.authority.certificate.public_bytes(Encoding.DER))
-        assert f"n1 trusts authority {own};" in await refused(victim)
+        told = await try_to_connect(cluster, victim, name="n0", files=files)
+        assert "does not know the authority" in told
+        assert f"main/n0 is from key {files.grant.issuer.hex()[:16]}" in told
+        assert "another authority" in await refused(victim)
 
 
 async def test_an_expired_certificate(cluster):
@@ -158,10 +155,7 @@ async def test_an_expired_certificate(cluster):
 
 async def test_a_certificate_of_another_cluster_of_one_authority(cluster):
     async with under_attack(cluster) as victim:
-        authority = cluster.authority
-        authority.cluster_id = "other"
-        files = cluster.files("node", "n0")
-        authority.cluster_id = "demo"
+        files = cluster.files("node", "n0", replace(cluster.authority, cluster_id="other"))
         told = await try_to_connect(cluster, victim, name="n0", files=files, cluster="other")
         assert "the certificate belongs to cluster 'demo'" in told
         assert "the certificate belongs to cluster 'other'" in await refused(victim)
@@ -247,21 +241,16 @@ async def test_tls_at_a_plain_port(tmp_path):
 
 
 async def test_renewed_certificates_are_used_from_the_next_connection_on(cluster):
-    authority = create_authority("demo")
     with anyio.fail_after(60):
         async with running(cluster.transport("n0"), cluster.transport("n1")) as (first, second):
             await first.seen.until(lambda: first.seen.ups)
-            for member in (first, second):
-                member.transport.use_credentials(cluster.files("node", member.transport.name, authority))
+            renewed = cluster.files("node", "n1")
+            second.transport.use_credentials(renewed)
             assert (first.seen.downs, second.seen.downs) == ([], [])
-            old = Authenticator(
-                cluster.identity("n0"), cluster.members, credentials=cluster.files("node", "n0"), tuning=QUICK
-            )
-            with pytest.raises(HandshakeRefused, match="another authority"):
-                await dial(old, second.transport.address, "n1")
-            new = cluster.files("node", "n0", authority)
+            new = cluster.files("node", "n0")
             dialler = Authenticator(cluster.identity("n0"), cluster.members, credentials=new, tuning=QUICK)
             connection = await dial(dialler, second.transport.address, "n1")
+            assert connection.peer.grant == renewed.grant
             connection.close("enough")
             await connection.run()
 

@@ -10,7 +10,6 @@ from bftkit.host.clock import SystemClock
 from bftkit.host.network import certificate_watch
 from bftkit.host.network.certificate_watch import EXPIRY_WARNING_DAYS, CertificateWatch
 from bftkit.host.network.credentials import (
-    AUTHORITY_FILE,
     CERTIFICATE_FILE,
     CERTIFICATE_KEY_FILE,
     Credentials,
@@ -20,6 +19,7 @@ from bftkit.host.network.credentials import (
     read_credentials,
     write_credentials,
 )
+from bftkit.protocol.wire.handshake import LocalIdentity
 
 pytestmark = pytest.mark.anyio
 
@@ -29,13 +29,13 @@ NEW = issue(AUTHORITY, "node", "n0")
 
 def watch_in(directory: Path, users=(), days: int = 100) -> CertificateWatch:
     write_credentials(issue(AUTHORITY, "node", "n0", valid_days=days), directory)
-    return CertificateWatch(read_credentials(directory), users, SystemClock())
+    local = LocalIdentity("demo", "peer", "n0", AUTHORITY.key, b"", authorities=(AUTHORITY.entry(),))
+    return CertificateWatch(read_credentials(directory), users, SystemClock(), lambda: local)
 
 
 def overwrite(directory: Path, credentials: Credentials) -> None:
     (directory / CERTIFICATE_KEY_FILE).write_bytes(credentials.key_pem)
     (directory / CERTIFICATE_FILE).write_bytes(credentials.certificate_pem)
-    (directory / AUTHORITY_FILE).write_bytes(credentials.authority_pem)
 
 
 async def test_a_long_lived_certificate_causes_no_warning(tmp_path):
@@ -62,13 +62,13 @@ async def test_a_certificate_that_expires_soon_causes_a_warning_daily(tmp_path, 
 
 FOREIGN = issue(create_authority("demo"), "node", "n0")
 UNUSABLE = {
-    "does not contain a certificate": Credentials(NEW.certificate_pem[:300], NEW.key_pem, NEW.authority_pem),
-    "certificate.key or": Credentials(NEW.certificate_pem, NEW.key_pem[:100], NEW.authority_pem),
-    "does not match the certificate": Credentials(NEW.certificate_pem, FOREIGN.key_pem, NEW.authority_pem),
-    "is for node n1": issue(AUTHORITY, "node", "n1"),
+    "does not contain a certificate": Credentials(NEW.certificate_pem[:300], NEW.key_pem, NEW.grant),
+    "cannot load": Credentials(NEW.certificate_pem, NEW.key_pem[:100], NEW.grant),
+    "does not match the certificate": Credentials(NEW.certificate_pem, FOREIGN.key_pem, NEW.grant),
+    "is for node main/n1": issue(AUTHORITY, "node", "n1"),
     "expired on": issue(AUTHORITY, "node", "n0", now=SystemClock().wall_time() - timedelta(days=9), valid_days=1),
-    "was not issued by": Credentials(NEW.certificate_pem, NEW.key_pem, FOREIGN.authority_pem),
-    "authority that the node trusts": FOREIGN,
+    "is for node dark/n0": issue(create_authority("demo", "dark"), "node", "n0"),
+    "unknown authority": FOREIGN,
 }
 
 

@@ -1,15 +1,21 @@
 """Credentials: certificates, private files, and real TLS over memory buffers."""
 
+import itertools
 import os
 import ssl
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from msgspec.structs import replace
 
 from bftkit.errors import ConfigurationError, HandshakeRefused
+from bftkit.host.network import credentials as module
 from bftkit.host.network.credentials import (
     AUTHORITY_FILE,
     AUTHORITY_KEY_FILE,
@@ -22,6 +28,7 @@ from bftkit.host.network.credentials import (
     peer_identity,
     read_authority,
     read_credentials,
+    read_holder,
     read_signing_key,
     server_context,
     tls_refusal,
@@ -59,11 +66,13 @@ def files_of(tmp_path, authority):
     return make
 
 
-def connect(server_files, client_files):
+def connect(server_files, client_files, *, verifies=True):
     """Run a TLS handshake over memory buffers; return both ends, or raise what one of them raised first."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = server_context(server_files).wrap_bio(to_server, to_client, server_side=True)
-    client = client_context(client_files).wrap_bio(to_client, to_server, server_side=False)
+    server = server_context(server_files, [server_files.grant.issuer]).wrap_bio(to_server, to_client, server_side=True)
+    client = client_context(client_files, [client_files.grant.issuer] if verifies else None).wrap_bio(
+        to_client, to_server, server_side=False
+    )
     shake_hands(server, client)
     return server, client
 
@@ -83,8 +92,8 @@ def shake_hands(server, client):
 def test_both_sides_get_the_identity_in_the_others_certificate(files_of):
     node, other = files_of("node", "n0"), files_of("node", "n1")
     server, client = connect(node, other)
-    assert peer_identity(server, "demo") == ChannelIdentity("node", "n1", other.digest)
-    assert peer_identity(client, "demo") == ChannelIdentity("node", "n0", node.digest)
+    assert peer_identity(server, "demo") == ChannelIdentity(other.grant, other.digest)
+    assert peer_identity(client, "demo") == ChannelIdentity(node.grant, node.digest)
     assert server.version() == client.version() == "TLSv1.3"
     assert server.compression() is None
 
@@ -92,7 +101,7 @@ def test_both_sides_get_the_identity_in_the_others_certificate(files_of):
 @pytest.mark.parametrize("role", ["client", "admin"])
 def test_a_clients_role_is_detected_by_a_node(files_of, role):
     server, _ = connect(files_of("node", "n0"), files_of(role, "someone"))
-    assert peer_identity(server, "demo").role == role
+    assert peer_identity(server, "demo").grant.role == role
 
 
 def test_a_client_certificate_cannot_be_used_as_a_peer(files_of):
@@ -125,13 +134,11 @@ def test_a_client_refuses_a_certificate_of_another_authority(files_of, other_aut
     assert tls_refusal(caught.value).reason == "the other side's certificate was issued by another authority"
 
 
-def test_a_server_refuses_a_certificate_of_another_authority(files_of, other_authority, tmp_path):
-    # The client trusts the listener's authority, so only the listener can refuse.
+def test_a_server_refuses_a_certificate_of_another_authority(files_of, other_authority):
     client = files_of("node", "n1", other_authority)
     node = files_of("node", "n0")
-    client.authority.write_bytes(node.authority.read_bytes())
     with pytest.raises(ssl.SSLError) as caught:
-        connect(node, client)
+        connect(node, client, verifies=False)
     assert tls_refusal(caught.value).reason == "the other side's certificate was issued by another authority"
 
 
@@ -140,18 +147,18 @@ def test_a_client_without_a_certificate_is_refused(files_of):
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     bare = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     bare.check_hostname = False
-    bare.load_verify_locations(node.authority)
-    server = server_context(node).wrap_bio(to_server, to_client, server_side=True)
+    bare.verify_mode = ssl.CERT_NONE
+    server = server_context(node, [node.grant.issuer]).wrap_bio(to_server, to_client, server_side=True)
     with pytest.raises(ssl.SSLError, match="PEER_DID_NOT_RETURN_A_CERTIFICATE"):
         shake_hands(server, bare.wrap_bio(to_client, to_server))
 
 
 def test_tls_1_2_is_refused(files_of):
     node = files_of("node", "n0")
-    old = client_context(files_of("node", "n1"))
+    old = client_context(files_of("node", "n1"), None)
     old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    server = server_context(node).wrap_bio(to_server, to_client, server_side=True)
+    server = server_context(node, [node.grant.issuer]).wrap_bio(to_server, to_client, server_side=True)
     with pytest.raises(ssl.SSLError) as caught:
         shake_hands(server, old.wrap_bio(to_client, to_server))
     assert tls_refusal(caught.value).reason == "the other side does not speak TLS 1.3"
@@ -171,6 +178,8 @@ def test_expired_and_future_certificates_are_refused_with_the_reason(files_of, n
     with pytest.raises(ssl.SSLError) as caught:
         connect(*((bad, good) if bad_end == "server" else (good, bad)))
     assert tls_refusal(caught.value).reason == reason
+    with pytest.raises(HandshakeRefused, match=r"has expired|not valid yet"):
+        peer_identity(connect(bad, good, verifies=False)[1], "demo")
 
 
 def test_tls_alerts_are_explained():
@@ -202,57 +211,48 @@ def test_a_missing_certificate_is_refused():
         peer_identity(Rubbish(), "demo")
 
 
-def test_a_certificate_has_one_uri_with_cluster_role_and_owner(authority):
-    certificate = x509.load_pem_x509_certificate(
-        issue(authority, "node", "n0", hosts=("10.0.0.1", "db.local")).certificate_pem
-    )
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert names.get_values_for_type(x509.UniformResourceIdentifier) == ["bftkit://demo/node/n0"]
-    assert names.get_values_for_type(x509.DNSName) == ["localhost", "db.local"]
-    assert [str(address) for address in names.get_values_for_type(x509.IPAddress)] == ["127.0.0.1", "::1", "10.0.0.1"]
-
-
-@pytest.mark.parametrize(
-    "uris",
-    [
-        ["bftkit://demo/node/n0", "bftkit://demo/admin/n0"],
-        ["bftkit://demo/boss/n0"],
-        ["bftkit://demo/node/n0/more"],
-        ["bftkit://demo/node"],
-        ["bftkit://demo/node/"],
-        ["https://demo/node/n0"],
-    ],
-)
-def test_a_certificate_without_exactly_one_owner_is_refused(authority, uris):
-    class End:
-        def getpeercert(self, binary_form=False, /):
-            return certificate.public_bytes(serialization.Encoding.DER)
-
-    names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri) for uri in uris])
+def presenting(signer, grant, extension=None):
+    """Return a TLS end whose certificate has the key and expiry of `grant`, and any signer and extension."""
+    key, end = Ed25519PublicKey.from_public_bytes(grant.public_key), datetime.fromtimestamp(grant.expires_ms / 1e3, UTC)
     certificate = (
-        x509.CertificateBuilder()
-        .subject_name(x509.Name([]))
-        .issuer_name(authority.certificate.subject)
-        .public_key(authority.key.public_key())
-        .serial_number(1)
+        x509.CertificateBuilder(x509.Name([]), x509.Name([]), key, 1)
         .not_valid_before(LONG_AGO)
-        .not_valid_after(FUTURE)
-        .add_extension(names, critical=True)
-        .sign(authority.key, hashes.SHA256())
+        .not_valid_after(end)
+        .add_extension(extension or module._grant_extension("demo", grant), critical=False)
+        .sign(Ed25519PrivateKey.from_private_bytes(signer.key.seed()), None)
     )
-    with pytest.raises(HandshakeRefused, match="exactly one URI"):
-        peer_identity(End(), "demo")
+    return SimpleNamespace(getpeercert=lambda binary: certificate.public_bytes(serialization.Encoding.DER))
 
 
-def test_an_authority_certificate_cannot_be_used_by_a_node(authority, tmp_path):
-    write_credentials(issue(authority, "node", "n0"), tmp_path / "n0")
-    (tmp_path / "n0" / CERTIFICATE_FILE).write_bytes((tmp_path / "n0" / AUTHORITY_FILE).read_bytes())
-    with pytest.raises(ConfigurationError, match="missing subject alternative name"):
-        read_credentials(tmp_path / "n0")
+def test_a_grant_is_valid_only_in_the_certificate_that_it_was_issued_with():
+    acme, dark = create_authority("demo", "acme"), create_authority("demo", "dark")
+    grant = issue(acme, "client", "shop").grant
+    copied = module._grant_extension("demo", grant)
+    assert peer_identity(presenting(acme, grant), "demo").grant == grant
+    for end, reason in (
+        (presenting(dark, grant), "not signed by the issuer"),
+        (presenting(acme, replace(grant, public_key=dark.key.public_key), copied), "another key"),
+        (presenting(acme, replace(grant, expires_ms=grant.expires_ms + 1_000), copied), "validity period"),
+        (presenting(acme, replace(grant, role="admin")), "signature on the grant"),
+        (presenting(acme, replace(grant, name="bolt/shop")), "invalid name"),
+        (presenting(acme, grant, x509.BasicConstraints(False, None)), "missing or malformed"),
+    ):
+        with pytest.raises(HandshakeRefused, match=reason):
+            peer_identity(end, "demo")
+
+
+def test_every_damaged_byte_of_a_certificate_causes_a_refusal_or_leaves_the_grant_unchanged(authority):
+    credentials = issue(authority, "node", "n0")
+    der = ssl.PEM_cert_to_DER_cert(credentials.certificate_pem.decode())
+    for at, mask in itertools.product(range(len(der)), (1, 4, 0x20)):
+        damaged = der[:at] + bytes([der[at] ^ mask]) + der[at + 1 :]
+        with suppress(HandshakeRefused):
+            end: Any = SimpleNamespace(getpeercert=lambda binary, damaged=damaged: damaged)
+            assert peer_identity(end, "demo").grant == credentials.grant
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "..", "a b", "ä", "x" * 65, "-a", "n0\n"])
-def test_names_that_do_not_fit_into_a_uri_are_refused(authority, name):
+def test_invalid_names_are_refused(authority, name):
     with pytest.raises(ConfigurationError, match="letters, digits"):
         issue(authority, "node", name)
     with pytest.raises(ConfigurationError, match="letters, digits"):
@@ -285,7 +285,11 @@ def test_a_private_file_with_open_permissions_is_refused_with_the_remedy(authori
     files = read_credentials(directory)
     key = directory / CERTIFICATE_KEY_FILE
     key.chmod(mode)
-    for use in (lambda: read_credentials(directory), lambda: server_context(files), lambda: client_context(files)):
+    for use in (
+        lambda: read_credentials(directory),
+        lambda: server_context(files, [files.grant.issuer]),
+        lambda: client_context(files, [files.grant.issuer]),
+    ):
         with pytest.raises(ConfigurationError, match=f"chmod 600 {key}"):
             use()
     key.chmod(0o400)
@@ -297,29 +301,29 @@ def test_an_authority_round_trips_through_its_files(authority, tmp_path):
     assert (tmp_path / "ca" / AUTHORITY_KEY_FILE).stat().st_mode & 0o777 == 0o600
     again = read_authority(tmp_path / "ca")
     assert again.cluster_id == "demo"
-    assert again.certificate == authority.certificate
+    assert again.entry() == authority.entry()
     write_credentials(issue(again, "node", "n0"), tmp_path / "n0")
     write_credentials(issue(authority, "node", "n1"), tmp_path / "n1")
     server, _ = connect(read_credentials(tmp_path / "n0"), read_credentials(tmp_path / "n1"))
-    assert peer_identity(server, "demo").name == "n1"
+    assert peer_identity(server, "demo").grant.name == "n1"
 
 
-def test_an_authority_with_the_wrong_key_is_refused(authority, other_authority, tmp_path):
-    write_authority(authority, tmp_path / "ca")
-    write_authority(other_authority, tmp_path / "other")
-    (tmp_path / "ca" / AUTHORITY_KEY_FILE).write_bytes((tmp_path / "other" / AUTHORITY_KEY_FILE).read_bytes())
-    with pytest.raises(ConfigurationError, match="does not match the certificate"):
-        read_authority(tmp_path / "ca")
-    (tmp_path / "ca" / AUTHORITY_KEY_FILE).write_bytes(b"rubbish")
-    with pytest.raises(ConfigurationError, match="does not contain an unencrypted private key"):
-        read_authority(tmp_path / "ca")
+@pytest.mark.parametrize("name", [AUTHORITY_FILE, AUTHORITY_KEY_FILE])
+def test_a_damaged_file_of_an_authority_is_named(authority, tmp_path, name):
+    write_authority(authority, tmp_path)
+    (tmp_path / name).write_bytes(b"rubbish")
+    with pytest.raises(ConfigurationError, match=name):
+        read_authority(tmp_path)
 
 
 def test_a_certificate_with_the_wrong_key_is_refused(authority, files_of):
     files, other = files_of("node", "n0"), files_of("node", "n1")
+    assert read_holder(files)[1].public_key == files.grant.public_key
     files.key.write_bytes(other.key.read_bytes())
     with pytest.raises(ConfigurationError, match="does not match the certificate"):
-        server_context(files)
+        read_holder(files)
+    with pytest.raises(ConfigurationError, match="does not match the certificate"):
+        server_context(files, [files.grant.issuer])
 
 
 def test_credential_files_describe_their_certificate(authority, files_of):
@@ -335,7 +339,7 @@ def test_own_certificates_outside_their_validity_are_refused(files_of, now, reas
         files_of("node", "n0", valid_at=now)
 
 
-@pytest.mark.parametrize("missing", [CERTIFICATE_FILE, CERTIFICATE_KEY_FILE, AUTHORITY_FILE])
+@pytest.mark.parametrize("missing", [CERTIFICATE_FILE, CERTIFICATE_KEY_FILE])
 def test_a_missing_or_damaged_file_is_named(authority, tmp_path, missing):
     write_credentials(issue(authority, "node", "n0"), tmp_path / "n0")
     path = tmp_path / "n0" / missing
@@ -345,7 +349,7 @@ def test_a_missing_or_damaged_file_is_named(authority, tmp_path, missing):
     path.write_bytes(b"rubbish")
     path.chmod(0o600)
     with pytest.raises(ConfigurationError, match=str(path)):
-        server_context(read_credentials(tmp_path / "n0"))
+        server_context(read_credentials(tmp_path / "n0"), ())
 
 
 def test_a_signing_key_round_trips_through_its_file(tmp_path):

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from bftkit.errors import ConfigurationError
 from bftkit.host.network import authenticator
 from bftkit.host.network.connection import FramedConnection
+from bftkit.host.network.credentials import create_authority
 from bftkit.host.network.listener import host_and_port
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.framing import HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
@@ -297,3 +298,15 @@ async def test_members_with_other_commands_are_refused_with_advice(cluster):
             await first.seen.until(lambda: first.seen.refused)
             assert "first start with the same schema" in first.seen.refused[0][1]
             assert first.seen.refused[0][1] in first.reasons()
+
+
+async def test_removing_an_authority_key_closes_the_connections_that_it_admitted(tmp_path):
+    cluster = Cluster(tmp_path, ("n0", "n1"))
+    with anyio.fail_after(60):
+        async with running(cluster.transport("n0"), cluster.transport("n1")) as (first, _):
+            await first.seen.until(lambda: first.seen.ups)
+            first.transport.change_members(cluster.members)
+            assert not first.seen.downs
+            first.transport._endpoint.hello = cluster.identity("n0", authorities=(create_authority("demo").entry(),))
+            first.transport.change_members(cluster.members)
+            assert "unknown authority" in first.transport.statistics()["n1"].last_reason

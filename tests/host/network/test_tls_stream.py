@@ -48,8 +48,10 @@ def cluster(tmp_path):
 async def ends(cluster, client_files=None):
     """Return both ends after their handshake."""
     near, far = pipes()
-    client = TlsStream(near, client_context(client_files or cluster.files("node", "n0")), server_side=False)
-    server = TlsStream(far, server_context(cluster.files("node", "n1")), server_side=True)
+    client = TlsStream(near, client_context(client_files or cluster.files("node", "n0"), None), server_side=False)
+    server = TlsStream(
+        far, server_context(cluster.files("node", "n1"), cluster.authority.entry().keys), server_side=True
+    )
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(client.handshake)
         tasks.start_soon(server.handshake)
@@ -98,8 +100,8 @@ async def test_a_refused_client_receives_the_reason(cluster):
     client_files = cluster.files("node", "n0")
     other = Cluster(cluster.directory, ("n0",))
     other.authority = create_authority("demo")
-    client = TlsStream(near, client_context(client_files), server_side=False)
-    server = TlsStream(far, server_context(other.files("node", "n1")), server_side=True)
+    client = TlsStream(near, client_context(client_files, None), server_side=False)
+    server = TlsStream(far, server_context(other.files("node", "n1"), other.authority.entry().keys), server_side=True)
     reasons = []
 
     async def shake(stream):

@@ -5,6 +5,7 @@ from typing import Any
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from bftkit.core.authority import Authority, Grant
 from bftkit.core.membership import Member, Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError, MalformedMessage, WireError
@@ -39,6 +40,10 @@ def _digest(name: str) -> bytes:
     return name.encode().ljust(32, b"-")
 
 
+def _channel(name: str) -> ChannelIdentity:
+    return ChannelIdentity(Grant("acme", bytes(32), "node", name, bytes(32), 1), _digest(name))
+
+
 def _any_encoding(original: Any) -> Any:
     return lambda self, data: self._decode(data)
 
@@ -59,10 +64,18 @@ def shake_hands(claimed: str, signed_with: str, certificate: str) -> Handshake:
     """Let somebody dial n1 under a name, with the key and over the connection of whomever; return n1's side."""
 
     def identity(name: str, key: str) -> LocalIdentity:
-        return LocalIdentity("c", "peer", name, _KEYS[key], name.encode().ljust(32), certificate_digest=_digest(name))
+        return LocalIdentity(
+            "c",
+            "peer",
+            name,
+            _KEYS[key],
+            name.encode().ljust(32),
+            certificate_digest=_digest(name),
+            authorities=(Authority("acme", (bytes(32),)),),
+        )
 
     here, there = (
-        Handshake(own, initiator=dials, members=_MEMBERS, channel=ChannelIdentity("node", other, _digest(other)))
+        Handshake(own, initiator=dials, members=_MEMBERS, channel=_channel(other))
         for own, dials, other in (
             (identity("n1", "n1"), False, certificate),
             (identity(claimed, signed_with), True, "n1"),

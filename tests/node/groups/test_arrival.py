@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit import ConfigurationError, Rejected
+from bftkit.admin.certificates import renew
 from bftkit.admin.groups.moves import offer_epochs
 from bftkit.admin.member_changes import with_leader_share, with_learner, with_member, without_member
 from bftkit.admin.operator import Operator
@@ -20,7 +21,7 @@ from bftkit.core.membership import Member
 from bftkit.host.config.addresses import own_addresses
 from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.host.network.authenticator import Authenticator
-from bftkit.host.network.credentials import write_signing_key
+from bftkit.host.network.credentials import create_authority, write_authority, write_signing_key
 from bftkit.node.from_files import is_placed, node_parts
 from bftkit.node.groups.arrival import GroupPlacement
 from bftkit.plugins import load_engines
@@ -28,7 +29,7 @@ from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 from tests.replication.replica.epochs.changes import OPERATOR, change_of, link_from
 from tests.replication.replica.parts import KEYS
 
-N3 = Member("n3", KEYS[3].public_key)
+N3 = Member("n3", KEYS[3].public_key, authority="main")
 LEARNS, VOTES, LEFT, LEARNS_AGAIN = 1, 2, 3, 4
 
 
@@ -146,3 +147,26 @@ async def test_a_long_chain_arrives_in_parts_and_only_from_an_operator(tmp_path:
     assert refused
     assert node_parts(story.directory, group=0).chain == story.links
     assert [*story.directory.rglob("log")] == [story.directory / "data/left/group-0-epoch-3/log"]
+
+
+@pytest.mark.anyio
+async def test_a_standby_that_missed_a_key_replacement_admits_its_operator(tmp_path: Path):
+    story, new, listens = Story(tmp_path), create_authority("testnet"), anyio.Event()
+    story.append(replace(story.newest.config, epoch=LEARNS_AGAIN + 1, authorities=(new.entry([OPERATOR.public_key]),)))
+    write_authority(new, tmp_path / "new")
+    renew(tmp_path, ["n3", "operator"], authority=tmp_path / "new", epochs=[story.newest.config])
+    operator, config = Operator(None, story.first), story.config()
+    operator.genesis, operator.links = story.newest, story.links
+    dial = client_parts(tmp_path, as_operator=True, group=0)["connector"].dial
+    identity = dial.identity.in_epoch(story.newest.config)
+    endpoint = Authenticator(lambda: identity, {}, credentials=dial.credentials, checks_members=False)
+
+    async def offer() -> None:
+        await listens.wait()
+        await offer_epochs(operator, endpoint, "n3", own_addresses(config.node, config.genesis).client_address, 60)
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(offer)
+        await story.place().wait_until_placed(listens.set)
+        tasks.cancel_scope.cancel()
+    assert is_placed(story.config())

@@ -193,7 +193,6 @@ async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path):
         write_certificates(node.signer, own.parent)
     async with running(node.signer):
         for files in (tmp_path / "stolen", own.parent):
-            shutil.copy(own / "authority.pem", files)
             with pytest.raises(ChannelLost):
                 await dial_signer(
                     replace(node.config.signer, certificates=str(files)), SignerHello("n0", 0)

@@ -7,6 +7,7 @@ import re
 import pytest
 from msgspec.structs import replace
 
+from bftkit.core.authority import Authority
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Limits, Operators, Revocation
 from bftkit.core.membership import Member
@@ -138,3 +139,38 @@ def test_a_change_whose_transition_fits_into_no_message_is_refused():
     revoked = tuple(Revocation(f"client-{number}", bytes(32), 1) for number in range(1_500))
     assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked[:900]))) is None
     assert "limit is 49,152" in str(change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked))))
+
+
+ACME, BOLT = Authority("acme", (b"a" * 32,), (KEY,)), Authority("bolt", (b"b" * 32,))
+OWNED = tuple(replace(member, authority="acme") for member in MEMBERS)
+SHARED = replace(GENESIS, config=replace(GENESIS.config, members=OWNED, authorities=(ACME, BOLT)))
+
+
+def problem_with(**fields):
+    return change_problem(SHARED, change_of(SHARED, next_config(SHARED, **fields))) or ""
+
+
+def test_authorities_can_be_removed_and_rekeyed_and_listed_in_any_order():
+    assert not problem_with(authorities=(ACME,))
+    assert not problem_with(authorities=(replace(ACME, keys=(*ACME.keys, b"c" * 32)), BOLT))
+    assert replace(SHARED.config, authorities=(BOLT, ACME)).digest() == SHARED.config.digest()
+
+
+def test_authorities_are_distinct_and_own_every_replica_and_operator():
+    for fields, problem in (
+        ({"name": "acme"}, "name is listed twice"),
+        ({"name": "acme/shop"}, "a name must have"),
+        ({"keys": ACME.keys}, "key is listed twice"),
+        ({"keys": (bytes(32),)}, "small order"),
+        ({"operators": (KEY,)}, "exactly one authority, not 2"),
+        ({"operators": (b"o" * 32,)}, "unknown operator"),
+    ):
+        assert problem in problem_with(authorities=(ACME, replace(BOLT, **fields)))
+    assert "exactly one authority, not 0" in problem_with(authorities=(replace(ACME, operators=()),))
+    assert "unknown authority 'acme' for n0" in problem_with(authorities=(BOLT,))
+    assert "unknown authority '' for n4" in problem_with(learners=(Member("n4", KEYS[4].public_key),))
+
+
+def test_a_change_cannot_turn_off_authorities_or_move_a_key_between_them():
+    assert "last authority" in problem_with(authorities=(), members=MEMBERS)
+    assert "needs a new key" in problem_with(members=(replace(OWNED[0], authority="bolt"), *OWNED[1:]))

@@ -4,10 +4,14 @@ import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
+from bftkit.core.authority import Authority, Grant
+from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError, HandshakeRefused, WireError
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.framing import FrameDecoder, FrameType, encode_frame
 from bftkit.protocol.wire.handshake import (
+    REVOKED,
+    UNTRUSTED,
     WRONG_KEY,
     ChannelIdentity,
     Handshake,
@@ -21,7 +25,7 @@ KEYS = {name: SigningKey(bytes([number]) * 32) for number, name in enumerate(("n
 MEMBERS = {name: KEYS[name].public_key for name in ("n0", "n1", "n2")}
 SETTINGS = {"max_batch_bytes": b"1", "window": b"2", "view_timeout_ms": b"3"}
 CERTIFICATES = {name: name.encode().ljust(32, b"-") for name in KEYS}
-IMPERSONATED = ChannelIdentity("node", "n2", CERTIFICATES["n2"])
+ACME, DARK = Authority("acme", (b"a" * 32,)), Authority("dark", (b"d" * 32,))
 
 
 def identity(owner, **changes):
@@ -36,12 +40,17 @@ def identity(owner, **changes):
         "config_digest": b"d" * 32,
         "config": shown_settings(SETTINGS),
         "certificate_digest": CERTIFICATES[owner],
+        "authorities": (ACME, DARK),
+        "replicas": tuple(Member(name, key, authority="acme") for name, key in MEMBERS.items()),
     }
     return LocalIdentity(**(fields | changes))
 
 
-def channel(name, role="node"):
-    return ChannelIdentity(role, name, CERTIFICATES[name])
+def channel(name, role="node", authority="acme", issuer=ACME.keys[0]):
+    return ChannelIdentity(Grant(authority, issuer, role, name, b"k" * 32, 1), CERTIFICATES[name])
+
+
+IMPERSONATED = channel("n2")
 
 
 def side(local, initiator, other, **changes):
@@ -89,10 +98,20 @@ def test_two_members_authenticate_each_other():
     initiator, responder = pair()
     carried = run(initiator, responder)
     assert initiator.result == PeerIdentity(
-        "peer", "n1", KEYS["n1"].public_key, 3, certificate_digest=channel("n1").certificate_digest
+        "peer",
+        "n1",
+        KEYS["n1"].public_key,
+        3,
+        certificate_digest=channel("n1").certificate_digest,
+        grant=channel("n1").grant,
     )
     assert responder.result == PeerIdentity(
-        "peer", "n0", KEYS["n0"].public_key, 3, certificate_digest=channel("n0").certificate_digest
+        "peer",
+        "n0",
+        KEYS["n0"].public_key,
+        3,
+        certificate_digest=channel("n0").certificate_digest,
+        grant=channel("n0").grant,
     )
     assert [frame.type.name for frame in carried] == ["HELLO", "HELLO", "PROOF", "PROOF"]
 
@@ -112,7 +131,12 @@ def test_a_client_needs_no_membership_and_no_genesis(role, name, genesis):
     responder = side(identity("n1"), False, channel(name, role), accepted_roles=frozenset({role}))
     run(initiator, responder)
     assert responder.result == PeerIdentity(
-        role, name, KEYS[name].public_key, 0, certificate_digest=local.certificate_digest
+        role,
+        name,
+        KEYS[name].public_key,
+        0,
+        certificate_digest=local.certificate_digest,
+        grant=channel(name, role).grant,
     )
 
 
@@ -495,3 +519,36 @@ def test_a_proof_for_another_hello_is_refused(changes):
     again.receive(proof)
     with pytest.raises(HandshakeRefused, match="invalid signature"):
         _ = again.result
+
+
+def test_an_authority_cannot_vouch_for_the_member_of_another():
+    for authority, reason in (("dark", "n1 belongs to acme"), ("acme", "not a key of acme")):
+        initiator = side(identity("n0"), True, channel("n1", authority=authority, issuer=DARK.keys[0]))
+        assert_refused(initiator, pair()[1], reason, UNTRUSTED, refuser="initiator")
+
+
+def test_an_unknown_issuer_is_accepted_only_from_a_known_member_in_a_later_epoch():
+    def accepts(local, **changes):
+        initiator = side(local, True, channel("n1", issuer=b"n" * 32), checks_members=False)
+        run(initiator, pair(responder=identity("n1", **changes))[1])
+        return initiator.failure is None
+
+    local = identity("n0")
+    assert accepts(local, epoch=4)
+    assert not accepts(local, epoch=3)
+    assert not accepts(local, epoch=4, key=KEYS["client"])
+    assert accepts(local.for_introduction(), epoch=4, key=KEYS["client"])
+    assert not accepts(local.for_introduction(), epoch=3, key=KEYS["client"])
+
+
+def test_only_the_dialled_member_can_report_a_revocation():
+    for other, key in (
+        (channel("n1"), REVOKED),
+        (channel("n2"), ""),
+        (channel("n1", issuer=b"n" * 32), ""),
+        (channel("n1", "node", "dark", DARK.keys[0]), ""),
+        (channel("n1", "observer", "dark", DARK.keys[0]), ""),
+    ):
+        client = side(identity("client", role="client"), True, other, expected_name="n1")
+        client.receive(frames_of([refuse_frame("revoked", REVOKED)])[0])
+        assert client.failure.key == key

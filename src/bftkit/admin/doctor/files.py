@@ -9,16 +9,16 @@ from pathlib import Path
 
 import anyio
 import msgspec
-from cryptography import x509
 
 from bftkit.admin.backup.writing import LAST_BACKUP_FILE
-from bftkit.admin.config_check import checked_machine
+from bftkit.admin.certificates import REFRESH_CHAIN, issuer_problem
+from bftkit.admin.config_check import checked_machine, may_know_later_epochs, node_issuer_problem
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry
 from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.errors import Problem
-from bftkit.host.config.loader import NODE_FILE, GenesisConfig, load_genesis
+from bftkit.host.config.loader import NODE_FILE, load_genesis
 from bftkit.host.config.node_schema import UNIX
 from bftkit.host.network.credentials import (
     CERTIFICATE_FILE,
@@ -55,6 +55,7 @@ STALE_BACKUP = timedelta(days=8)
 
 START_SIGNER = "Start the signer, or read its log. The member resumes when the signer is back."
 RENEW = "Issue a new one: `bftkit certs renew`."
+UNKNOWN_ISSUER = f"Run `bftkit certs renew` or, {REFRESH_CHAIN}."
 
 
 def config(node: LocalNode) -> Iterator[Observation]:
@@ -188,10 +189,20 @@ def certificate(node: LocalNode) -> Iterator[Observation]:
 
 
 def authority(node: LocalNode) -> Iterator[Observation]:
-    """Check that the trusted CA issued the node's certificate and is not about to expire."""
+    """Check that a current key of the node's authority issued its certificate."""
     if node.config.runtime.insecure:
         raise CannotCheck("TLS is off")
-    yield _judge_authority(Path(node.config.keys.tls_certificate), node.config.genesis)
+    try:
+        grant = read_grant(Path(node.config.keys.tls_certificate))
+        problem = node_issuer_problem(node.config, grant)
+    except ConfigurationError as error:
+        yield _failure(error, RENEW)
+        return
+    if problem and may_know_later_epochs(node.config):
+        raise CannotCheck(f"{problem}, but the node's log may hold later epochs")
+    yield (
+        Observation("FAIL", problem, UNKNOWN_ISSUER) if problem else Observation("PASS", f"issued by {grant.authority}")
+    )
 
 
 def client(site: Site) -> Iterator[Observation]:
@@ -199,28 +210,22 @@ def client(site: Site) -> Iterator[Observation]:
     site.require_cluster()
     try:
         directory, file = site.client()
-        genesis = load_genesis(directory / file.genesis, load_engines())
+        load_genesis(directory / file.genesis, load_engines())
     except ConfigurationError as error:
         yield Observation("FAIL", str(error).splitlines()[0], "Correct the file, or copy the client's directory again.")
         return
     if file.insecure:
         raise CannotCheck("TLS is off")
     path = directory / file.keys / CERTIFICATE_FILE
-    trust = _judge_authority(path, genesis)
-    if trust.status != "PASS":
-        yield trust._replace(subject="its authority")
-    if trust.status != "FAIL":
-        yield judge_expiry(_days_until(x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc), RENEW)
-
-
-def _judge_authority(path: Path, genesis: GenesisConfig) -> Observation:
     try:
-        grant = read_grant(path)
+        problem = issuer_problem(read_grant(path), directory / file.genesis, [directory])
     except ConfigurationError as error:
-        return _failure(error, RENEW)
-    if grant.has_issuer_in(genesis.first_authorities()):
-        return Observation("PASS", f"issued by {grant.authority}")
-    return Observation("FAIL", f"no authority of the cluster has issued {path.name}", RENEW)
+        yield _failure(error, RENEW)
+        return
+    if problem:
+        yield Observation("FAIL", problem, UNKNOWN_ISSUER, subject="its authority")
+    else:
+        yield judge_expiry(_days_until(certificate_expiry(path)), RENEW)
 
 
 def _days_until(moment: datetime) -> int:

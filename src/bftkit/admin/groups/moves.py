@@ -12,6 +12,7 @@ from itertools import pairwise
 
 import anyio
 import msgspec
+from msgspec.structs import replace
 
 from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.groups.turns import GroupTurns
@@ -332,7 +333,11 @@ class Mover:
             raise NotReady(f"no known address for {name}: repeat `cluster add {name}` or remove the machine")
         group = operator.first.config.group
         own = client_parts(self._turns.where, as_operator=True, group=group)["connector"].dial
-        endpoint = Authenticator(lambda: own.identity, {}, credentials=own.credentials, checks_members=False)
+        # The machine is outside this group, so only its other groups show which authority must vouch for it.
+        known = [each for chain in self._chains for epoch in chain for each in epoch.members + epoch.learners]
+        machine = tuple(each for each in known if each.public_key == self._keys.get(name))
+        identity = replace(own.identity.in_epoch(operator.genesis.config), replicas=machine[-1:])
+        endpoint = Authenticator(lambda: identity, {}, credentials=own.credentials, checks_members=False)
         return await offer_epochs(operator, endpoint, name, group_address(self._addresses[name][1], group), timeout)
 
 

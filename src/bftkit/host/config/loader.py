@@ -60,6 +60,7 @@ from bftkit.host.config.toml_positions import KeyPath
 from bftkit.host.platform import private_file_problem
 from bftkit.host.storage.existing import check_dir
 from bftkit.host.storage.plain_file import reading_files
+from bftkit.protocol.reconfig.change import authorities_problem
 
 __all__ = [
     "AuditSection",
@@ -329,7 +330,14 @@ def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> Gene
         encode_arguments(values.get("genesis_arguments"))
     except ConfigurationError as error:
         file.note(("genesis_arguments",), str(error), at_key=True)
-    return msgspec.convert(values, GenesisConfig) if _errors(problems) == before else None
+    if _errors(problems) > before:
+        return None
+    genesis = msgspec.convert(values, GenesisConfig)
+    replicas = [each.member() for each in genesis.members]
+    if problem := authorities_problem(genesis.first_authorities(), replicas, genesis.operators.operators()):
+        file.note(("authorities",) if genesis.authorities else ("members",), problem, at_key=True)
+        return None
+    return genesis
 
 
 def _check_duplicates(file: ConfigFile, members: Sequence[Values]) -> None:

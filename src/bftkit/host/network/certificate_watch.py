@@ -33,12 +33,12 @@ class CertificateWatch:
         files: CredentialFiles,
         users: Sequence[Callable[[CredentialFiles], None]],
         clock: Clock,
-        hello: Callable[[], LocalIdentity],
+        hello: Callable[[], LocalIdentity] | None,
     ) -> None:
         """Watch `files`.
 
         After a renewal, each callback in `users` receives the new credentials. `hello` returns the node's current
-        identity, which lists the trusted authorities.
+        identity, which lists the trusted authorities; without it, a certificate from any key is adopted.
         """
         self.files: CredentialFiles = files
         """The credentials in use."""
@@ -107,8 +107,10 @@ class CertificateWatch:
                 f"{new.cluster_id}; expected {old.role} {old.grant.holder} of cluster {old.cluster_id}"
             )
         # The files are checked again every second, so the node adopts them as soon as an epoch lists their issuer.
-        if problem := grant_problem(self._hello(), new.grant):
-            raise ConfigurationError(f"cannot use {new.certificate}: {problem}")
+        if self._hello is not None and (problem := grant_problem(self._hello(), new.grant)):
+            raise ConfigurationError(
+                f"cannot use {new.certificate}: {problem}; restart the node if it has missed a later epoch"
+            )
         server_context(new, ())  # raises if the key is incomplete or does not match the certificate
         return new, contents
 

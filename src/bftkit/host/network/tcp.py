@@ -20,6 +20,7 @@ from bftkit.host.network.credentials import CredentialFiles
 from bftkit.host.network.dialer import RedialDelays, keep_connected
 from bftkit.host.network.listener import Listener, Refusals, host_and_port
 from bftkit.host.network.transport import LinkStatistics, PeerHandler
+from bftkit.protocol.wire.handshake import peer_trust_problem
 
 _REPLACED = "replaced by a newer connection"
 _STOPPED = "this side has stopped"
@@ -135,9 +136,11 @@ class TcpTransport:
     def change_members(self, members: Mapping[str, bytes]) -> None:
         """Apply a membership or key change.
 
-        Peers that were removed or have a new key are disconnected immediately.
+        Peers that were removed or have a new key are disconnected immediately. So are peers that connected with a
+        certificate from a removed authority key; they can reconnect with a renewed certificate.
         """
         before, self._endpoint.members = self._endpoint.members, members
+        local = self._endpoint.hello()
         for name, link in list(self._links.items()):
             # With a new key, the old connection no longer proves the identity of the peer.
             if before.get(name) != members.get(name):
@@ -145,6 +148,9 @@ class TcpTransport:
                 # Do not wait for `_serve` to end: the peer may reconnect while the final frames are being sent.
                 self._take_down(link, link.connection, reason)
                 del self._links[name]
+            elif link.connection is not None and (problem := peer_trust_problem(local, link.connection.peer)):
+                link.connection.close(problem, tell=True, finish=True)
+                self._take_down(link, link.connection, problem)
         self._addresses.change_members(members)
         for name in sorted(members):
             if name != self.name and name not in self._links:
@@ -239,6 +245,10 @@ class TcpTransport:
 
         `is_preferred` is true if the member whose name sorts first dialled the connection.
         """
+        # A new epoch may have begun during the handshake.
+        if problem := peer_trust_problem(self._endpoint.hello(), connection.peer):
+            await self._refuse(connection, problem)
+            return
         now = self._endpoint.clock.now_ms()
         if link.connection is not None and not is_preferred and now < link.preferred_until_ms:
             # If each side kept the connection that it got last, each might close the one that the other has kept.

@@ -168,7 +168,11 @@ def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
         yield "engine to fall back to", f"{config.fallback.engine} after {config.fallback.after_ms} ms"
     for place, replicas in (("member", config.members), ("learner", config.learners)):
         for replica in sorted_by_name(replicas):
-            yield f"{place} {replica.name}", {"key": replica.public_key.hex(), "leader_share": replica.leader_share}
+            facts = {"key": replica.public_key.hex(), "leader_share": replica.leader_share}
+            yield f"{place} {replica.name}", facts | ({"authority": replica.authority} if replica.authority else {})
+    for authority in config.in_order().authorities:
+        keys, operators = list(map(bytes.hex, authority.keys)), list(map(bytes.hex, authority.operators))
+        yield f"authority {authority.name}", {"keys": keys, "operators": operators}
     if config.first_turn is not msgspec.UNSET:
         yield "first turn of the leader schedule", config.first_turn
     for each in config.revoked:

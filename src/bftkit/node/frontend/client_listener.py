@@ -24,7 +24,7 @@ from bftkit.host.network.credentials import CredentialFiles
 from bftkit.host.network.listener import Listener, OnRefused, Refusals, host_and_port
 from bftkit.node.safety.data_dir import client_limit
 from bftkit.protocol.wire.framing import Frame, FrameType, message_header
-from bftkit.protocol.wire.handshake import REVOKED, revocation_problem
+from bftkit.protocol.wire.handshake import REVOKED, PeerIdentity, peer_trust_problem, revocation_problem
 from bftkit.protocol.wire.permissions import ALLOWED, SenderRole, denial
 from bftkit.protocol.wire.pieces import PIECE_PAYLOAD_BYTES, pieces_of
 
@@ -77,6 +77,7 @@ class ClientConnection:
         "certificate_digest",
         "holder",
         "name",
+        "peer",
         "public_key",
         "role",
         "sender_role",
@@ -108,6 +109,8 @@ class ClientConnection:
         """
         if self.role == "client" and (connection.peer.is_reader or not self.certificate_digest):
             self.sender_role = SenderRole.READER
+        self.peer: PeerIdentity = connection.peer
+        """The authenticated identity, including the grant."""
         self.public_key: bytes = connection.peer.public_key
         """The public key that the client authenticated with."""
         self.address: str = connection.address
@@ -322,6 +325,13 @@ class ClientListener:
         self._announcements[news.id] = reply_frame(FrameType.ADMIN_REPLY, news)
         self.broadcast(news)
 
+    def close_untrusted(self) -> None:
+        """Close the connections whose certificates come from a key that the current epoch does not list."""
+        local = self._endpoint.hello()
+        for client in self.connections:
+            if problem := peer_trust_problem(local, client.peer):
+                client.close(problem)
+
     def use_credentials(self, credentials: CredentialFiles) -> None:
         """Use renewed certificates for new connections."""
         self._endpoint.use_credentials(credentials)
@@ -347,7 +357,7 @@ class ClientListener:
             handler, fault = (
                 (handler, "this node does not serve observers") if observers is None else (observers, fault)
             )
-        fault = fault or self._make_room(client)
+        fault = fault or peer_trust_problem(self._endpoint.hello(), client.peer) or self._make_room(client)
         if fault is not None:
             host = host_and_port(connection.address)[0]
             self.refusals.note(host, fault)

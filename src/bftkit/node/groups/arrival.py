@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import anyio
+import msgspec
 
 from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import (
@@ -24,6 +25,7 @@ from bftkit.client.admin_messages import (
     Listen,
     OfferEpochs,
 )
+from bftkit.core.authority import Authority
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError, NotReady, Rejected
 from bftkit.host.clock import SystemClock
@@ -57,6 +59,7 @@ from bftkit.protocol.reconfig.change import keys_of
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, verify_epoch_chain
 from bftkit.protocol.wire.auth import verify
 from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.protocol.wire.handshake import LocalIdentity
 from bftkit.replication.replica.replica import Replica
 
 LEFT_DIR = "left"
@@ -226,16 +229,14 @@ class _Standby:
         self._addresses = AddressExchange(book, self._name, self._key, (own.address, own.client_address), storage)
         tls = None if config.runtime.insecure else checked_credentials(config, clock.wall_time())
         self._port = ClientListener(
-            self._hello,
+            self._identity,
             own.client_listen,
             {},
             credentials=tls,
             addresses=self._addresses,
             max_connections=MAX_STANDBY_CLIENTS,
         )
-        self._certificate = (
-            None if tls is None else CertificateWatch(tls, (self._port.use_credentials,), clock, self._hello)
-        )
+        self._certificate = None if tls is None else CertificateWatch(tls, (self._port.use_credentials,), clock, None)
         self._domain = config.node.failure_domain
         self._is_over = anyio.Event()
 
@@ -252,9 +253,23 @@ class _Standby:
             await self._is_over.wait()
             tasks.cancel_scope.cancel()
 
+    def _identity(self) -> LocalIdentity:
+        """Return the handshake identity, which also trusts the issuer of this machine's certificate if that is new.
+
+        A standby learns epochs only from operators, so it must admit its own operator after a missed key replacement.
+        """
+        local, chain = self._hello(), self._placement.chain
+        if self._certificate is None:
+            return local
+        own, known = self._certificate.files.grant, (chain.genesis, *chain.links[: local.epoch])
+        if any(own.has_issuer_in(each.config.authorities) for each in known):
+            return local
+        return msgspec.structs.replace(local, authorities=(*local.authorities, Authority(own.authority, (own.issuer,))))
+
     def _follow(self) -> None:
         config = _newest(self._placement.chain).config
         self._hello.enter(config, self._key)
+        self._port.close_untrusted()
         self._addresses.change_members(keys_of(config.members + config.learners))
         self._port.close_revoked()
 

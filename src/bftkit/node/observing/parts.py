@@ -50,9 +50,11 @@ class ObserverParts:
         self.seeds: tuple[str, ...] = tuple(ports.get(address_key(seed)) or seed for seed in own.seeds)
         self.members: tuple[str, ...] = tuple(address for _, address in address_hints(genesis).values() if address)
         key = read_signing_key(Path(own.signing_key))
+        self.trusted: Genesis = self.links[-1].genesis() if self.links else self.first
+        """The newest verified epoch, whose authorities the observer trusts; the log may not have reached it yet."""
         self.identity: LocalIdentity = LocalIdentity(
             genesis.cluster.id, "observer", own.name, key, b"", self.first.cluster_digest()
-        ).in_epoch(self.links[-1].config if self.links else self.first.config)
+        ).in_epoch(self.trusted.config)
         credentials = None if own.insecure else self._credentials()
         self.storage: Storage = open_data_dir(Path(own.data))
         self.port: ClientListener = ClientListener(
@@ -67,10 +69,23 @@ class ObserverParts:
         self.dialling: Authenticator = Authenticator(
             lambda: self.identity, {}, credentials=credentials, accepted_roles=roles, checks_members=False
         )
-        users = self.port.use_credentials, self.dialling.use_credentials
+        self.introducing: Authenticator = Authenticator(
+            self._introduction, {}, credentials=credentials, accepted_roles=roles, checks_members=False
+        )
+        """Dials a source whose authority is still unknown, only to fetch the epochs."""
+        users = self.port.use_credentials, self.dialling.use_credentials, self.introducing.use_credentials
         self.certificate: CertificateWatch | None = (
             None if credentials is None else CertificateWatch(credentials, users, self.clock, lambda: self.identity)
         )
+
+    def _introduction(self) -> LocalIdentity:
+        return self.identity.for_introduction()
+
+    def trust(self, genesis: Genesis) -> None:
+        """Apply the authorities of a verified epoch to the client port and to new connections, unless it is stale."""
+        if genesis.config.epoch >= self.trusted.config.epoch:
+            self.trusted, self.identity = genesis, self.identity.in_epoch(genesis.config)
+            self.port.close_untrusted()
 
     def _credentials(self) -> CredentialFiles:
         files, own = read_credentials(Path(self.file.observer.certificates)), self.identity
@@ -86,5 +101,5 @@ class ObserverParts:
 
         Open connections that use a revoked certificate are closed, and new connections are refused.
         """
-        self.identity = msgspec.structs.replace(self.identity.in_epoch(config), revoked=config.revoked)
+        self.identity = msgspec.structs.replace(self.identity, revoked=config.revoked)
         self.port.close_revoked()

@@ -131,6 +131,7 @@ class ObserverRuntime(NodeTasks):
             self.name, OBSERVERS_HOLDER, self.clients, lambda: chain.newest.config.limits, group, self.why_not_ready
         )
         self._links = SourceLinks(parts, machine.sources, driver.wake, self._report_refusal)
+        self._links.trust(chain.newest)
         driver.performers |= self.clients.performers() | gossip_performers(disk.bodies, self._report_fault)
         driver.performers[effects.RunChecks] = partial(self._start_task, driver.run_checks)
         driver.performers[DialSource] = partial(self._start_task, self._links.dial)
@@ -242,6 +243,7 @@ class ObserverRuntime(NodeTasks):
         if (event := self._reports.event(report, chain.settings.membership, chain.commits.position)) is not None:
             self._events.publish(event)
         if isinstance(report, reports.EpochReport):
+            self._links.trust(chain.newest)
             self.parts.enter(chain.newest.config)
             self._links.close_revoked()
             self.parts.port.broadcast(

@@ -12,19 +12,33 @@ import msgspec
 
 from bftkit.client.introduction import connect_to_first
 from bftkit.client.reconfigure import milliseconds
+from bftkit.core.epoch import Genesis
 from bftkit.core.ids import canonical
 from bftkit.errors import HandshakeRefused, MalformedMessage, StorageError
 from bftkit.host.log_lines import log_event
 from bftkit.host.network.addresses.record import AddressRecord
 from bftkit.host.network.authenticator import NoHandshake
+from bftkit.host.network.connection import FramedConnection
 from bftkit.host.storage.atomic_write import replace_file
-from bftkit.node.frontend.client_listener import ClientConnection
+from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
 from bftkit.node.frontend.gossip_frames import GossipFrames
 from bftkit.node.observing.parts import ObserverParts
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.protocol.wire.auth import verify
 from bftkit.protocol.wire.codec import Codec
-from bftkit.protocol.wire.handshake import REVOKED, revocation_problem
+from bftkit.protocol.wire.framing import Frame, FrameType
+from bftkit.protocol.wire.handshake import REVOKED, UNTRUSTED, peer_trust_problem, revocation_problem
+from bftkit.protocol.wire.pieces import PieceJoiner
 from bftkit.replication.member.context import Verifier
 from bftkit.replication.member.gossip.effects import DialSource
+from bftkit.replication.member.gossip.messages import (
+    MAX_GOSSIP_BYTES,
+    TO_OBSERVER,
+    ClaimSlot,
+    FetchSupply,
+    Reached,
+    Supply,
+)
 from bftkit.replication.observer.sources import ObserverEnvironment, Sources
 
 SOURCES_FILE = "sources.json"
@@ -77,6 +91,22 @@ def _saved_addresses(parts: ObserverParts) -> tuple[str, ...]:
     return ()
 
 
+async def _fetch_links(connection: FramedConnection, epoch: int) -> list[EpochTransition]:
+    """Fetch one page of the unverified epoch transitions after `epoch`, and close the connection."""
+    links: list[EpochTransition] = []
+    pieces = PieceJoiner()
+
+    def take(frames: list[Frame]) -> None:
+        for frame in pieces.join(frames, MAX_GOSSIP_BYTES):
+            if isinstance(message := TO_OBSERVER.decode(frame.payload), Supply):
+                links[:] = message.links
+                connection.close("the observer has the epochs")
+
+    connection.send([reply_frame(FrameType.GOSSIP, each) for each in (ClaimSlot(), FetchSupply(Reached(epoch)))])
+    await connection.run(take)
+    return links
+
+
 class SourceLinks:
     """An observer's outgoing connections to its sources."""
 
@@ -101,7 +131,7 @@ class SourceLinks:
         self._dialling.add(address)
         try:
             with anyio.move_on_after(DIAL_S):
-                connection = await connect_to_first(self._parts.dialling, [address])
+                connection = await self._connect(address)
         except HandshakeRefused as error:
             if address in self._parts.seeds or not isinstance(error, NoHandshake):  # other observers come and go
                 self._on_refused(address, str(error))
@@ -112,6 +142,7 @@ class SourceLinks:
         link = ClientConnection(connection)
         self._open[link] = address
         self._frames.connect(link)
+        self._close_untrusted()
         self.close_revoked()  # a new epoch may have begun during the handshake
         try:
             await connection.run(partial(self._frames.take_frames, link))
@@ -128,6 +159,34 @@ class SourceLinks:
             problem = revocation_problem(self._parts.identity, link.name, link.certificate_digest)
             if problem is not None and link.role == "observer":
                 link.close(problem, REVOKED)
+
+    async def _connect(self, address: str) -> FramedConnection:
+        """Dial a source, and fetch its epochs first if its certificate comes from a key that was added since."""
+        parts = self._parts
+        while True:
+            known = parts.trusted
+            try:
+                return await connect_to_first(parts.dialling, [address])
+            except HandshakeRefused as error:
+                if error.key != UNTRUSTED:
+                    raise
+                links = await _fetch_links(await connect_to_first(parts.introducing, [address]), known.config.epoch)
+                if not links:
+                    raise
+            try:
+                self.trust(verify_epoch_chain(known, links, verify))
+            except BrokenChain as broken:
+                raise HandshakeRefused(f"invalid epoch chain: {broken}") from broken
+
+    def trust(self, genesis: Genesis) -> None:
+        """Apply the authorities of a verified epoch, and close the connections of removed keys."""
+        self._parts.trust(genesis)
+        self._close_untrusted()
+
+    def _close_untrusted(self) -> None:
+        for link in self._open:
+            if problem := peer_trust_problem(self._parts.identity, link.peer):
+                link.close(problem)
 
     async def keep_saved(self) -> None:
         """Save the known source addresses whenever they change, until cancelled."""

@@ -306,10 +306,10 @@ class Changes:
     def follow(self, settings: ReplicaSettings) -> None:
         """Connect to an epoch's members, using this node's key for that epoch."""
         parts, membership, key = self._parts, settings.membership, self._parts.key_in(settings)
+        parts.on_epoch(settings.genesis.config, key)  # first, because the transport applies the new authorities
         parts.transport.change_members({member.name: member.public_key for member in membership.replicas})
         if parts.addresses is not None:
             parts.addresses.use_key(key)
-        parts.on_epoch(settings.genesis.config, key)
 
     def pauses(self, after: int = 0) -> tuple[tuple[int, int, int], ...]:
         """Return the locally measured `(epoch, pause_ms, handover_ms)` for epoch `after` and later epochs."""

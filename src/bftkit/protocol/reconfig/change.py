@@ -6,11 +6,13 @@ proofs.
 """
 
 import zlib
+from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any
 
 import msgspec
 
+from bftkit.core.authority import Authority
 from bftkit.core.batch import MAX_READINGS, TimeMs
 from bftkit.core.bounds import Number, Payload, bounds_problem
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
@@ -204,7 +206,7 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         membership = new.membership()
     except ValueError as error:
         return str(error)
-    problem = _names_problem(new) or operators_problem(new.operators)
+    problem = _names_problem(new) or operators_problem(new.operators) or _ownership_problem(old, new)
     problem = problem or _faults_problem(old, new, change, len(membership))
     if problem is None and new.fallback is not None:
         problem = _fallback_problem(old, change, new.fallback, len(membership))
@@ -282,6 +284,46 @@ def operators_problem(operators: Operators) -> str | None:
     if not 1 <= operators.threshold <= max(1, len(operators.keys)):
         return f"{operators.threshold} operators must agree, but there are {len(operators.keys)}"
     return None
+
+
+def authorities_problem(
+    authorities: Sequence[Authority], replicas: Sequence[Member], operators: Operators
+) -> str | None:
+    """Return why the authorities of a configuration are invalid, or None if they are valid.
+
+    Every replica and every operator belongs to exactly one authority, so that expelling an organization leaves none of
+    its keys behind.
+    """
+    names, keys = [each.name for each in authorities], [key for each in authorities for key in each.keys]
+    for authority in authorities:
+        if problem := name_problem(authority.name) or next(filter(None, map(public_key_problem, authority.keys)), None):
+            return f"invalid authority {authority.name!r}: {problem}"
+    if len(set(names)) != len(names):
+        return "an authority's name is listed twice"
+    if len(set(keys)) != len(keys):
+        return "an authority's key is listed twice"
+    for replica in replicas:
+        if replica.authority not in (names or [""]):
+            known = f"choose from {', '.join(names)}" if names else "the group has no authorities"
+            return f"unknown authority {replica.authority!r} for {replica.name}: {known}"
+    owned = [key for each in authorities for key in each.operators]
+    for key in (*operators.keys, *owned) if authorities else ():
+        if key not in operators.keys:
+            return f"unknown operator {key.hex()[:16]}: an authority lists it, but it is not an operator of the group"
+        if owned.count(key) != 1:
+            return f"operator {key.hex()[:16]} must belong to exactly one authority, not {owned.count(key)}"
+    return None
+
+
+def _ownership_problem(old: EpochConfig, new: EpochConfig) -> str | None:
+    """Check the next epoch's authorities, and that no replica's key passes to another organization."""
+    if bool(old.authorities) != bool(new.authorities):
+        return "a group cannot remove its last authority, or add one if it was created without TLS"
+    owners = {each.public_key: each.authority for each in old.members + old.learners}
+    for replica in new.members + new.learners:
+        if (owner := owners.get(replica.public_key, replica.authority)) != replica.authority:
+            return f"{replica.name} needs a new key to move to another authority, because {owner} holds its current key"
+    return authorities_problem(new.authorities, new.members + new.learners, new.operators)
 
 
 def _fallback_problem(old: EpochConfig, change: Change, fallback: Fallback, members: int) -> str | None:

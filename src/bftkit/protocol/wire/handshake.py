@@ -189,6 +189,15 @@ class LocalIdentity(msgspec.Struct, frozen=True):
     """The authorities in `epoch`, whose grants this side accepts."""
     replicas: tuple[Member, ...] = ()
     """The members and learners that this side knows, each of which must present a grant from its own authority."""
+    accepts_strangers: bool = False
+    """Whether this side accepts any certificate from a party that claims a later epoch.
+
+    Such a party is not authenticated, so the connection may only be used to fetch signed epochs and addresses.
+    """
+
+    def for_introduction(self) -> "LocalIdentity":
+        """Return a copy with `accepts_strangers` set."""
+        return msgspec.structs.replace(self, accepts_strangers=True)
 
     def in_epoch(self, config: EpochConfig) -> "LocalIdentity":
         """Return a copy that trusts the authorities and replicas of the given epoch."""
@@ -210,6 +219,8 @@ OTHER_ROLE: Final = "role"
 """Refusal `key` used when a client connects to the member port, or vice versa."""
 REVOKED: Final = "revoked"
 """Refusal `key` used for a revoked certificate."""
+UNTRUSTED: Final = "authority"
+"""Refusal `key` used when a certificate is not from the right authority of the refusing side's epoch."""
 WRONG_KEY: Final = "public_key"
 """Refusal `key` used when a member presents a public key other than its registered one."""
 
@@ -248,6 +259,11 @@ def trust_problem(local: LocalIdentity, grant: Grant, public_key: bytes, epoch: 
     if grant.role == "node" and epoch > local.epoch and (grant.authority, grant.name, public_key) in known:
         return None
     return grant_problem(local, grant)
+
+
+def peer_trust_problem(local: LocalIdentity, peer: PeerIdentity) -> str | None:
+    """Return why an open connection must end now that the epoch has changed, or None if it may stay open."""
+    return None if peer.grant is None else trust_problem(local, peer.grant, peer.public_key, peer.epoch)
 
 
 def refuse_frame(reason: str, key: str = "") -> bytes:
@@ -337,11 +353,14 @@ class Handshake:
         # Check this before `finished`: the initiator finishes when it sends its PROOF, which the responder may still
         # refuse.
         if frame.type is FrameType.REFUSE:
-            self._result = None
+            is_authentic, self._result = self._result is not None or self._is_intended(), None
             # If this side has refused before, its own reason is the cause and stays.
             if self.failure is None:
                 self.failure = received = _remote_refusal(frame)
                 self.is_key_refused = received.key == WRONG_KEY
+                # A client stops permanently once enough members report its revocation.
+                if received.key == REVOKED and not is_authentic:
+                    self.failure = HandshakeRefused(received.reason)
             return []
         # Ignore frames that were already in flight when this side refused.
         if self.finished:
@@ -489,8 +508,19 @@ class Handshake:
             )
         if grant.name != remote.name:
             raise HandshakeRefused(f"certificate name mismatch: issued to {grant.name!r}, presented by {remote.name!r}")
+        if self._local.accepts_strangers and remote.epoch > self._local.epoch:
+            return
         if problem := trust_problem(self._local, grant, remote.public_key, remote.epoch):
-            raise HandshakeRefused(problem)
+            raise HandshakeRefused(problem, UNTRUSTED)
+
+    def _is_intended(self) -> bool:
+        """Return whether the certificate alone shows that the other side is the party that this side expects."""
+        if self._channel is None:
+            return True
+        grant, roles = self._channel.grant, [CERTIFICATE_ROLES[role] for role in sorted(self._accepted_roles)]
+        return (
+            grant.role in roles and self._expected_name in (None, grant.name) and not grant_problem(self._local, grant)
+        )
 
     def _check_member(self, remote: HelloMessage) -> None:
         if not self._checks_members:
