@@ -33,6 +33,7 @@ from .app.typed.procedures import (
 from .app.typed.replicated import Replicated as Replicated
 from .app.typed.row_proof import RowProof as RowProof
 from .app.typed.shapes import renamed_from as renamed_from, retired as retired
+from .app.typed.signed import sign_transaction as sign_transaction
 from .app.typed.table import Scan as Scan, Selection as Selection, Table as Table
 from .app.typed.timers import schedule as schedule, unschedule as unschedule
 from .client.client import Client as Client
@@ -101,3 +102,4 @@ from .protocol.reconfig.governance import (
 from .protocol.state.database import Database as Database
 from .protocol.wire.auth import SigningKey as SigningKey
 from .protocol.wire.framing import Frame as Frame, FrameType as FrameType
+from .protocol.wire.signed_transaction import SignedTransaction as SignedTransaction

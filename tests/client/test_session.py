@@ -14,6 +14,7 @@ from bftkit.app.execution.requests import (
     Reply,
     SessionOpened,
 )
+from bftkit.app.typed.replay import TOO_EARLY
 from bftkit.client.replies import decode_reply
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.client.session import (
@@ -25,6 +26,7 @@ from bftkit.client.session import (
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import MalformedMessage
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 from tests.client.client_world import World, envelope_of, opened, outcome_of, reply_to
 
 CRASH = FaultModel.CRASH
@@ -427,3 +429,23 @@ def test_a_contact_that_works_through_a_queue_is_not_taken_for_silent():
     while not world.sent:
         world.tick(100)
     assert world.session.replicas.is_usable(0)
+
+
+def test_a_transaction_shares_its_envelope_with_no_other_command():
+    session = World().session
+    for command in (b"a", TRANSACTION_LABEL, TRANSACTION_LABEL, b"b", b"c"):
+        session.submit_one(command)
+    assert [len(run.commands) for run in session.unfinished()] == [1, 1, 1, 2]
+
+
+def test_a_member_that_holds_back_the_time_is_avoided():
+    world = World()
+    world.connect()
+    world.settle()
+    world.session.submit_one(b"first")
+    (first,) = world.session.flush(0)
+    for replica in range(2):
+        reply_to(world, replica, Reply(world.session.id, 1, 1, 2, (TOO_EARLY,)))
+    world.session.submit_one(b"retry")
+    (retry,) = world.session.flush(0)
+    assert retry.replicas != first.replicas

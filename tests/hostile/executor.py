@@ -18,8 +18,8 @@ from bftkit.app.execution.blocks import UNIX_EPOCH, BlockBody, BlockSummary
 from bftkit.app.execution.checks import check_requests
 from bftkit.app.execution.executor import Answer, Executor
 from bftkit.app.execution.requests import AnyReply, CloseSession, OpenSession, ReadRequest, SignedCommands, decode_batch
-from bftkit.app.typed.idempotency import KeyedCall
 from bftkit.app.typed.machine import TypedMachine, interface_of
+from bftkit.app.typed.replay import KeyedCall
 from bftkit.batteries.store import Store
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate

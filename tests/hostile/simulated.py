@@ -21,8 +21,8 @@ from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import AnyReply, AnyRequest
 from bftkit.app.execution.sessions import SessionTable
 from bftkit.app.execution.user_code import near_fixed_depth
-from bftkit.app.typed.idempotency import KeyedCall
 from bftkit.app.typed.machine import interface_of
+from bftkit.app.typed.replay import KeyedCall
 from bftkit.batteries.store import Store
 from bftkit.core.batch import BatchBody, BatchHeader, decode_header
 from bftkit.core.ids import DECODE_ERRORS, SIGNATURE_BYTES, canonical

@@ -22,7 +22,7 @@ ENGINES = ("raft", "pbft", "hotstuff")
 NOT_GENERATED = {
     "Header": "edits reach it inside the links of a HotStuff proof",
     "KeyedCall": "edits reach it inside a command",
-    "KeyedOutcome": "it is a result, on which f + 1 members agree",
+    "ClaimOutcome": "it is a result, on which f + 1 members agree",
     "ReplyHead": "it is another view of a Reply",
     "SnapshotManifest": "a node writes it itself, from parts that are generated",
     "_SavedGroups": "it only lists the backups in a directory",

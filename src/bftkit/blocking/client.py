@@ -42,6 +42,11 @@ class BlockingClient(LoopThread[Client]):
         return self._opened.public_key
 
     @property
+    def cluster_id(self) -> bytes:
+        """The 32-byte ID that signed transactions for this cluster must name."""
+        return self._opened.cluster_id
+
+    @property
     def groups(self) -> Sequence[Self]:
         """One client per group, in group order."""
         return [self.group(each.group_number or 0) for each in self._opened.groups]

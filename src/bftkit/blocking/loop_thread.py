@@ -17,6 +17,7 @@ from bftkit.app.typed.row_proof import RowProof
 from bftkit.app.typed.table import Table
 from bftkit.errors import NotReady
 from bftkit.host.embedding.home import Home
+from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
 if TYPE_CHECKING:
     import bftkit
@@ -100,6 +101,18 @@ class LoopThread(Generic[T]):
             OutcomeUnknown, Overloaded, NotReady: See `submit` and `query`.
         """
         return self._call(lambda: self._opened.call(method, *args, **kwargs))
+
+    def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
+        """Submit a transaction that an end user has signed, like `bftkit.Client.relay`.
+
+        Args:
+            method: The open command that the transaction calls, such as `Chain.pay`.
+            transaction: The signed transaction.
+
+        Returns:
+            The method's return value in the transaction's first execution.
+        """
+        return self._call(lambda: self._opened.relay(method, transaction))
 
     def query_all(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
         """Query all groups.
@@ -225,7 +238,7 @@ class LoopThread(Generic[T]):
             seconds: The timeout, in seconds.
 
         Returns:
-            An object whose `call` and `query_all` use the timeout.
+            An object whose `call`, `relay` and `query_all` use the timeout.
         """
         return CallsWithin(self, seconds)
 
@@ -309,6 +322,19 @@ class CallsWithin:
         """
         calls: TypedCalls = self._target._opened.within(self._seconds)
         return self._target._call(lambda: calls.query_all(method, *args, **kwargs))
+
+    def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
+        """Submit a signed transaction like `Client.relay`, with this view's timeout.
+
+        Args:
+            method: The open command that the transaction calls, such as `Chain.pay`.
+            transaction: The signed transaction.
+
+        Returns:
+            The method's return value in the transaction's first execution.
+        """
+        calls: TypedCalls = self._target._opened.within(self._seconds)
+        return self._target._call(lambda: calls.relay(method, transaction))
 
 
 _open: set[LoopThread[Any]] = set()

@@ -79,6 +79,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         self.public_key: bytes = key.public_key
         """The key that `caller()` returns in this client's commands."""
+        self.cluster_id: bytes = settings.genesis.cluster_id() if settings and settings.genesis else b""
+        """The 32-byte ID that signed transactions for this cluster must name."""
         self.directory: Path | None = None
         """The directory passed to `Client.open`."""
         self.is_operator: bool = False
@@ -98,6 +100,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """Combine per-group clients into a routing client, which has no runtime of its own."""
         client, first = cls.__new__(cls), groups[0]
         client.public_key, client.directory, client.is_operator = first.public_key, first.directory, first.is_operator
+        client.cluster_id = first.cluster_id
         client._groups, client._count, client._spans = tuple(groups), len(groups), None
         return client
 

@@ -40,6 +40,8 @@ class SchemaCheck:
     async def require(self, procedure: Procedure, call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
         """Check that the client and the cluster agree on the types of a call and its result.
 
+        `call` is empty for a signed transaction, whose arguments the members convert with their own schema.
+
         Raises:
             Rejected: The schemas are incompatible; the message describes the difference.
             NotReady: The schema could not be fetched within `timeout` seconds.
@@ -99,7 +101,8 @@ class SchemaCheck:
         if found := method_differences(name, theirs, own):
             return f"this client does not match the schema of the cluster: {'; '.join(found)}"
         try:
-            decoder_for(wire_type(theirs.arguments, True))(call)
+            if call:
+                decoder_for(wire_type(theirs.arguments, True))(call)
         except DECODE_ERRORS:
             named = "; ".join(undeployed_arguments(name, theirs, own))
             return f"this call needs `bftkit cluster upgrade`, because the client is newer than the cluster: {named}"

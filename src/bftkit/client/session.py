@@ -34,6 +34,7 @@ from bftkit.app.execution.requests import (
     envelope_statement,
     open_session_statement,
 )
+from bftkit.app.typed.replay import TOO_EARLY
 from bftkit.client import retry_policy
 from bftkit.client.receipt import CommandId
 from bftkit.client.replies import ReplyHead, SessionReply, results_of
@@ -48,7 +49,10 @@ from bftkit.client.retry_policy import (
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 from bftkit.protocol.wire.trace_note import TraceContext
+
+_LABEL_BYTES = len(TRANSACTION_LABEL)
 
 MAX_RESUMED_RUNS = 32
 """Maximum number of deferred command runs that are resent together.
@@ -148,6 +152,8 @@ class CommandRun(RequestInFlight, eq=False):
     """The earliest deadline among the waiting tasks (not used by the session)."""
     timed_out: dict[int, CommandId] = {}
     """The ids of timed-out commands, by offset (not used by the session)."""
+    is_alone: bool = False
+    """Whether the command run holds a signed transaction, whose refusal must not affect other users' commands."""
     is_part: bool = False
     """Whether the command run was split from an envelope that a replica may still order as a whole."""
     sent_at: int = 0
@@ -419,7 +425,10 @@ class ClientSession(RequestSender[CommandRun]):
 
     def submit_one(self, command: bytes) -> tuple[CommandRun, int]:
         """Queue one command and return its command run and its offset within the run."""
-        run = self._open_run(len(command))
+        if command[:_LABEL_BYTES] == TRANSACTION_LABEL:
+            self._queue.append(run := CommandRun(self, self._next_sequence, [], is_alone=True))
+        else:
+            run = self._open_run(len(command))
         run.commands.append(command)
         run.size += len(command)
         self._next_sequence += 1
@@ -430,7 +439,7 @@ class ClientSession(RequestSender[CommandRun]):
         policy = self._policy
         if self._queue:
             run = self._queue[-1]
-            if len(run.commands) < policy.run_commands and run.size + size <= policy.run_bytes:
+            if len(run.commands) < policy.run_commands and run.size + size <= policy.run_bytes and not run.is_alone:
                 return run
         run = CommandRun(self, self._next_sequence, [])
         self._queue.append(run)
@@ -610,6 +619,8 @@ class ClientSession(RequestSender[CommandRun]):
         self._timer.record_latency(now - run.sent_at)
         self.trials.record_latency(self._route, now - run.sent_at, now)
         self._served = run.first, now
+        if TOO_EARLY in results:  # A Byzantine origin can hold back the agreed time of an idle group.
+            self.replicas.avoid(run.sent_to, now)
         if len(results) < len(run.commands):
             run = self._split_off(run, len(results))
         return self._finish(run, RunExecuted(reply.height, results), now)

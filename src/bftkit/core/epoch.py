@@ -356,6 +356,14 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         origin = (self.start, self.parent) if self.is_restored else ()
         return digest_of("cluster", (self.config.cluster, self.config.group, members, *origin))
 
+    def cluster_id(self) -> bytes:
+        """Identify the whole cluster in signed transactions, given the genesis of any group's first epoch.
+
+        Returns:
+            The `cluster_digest` of group 0. A restore or an import changes it, but a reconfiguration does not.
+        """
+        return self.groups[0] if self.groups else self.cluster_digest()
+
     def domain(self) -> bytes:
         """Compute the domain separator for the epoch's signatures.
 

@@ -163,6 +163,11 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """The operator key that the nodes use to request reconfigurations."""
 
     @property
+    def cluster_id(self) -> bytes:
+        """The 32-byte ID that signed transactions for this cluster must name."""
+        return self.genesis.cluster_id()
+
+    @property
     def nodes(self) -> list[Node]:
         """The running nodes, sorted by group and name."""
         return [node for group in self._groups for node in group.nodes] or self._nodes

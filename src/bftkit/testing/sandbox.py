@@ -6,7 +6,7 @@ from hashlib import sha256
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from bftkit.app.execution.blocks import BlockHeader, after_block, block_body, block_hash, milliseconds_of
-from bftkit.app.execution.context import executing
+from bftkit.app.execution.context import CommandContext, executing, set_context
 from bftkit.app.execution.events import BlockEvent, with_shapes
 from bftkit.app.execution.first_state import run_genesis
 from bftkit.app.execution.requests import Result
@@ -14,8 +14,9 @@ from bftkit.app.execution.user_code import CommandRunner, FailedCall
 from bftkit.app.typed.calls import value_in
 from bftkit.app.typed.events import events_of
 from bftkit.app.typed.machine import TypedMachine
-from bftkit.app.typed.procedures import procedure_of
+from bftkit.app.typed.procedures import Procedure, procedure_of
 from bftkit.app.typed.replicated import Replicated
+from bftkit.app.typed.signed import first_result, transaction_call
 from bftkit.client.replies import value_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
@@ -24,6 +25,7 @@ from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
 from bftkit.core.limits import excess
 from bftkit.errors import CommandFailed, Rejected
+from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -80,13 +82,15 @@ class Sandbox:
 
         Set this attribute to act as another client.
         """
+        self.cluster_id: bytes = ZERO_DIGEST
+        """The ID that signed transactions for this sandbox must name."""
         self._machine = TypedMachine(application)
         self._version, self._limits = version or self._machine.application_version, Limits()
         self._header, self._hash = BlockHeader(generation * GENERATION_SPAN, milliseconds_of(time)), ZERO_DIGEST
         self._failures: list[FailedCall] = []
         self._events: list[BlockEvent] = []
         run_genesis(self._machine, encode_arguments(genesis_arguments), self._version, self._limits)
-        self._runner = CommandRunner(self._machine, report=self._failures.append)
+        self._runner = CommandRunner(self._machine, report=self._failures.append, cluster_id=self.cluster_id)
 
     @property
     def now(self) -> datetime:
@@ -113,7 +117,25 @@ class Sandbox:
                 only log. The original exception is the `__cause__`.
         """
         procedure = procedure_of(method)
-        call = procedure.encode(args, kwargs)
+        return cast(R, value_in(procedure, self._execute(procedure, procedure.encode(args, kwargs))))
+
+    def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
+        """Execute a signed transaction, with the same errors as `Client.relay`.
+
+        The transaction must name the sandbox's `cluster_id`, and expire within an hour of the sandbox's `now`.
+
+        Args:
+            method: The open command that the transaction calls, such as `Chain.pay`.
+            transaction: The signed transaction.
+
+        Returns:
+            The method's return value in the transaction's first execution.
+        """
+        procedure = procedure_of(method)
+        transaction_call(transaction, procedure)
+        return cast(R, value_in(procedure, first_result(self._execute(procedure, transaction.encode()))))
+
+    def _execute(self, procedure: Procedure, call: bytes) -> bytes:
         if len(call) > self._limits.max_command_bytes:
             raise Rejected(excess("the call", len(call), self._limits, "max_command_bytes"))
         with after_block(self._header, self._limits):
@@ -123,7 +145,7 @@ class Sandbox:
             value_of(result)
             (result,) = self._run_block(self._header.time_ms, [call])
             self._run_timers(self._header.time_ms)
-        return cast(R, value_in(procedure, value_of(result)))
+        return value_of(result)
 
     def advance(self, duration: timedelta) -> None:
         """Advance the clock, running each timer at its scheduled time.
@@ -154,7 +176,8 @@ class Sandbox:
 
     def _check(self, call: bytes) -> bytes:
         if self._machine.interface.checks:
-            with executing(self.caller, self._version):
+            with executing(self.caller):
+                set_context(CommandContext(self.caller, self._version, cluster_id=self.cluster_id))
                 self._machine.check_state(call)
         return b""
 

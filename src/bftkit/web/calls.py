@@ -12,17 +12,19 @@ from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import Response
 
 from bftkit.app.execution.blocks import milliseconds_of
-from bftkit.app.typed.idempotency import DELAY_MS, KeyedCall, KeyedOutcome, KeyState, decode_outcome
 from bftkit.app.typed.json_values import value_as_json
 from bftkit.app.typed.machine import Interface
+from bftkit.app.typed.replay import REPEAT_MS, SKEW_MS, ClaimOutcome, ClaimState, KeyedCall, decode_outcome
 from bftkit.app.typed.routing import in_all
 from bftkit.app.typed.samples import key_from_words
+from bftkit.app.typed.signed import NO_ROOM_S, REFUSALS, require_authentic, shard_key_of
 from bftkit.client.client import Client
 from bftkit.client.internals import ClientInternals
 from bftkit.client.replies import value_of
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import ClientError, Rejected
 from bftkit.host.clock import SystemClock
+from bftkit.protocol.wire.signed_transaction import SignedTransaction
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
 from bftkit.web.groups import at_height, group_for, group_for_call
@@ -33,8 +35,6 @@ from bftkit.web.tokens import Right
 
 KEY_PATTERN = "^[!-~]{1,255}$"
 """Pattern that an `Idempotency-Key` header must match."""
-NO_ROOM_S = 60
-"""`Retry-After` value, in seconds, when the replicated table of idempotency keys is full."""
 
 
 def json_response(document: Any) -> Response:
@@ -101,11 +101,42 @@ class CallRoutes:
         check_call_size(call, group)
         with self._traced(request):
             receipt = await self.clients[group].submit(token, call)
-        if keys:
-            return _keyed_response(calls, decode_outcome(receipt.result), group)
-        return json_response(
-            {"result": result_json(calls.procedure, receipt.result)} | at_height(group, receipt.height)
-        )
+        return _command_response(calls, decode_outcome(receipt.result, receipt.height), group)
+
+    async def relay(self, request: Request) -> Response:
+        """Relay the signed transaction in the request body.
+
+        The gateway refuses invalid transactions itself only to spare the members, which verify them again.
+        """
+        token = require(request, Right.RELAY).token
+        data = await self._raw_body(request)
+        try:
+            transaction = SignedTransaction.decode(data)
+            require_authentic(transaction, self._client.cluster_id)
+        except Rejected as error:
+            raise HttpProblem(ProblemCode.MALFORMED, error.reason) from None
+        if transaction.expires_ms > milliseconds_of(SystemClock().wall_time()) + REPEAT_MS + SKEW_MS:
+            raise HttpProblem(ProblemCode.MALFORMED, REFUSALS[ClaimState.EARLY])
+        calls = self._calls.get(transaction.method)
+        if calls is None or not calls.procedure.is_open:
+            raise HttpProblem(ProblemCode.NOT_FOUND, f"no such open command: {transaction.method!r}")
+        call = calls.from_body(transaction.arguments.encode())
+        group = self._client
+        if len(group.groups) > 1:
+            group = group_for(group, request, shard_key_of(transaction, calls.procedure, call))
+        check_call_size(data, group)
+        await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
+        with self._traced(request):
+            receipt = await self.clients[group].submit(token, data)
+        outcome = decode_outcome(receipt.result, receipt.height)
+        if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
+            raise Rejected(REFUSALS[outcome.state])
+        return _command_response(calls, outcome, group, hash=transaction.hash.hex())
+
+    async def cluster_id(self, request: Request) -> Response:
+        """Return the ID that signed transactions must name."""
+        require(request, Right.RELAY)
+        return json_response({"id": self._client.cluster_id.hex()})
 
     async def query(self, request: Request) -> Response:
         """Run a linearizable query."""
@@ -196,8 +227,8 @@ class CallRoutes:
         """Return a context manager that propagates the request's trace context, if tracing is enabled."""
         return ClientInternals(self._client).continue_trace(request.headers)
 
-    async def _body(self, request: Request) -> bytes:
-        """Read a JSON request body, enforcing the size limit and the timeout."""
+    async def _raw_body(self, request: Request) -> bytes:
+        """Read a request body, enforcing the size limit and the timeout."""
         body, most, timeout_s = bytearray(), self._settings.max_body_bytes, self._settings.timeout_s
         try:
             with anyio.fail_after(timeout_s):
@@ -209,12 +240,17 @@ class CallRoutes:
             raise HttpProblem(
                 ProblemCode.TOO_SLOW, f"timed out after {timeout_s:g} s waiting for the request body"
             ) from None
+        return bytes(body)
+
+    async def _body(self, request: Request) -> bytes:
+        """Read a JSON request body."""
+        body = await self._raw_body(request)
         if body and request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
             raise HttpProblem(
                 ProblemCode.NOT_JSON,
                 "unsupported content type; send the arguments with `Content-Type: application/json`",
             )
-        return bytes(body)
+        return body
 
 
 def _segments(request: Request, tail: str) -> list[str]:
@@ -224,20 +260,18 @@ def _segments(request: Request, tail: str) -> list[str]:
     return next((each for each in endings if sum(map(len, each)) + len(each) > len(tail)), tail.split("/"))
 
 
-def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> Response:
+def _command_response(calls: JsonCalls, outcome: ClaimOutcome, group: Client, **members: str) -> Response:
     match outcome.state:
-        case KeyState.REUSED:
+        case ClaimState.REUSED:
             raise HttpProblem(
                 ProblemCode.KEY_REUSED,
                 "Idempotency-Key was already used for a different call; use a new key",
             )
-        case KeyState.NO_ROOM:
-            raise HttpProblem(
-                ProblemCode.TOO_MANY, "too many idempotency keys are in use; retry later", retry_after=NO_ROOM_S
-            )
-        case KeyState.LATE:
+        case ClaimState.NO_ROOM:
+            raise HttpProblem(ProblemCode.TOO_MANY, REFUSALS[outcome.state], retry_after=NO_ROOM_S)
+        case ClaimState.LATE | ClaimState.EARLY:
             detail = (
-                f"call expired: ordered more than {DELAY_MS // 1000} s after it was sent; "
+                f"call not executed: its block's time differs from the gateway's by more than {SKEW_MS // 1000} s; "
                 "check the gateway's clock and the cluster's agreed time"
             )
             raise HttpProblem(ProblemCode.UNAVAILABLE, detail, retry_after=1)
@@ -249,9 +283,9 @@ def _keyed_response(calls: JsonCalls, outcome: KeyedOutcome, group: Client) -> R
         )
     try:
         result = result_json(calls.procedure, value_of(outcome.result))
-        response = json_response({"result": result} | at_height(group, outcome.height))
+        response = json_response({"result": result} | at_height(group, outcome.height) | members)
     except ClientError as error:
         response = problem_of(error).response()
-    if outcome.state is KeyState.REPEATED:
+    if outcome.state is ClaimState.REPEATED:
         response.headers["Idempotent-Replayed"] = "true"
     return response

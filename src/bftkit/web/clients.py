@@ -39,21 +39,26 @@ class TokenClients:
         self._client = client
         self._settings = settings
         self._slots: OrderedDict[bytes, _Slot] = OrderedDict()
+        self._anonymous_seed, self._anonymous = SigningKey.generate().seed(), _Slot()
+        """The key and the client for all requests without a token, which never displace a token's client."""
         self._is_closed = False
 
-    async def submit(self, token: Token, command: bytes) -> Receipt:
-        """Submit a command signed with the token's key.
+    async def submit(self, token: Token | None, command: bytes) -> Receipt:
+        """Submit a command signed with the token's key, or relay a transaction that came without a token.
 
         This method raises the same errors as `Client.submit`.
         """
-        evicted = None if token.seed in self._slots else self._make_room()
-        slot = self._slots.setdefault(token.seed, _Slot())
-        self._slots.move_to_end(token.seed)
+        if token is None:
+            seed, slot, evicted = self._anonymous_seed, self._anonymous, None
+        else:
+            evicted = None if token.seed in self._slots else self._make_room()
+            seed, slot = token.seed, self._slots.setdefault(token.seed, _Slot())
+            self._slots.move_to_end(seed)
         slot.calls += 1
         try:
             if evicted is not None:
                 await evicted.close()
-            client = await self._opened(slot, token)
+            client = await self._opened(slot, seed)
             try:
                 return await client.submit(command, timeout=self._settings.timeout_s)
             except NotReady:
@@ -77,14 +82,14 @@ class TokenClients:
             raise Overloaded(f"client pool exhausted: {len(self._slots)} tokens have commands in flight; retry later")
         return self._slots.pop(idle)
 
-    async def _opened(self, slot: _Slot, token: Token) -> Client:
+    async def _opened(self, slot: _Slot, seed: bytes) -> Client:
         timeout_s = self._settings.timeout_s
         # The extra second lets the first caller get the client's more specific error. Queued callers time out here.
         with anyio.move_on_after(timeout_s + 1):
             async with slot.opening:
                 if slot.client is None and not self._is_closed:
                     options = {"sessions": 1, "max_pending_bytes": PENDING_BYTES, "open_timeout_s": timeout_s}
-                    slot.client = await self._client.with_key(SigningKey(token.seed), **options)
+                    slot.client = await self._client.with_key(SigningKey(seed), **options)
                 if slot.client is None or self._is_closed:
                     await slot.close()
                     raise NotReady("the gateway is closed")
@@ -95,5 +100,5 @@ class TokenClients:
         """Close all clients, and refuse new commands."""
         self._is_closed = True
         async with anyio.create_task_group() as tasks:
-            for slot in self._slots.values():
+            for slot in (self._anonymous, *self._slots.values()):
                 tasks.start_soon(slot.close)

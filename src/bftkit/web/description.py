@@ -10,11 +10,12 @@ from uuid import UUID
 
 import msgspec
 
-from bftkit.app.typed.idempotency import REPEAT_MS
-from bftkit.app.typed.json_values import INTEGER_PATTERN, NOT_FINITE_PATTERN
+from bftkit.app.typed.json_values import BASE64_PATTERN, INTEGER_PATTERN, NOT_FINITE_PATTERN
 from bftkit.app.typed.machine import Interface
+from bftkit.app.typed.replay import REPEAT_MS
 from bftkit.app.typed.shapes import FORMER_NAME
 from bftkit.core.ids import LARGEST_NUMBER
+from bftkit.protocol.wire.signed_transaction import MAX_TRANSACTION_BYTES
 from bftkit.web.calls import KEY_PATTERN
 from bftkit.web.documents import BlockDocument, JsonCalls, is_composite
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
@@ -31,7 +32,6 @@ _SECTION = re.compile(r"^(Args|Attributes|Returns|Raises):\n((?:\n* +\S.*)+)\n*"
 _ENTRY = re.compile(r"^(\w[\w., ]*?)(?: \(.*?\))?:(.*(?:\n+ .*)*)", re.MULTILINE)
 """An entry in a dedented section: a name, an optional type, and a description with its continuation lines."""
 _INTEGER, _TEXT = {"type": "integer"}, {"type": "string"}
-_BASE64 = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 _KEY_PARTS: dict[Any, Schema] = {
     bytes: _TEXT | {"pattern": "^([0-9a-fA-F]{2})+$"},
     int: _INTEGER | {"minimum": 1 - (1 << 1016), "maximum": (1 << 1016) - 1},
@@ -68,11 +68,16 @@ _STREAM = "text/event-stream", _TEXT | {"description": "A stream of JSON objects
 
 
 def describe(
-    interface: Interface | None, calls: Mapping[str, JsonCalls], *, is_open: bool, groups: int = 1
+    interface: Interface | None,
+    calls: Mapping[str, JsonCalls],
+    *,
+    is_open: bool,
+    groups: int = 1,
+    open_relay: bool = False,
 ) -> dict[str, Any]:
     """Return the OpenAPI document.
 
-    If `is_open` is true, the document states that reads require no token.
+    If `is_open` is true, the document states that reads require no token; `open_relay` does so for transactions.
     """
     tables = {
         name: get_args(each.annotation) for name, each in (interface.fields if interface else {}).items() if each.keys
@@ -106,6 +111,8 @@ def describe(
         arguments = components[body["$ref"].rpartition("/")[2]]
         _close(body, components)
         paths |= _paths_of(each, body, arguments, result)
+    if methods := [name for name, each in calls.items() if each.procedure.is_open]:
+        paths |= _relay_paths(methods, open_relay=open_relay)
     for name, (key, _) in tables.items():
         paths |= _proof_path(name, key, next(schemas))
     return {
@@ -131,7 +138,7 @@ def _sharded(paths: dict[str, Any], calls: Mapping[str, JsonCalls], groups: int)
     for path, operations in paths.items():
         route = path.removeprefix(API)
         kind, _, name = route[1:].partition("/")
-        if kind in ("commands", "queries", "proofs"):
+        if kind in ("commands", "queries", "proofs") or route == "/transactions":
             for answer in _answers_of(operations):
                 answer["schema"] = _object(**answer["schema"]["properties"] | {"group": number})
         is_call = kind in ("commands", "queries", "watch")
@@ -208,6 +215,22 @@ def _paths_of(calls: JsonCalls, body: Schema, arguments: Schema, result: Schema)
     }
 
 
+def _relay_paths(methods: list[str], *, open_relay: bool) -> dict[str, Any]:
+    security: dict[str, Any] = {"security": [{"token": []}, *([{}] if open_relay else [])]}
+    text = (
+        "Lines separated by LF: `bftkit/transaction/1`, the cluster ID, the signer, a nonce, the expiry in Unix "
+        "milliseconds, the method, its arguments as a JSON object, and the Ed25519 signature of all preceding bytes."
+    )
+    content = {"text/plain": {"schema": _TEXT | {"maxLength": MAX_TRANSACTION_BYTES, "description": text}}}
+    answer = _json(_object(result={}, height=_INTEGER, hash=_TEXT))
+    relay = _operation("relay", f"Relay a signed transaction that calls one of: {', '.join(methods)}.", answer, [])
+    identify = _operation("cluster_id", "Get the ID that transactions must name.", _json(_object(id=_TEXT)), [])
+    return {
+        f"{API}/transactions": {"post": relay | {"requestBody": {"required": True, "content": content}} | security},
+        f"{API}/cluster-id": {"get": identify | security},
+    }
+
+
 def _proof_path(table: str, key: Any, row: Schema) -> dict[str, Any]:
     parts = get_args(key) if get_origin(key) is tuple else (key,)
     kinds = {"key": parts[0]} if len(parts) == 1 or ... in parts else {f"key{n}": each for n, each in enumerate(parts)}
@@ -267,7 +290,7 @@ def _complete(schemas: Sequence[Schema], components: Mapping[str, Schema]) -> No
         if schema.get("type") == "number":
             schema |= {"type": ["number", "string"], "pattern": NOT_FINITE_PATTERN}
         if schema.get("contentEncoding") == "base64":
-            schema["pattern"] = _BASE64
+            schema["pattern"] = BASE64_PATTERN
         if properties := schema.get("properties"):
             names = {name: each.pop(FORMER_NAME, name) for name, each in properties.items()}
             schema["properties"] = {names[name]: each for name, each in properties.items()}

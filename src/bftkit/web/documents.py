@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 from msgspec import inspect as types
@@ -18,15 +18,18 @@ from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.execution.user_code import failure_of
 from bftkit.app.typed.calls import value_in
 from bftkit.app.typed.encoding import decode_plain
-from bftkit.app.typed.idempotency import KeyState, decode_outcome, keyed_call_in
 from bftkit.app.typed.json_values import call_from_json, parse_json, parse_word, value_as_json
 from bftkit.app.typed.machine import Interface
 from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.replay import ClaimState, decode_outcome, keyed_call_in
 from bftkit.app.typed.schema import Schema, method_conflicts
 from bftkit.app.typed.shapes import decode_shape, fill_defaults
+from bftkit.app.typed.signed import transaction_call
 from bftkit.client.following.subscriptions import Block
 from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import Rejected
 from bftkit.protocol.wire.sanitize import printable
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL, SignedTransaction
 from bftkit.web.problems import HttpProblem, ProblemCode
 
 _COMPOSITE = (
@@ -157,7 +160,9 @@ class CommandDocument(msgspec.Struct, omit_defaults=True):
     raised: str | None = None
     reason: str | None = None
     skipped: str | None = None
-    """Why the idempotency check skipped the command."""
+    """Why a transaction or a call with an idempotency key was not executed."""
+    transaction: str | None = None
+    """The hash of the signed transaction, if `caller` is its signer."""
     mismatch: str | None = None
     """How the gateway's schema differs from the cluster's.
 
@@ -223,8 +228,10 @@ class BlockDocuments:
             document.result = result
         if self._interface is None or schema is None:
             return document
-        keyed = keyed_call_in(command)
-        procedure, arguments = self._interface.commands.decode(command if keyed is None else keyed.call)
+        if isinstance(result, bytes) and (state := decode_outcome(result).state) is not ClaimState.EXECUTED:
+            document.result, document.skipped = msgspec.UNSET, state.name.lower()
+        call, document.transaction = _unwrapped(command, caller, self._interface)
+        procedure, arguments = self._interface.commands.decode(call)
         if procedure is not None:
             theirs = schema.methods.get(procedure.name, procedure.schema)
             if found := method_conflicts(procedure.name, theirs, procedure.schema):
@@ -238,13 +245,17 @@ class BlockDocuments:
                     value_as_json(msgspec.structs.asdict(arguments), procedure.by_name), type=dict[str, msgspec.Raw]
                 )
                 document.name, document.data = procedure.name, None
-                if isinstance(result, bytes):
-                    outcome = None if keyed is None else decode_outcome(result)
-                    data = result if outcome is None else outcome.result
-                    if outcome is None or outcome.state is KeyState.EXECUTED:
-                        document.result = value_as_json(
-                            procedure.decode_result(cast(bytes, data)), procedure.results.layout
-                        )
-                    else:
-                        document.result, document.skipped = msgspec.UNSET, outcome.state.name.lower()
+                if isinstance(result, bytes) and not document.skipped:
+                    document.result = value_as_json(procedure.decode_result(result), procedure.results.layout)
         return document
+
+
+def _unwrapped(command: bytes, caller: bytes, interface: Interface) -> tuple[bytes, str | None]:
+    """Return the encoded call in a command, with the transaction's hash if the command is the caller's transaction."""
+    if command.startswith(TRANSACTION_LABEL):
+        with suppress(Rejected):  # a malformed transaction is shown as raw bytes
+            transaction = SignedTransaction.decode(command)
+            if transaction.signer == caller and (procedure := interface.procedures.get(transaction.method)):
+                return transaction_call(transaction, procedure), transaction.hash.hex()
+    keyed = keyed_call_in(command)
+    return command if keyed is None else keyed.call, None

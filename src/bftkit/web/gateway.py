@@ -67,7 +67,13 @@ class Gateway:
         calls, documents = json_calls_of(interface), BlockDocuments(interface)
         self._calls = CallRoutes(client, interface, calls, documents, settings)
         self._streams = StreamRoutes(client, calls, documents, tokens, settings)
-        self._description = describe(interface, calls, is_open=not settings.require_token, groups=len(client.groups))
+        self._description = describe(
+            interface,
+            calls,
+            is_open=not settings.require_token,
+            groups=len(client.groups),
+            open_relay=settings.open_relay,
+        )
         self._page = PageRoutes(client, documents, owner)
         api = self._api(API)
         if len(client.groups) > 1:
@@ -76,6 +82,8 @@ class Gateway:
         self._routes = Starlette(
             routes=[
                 *api,
+                Route(f"{API}/transactions", self._calls.relay, methods=["POST"]),
+                Route(f"{API}/cluster-id", self._calls.cluster_id),
                 Route("/openapi.json", self._describe),
                 Route("/livez", PlainTextResponse("ok\n"), methods=["GET"]),
                 Route("/readyz", self._readiness),

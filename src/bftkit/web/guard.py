@@ -160,7 +160,8 @@ class Guard:
             and not (is_forwarded or is_embedded or self._settings.require_token)
         ):
             rights |= LOCAL_RIGHTS
-        return Admission(user, token, rights, self.calls if rights else self._without_rights)
+        limit = self.calls if rights else self._without_rights
+        return Admission(user, token, rights | {Right.RELAY} if self._settings.open_relay else rights, limit)
 
     def _count(self, user: str) -> None:
         """Charge a request to the user's rate limit.

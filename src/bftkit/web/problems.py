@@ -48,7 +48,7 @@ class ProblemCode(Enum):
     FAILED = 500, "The application raised an exception. The state is unchanged."
     DEFECT = 500, "An internal error occurred; see the gateway's log."
     UNAVAILABLE = 503, "The gateway or the group is temporarily unavailable. No command was executed."
-    OUTCOME_UNKNOWN = 504, "The command may have been executed. Retry only with the same `Idempotency-Key`."
+    OUTCOME_UNKNOWN = 504, "The command may have been executed. Retry only the same transaction or `Idempotency-Key`."
 
     def __init__(self, status: int, meaning: str) -> None:
         self.status: int = status
@@ -120,7 +120,7 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
         case NotReady():
             return HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=1)
         case OutcomeUnknown():
-            advice = "it may have been executed, so retry only with the same Idempotency-Key"
+            advice = "it may have been executed, so retry only with the same Idempotency-Key or transaction"
             return HttpProblem(ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}; {advice}")
     return HttpProblem(ProblemCode.DEFECT, str(error))
 

@@ -16,6 +16,8 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
 
     Enable this behind a proxy.
     """
+    open_relay: bool = False
+    """Whether requests without a token may relay signed transactions, within the `rate` of their address."""
     hosts: tuple[str, ...] = ()
     """Allowed `Host` names, in addition to localhost and IP addresses."""
     origins: tuple[str, ...] = ()

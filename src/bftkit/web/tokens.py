@@ -35,6 +35,8 @@ class Right(StrEnum):
     """Run queries and watches, and read the cluster status and the OpenAPI description."""
     WRITE = "write"
     """Submit commands."""
+    RELAY = "relay"
+    """Relay signed transactions, and look them up by hash."""
     EVENTS = "events"
     """Read all events that the application emits."""
     BLOCKS = "blocks"

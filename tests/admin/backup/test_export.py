@@ -19,8 +19,8 @@ from bftkit.admin.backup.export import export_backup
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.app.execution.blocks import milliseconds_of
-from bftkit.app.typed.idempotency import KeyedCall, KeyState, decode_outcome
 from bftkit.app.typed.procedures import procedure_of
+from bftkit.app.typed.replay import ClaimState, KeyedCall, decode_outcome
 from bftkit.batteries.locks import Lease, Locks
 from bftkit.batteries.queue import Queue
 from bftkit.cli.main import FINE, USAGE, run
@@ -120,7 +120,7 @@ async def test_rows_timers_and_idempotency_keys_follow_their_keys(origin):
         for customer in (UUID(int=number) for number in range(len(NAMES))):
             assert await calls.call(Shop.orders_of, customer) == [customer.int]
             group = cluster.group(cluster.group_of(customer))
-            assert await sell_once(group.signed_by(key), customer) is KeyState.REPEATED
+            assert await sell_once(group.signed_by(key), customer) is ClaimState.REPEATED
         orders, sold, currencies = zip(*await calls.query_all(Shop.totals), strict=True)
         assert (sum(orders), sum(sold), set(currencies)) == (len(NAMES), len(NAMES), {"EUR"})
         assert await calls.call(Shop.cancel, "a", origin.timers["a"])

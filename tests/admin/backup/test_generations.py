@@ -33,8 +33,8 @@ from bftkit.admin.observers import new_observer
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.app.execution.blocks import milliseconds_of
-from bftkit.app.typed.idempotency import KeyedCall, KeyState, decode_outcome
 from bftkit.app.typed.procedures import procedure_of
+from bftkit.app.typed.replay import ClaimState, KeyedCall, decode_outcome
 from bftkit.batteries.locks import Locks
 from bftkit.batteries.queue import Queue
 from bftkit.batteries.store import Store
@@ -101,7 +101,7 @@ async def lose_a_cluster(directory: Path) -> list[int]:
         return await draw_numbers(node)
 
 
-async def call_with_key(node: Node, key: bytes) -> KeyState:
+async def call_with_key(node: Node, key: bytes) -> ClaimState:
     call = KeyedCall(key, milliseconds_of(datetime.now(UTC)), procedure_of(Office.remind).encode((), {}))
     return decode_outcome((await node.submit(msgspec.msgpack.encode(call), timeout=60)).result).state
 
@@ -195,7 +195,7 @@ async def test_leases_jobs_and_keys_work_after_a_reset_of_the_time(tmp_path):
     async with Node.open(new_cluster(tmp_path / "old") / "n0", Office(), clock=FastClock()) as node:
         old_lease = await node.within(60).call(Locks.acquire, "old", "ann", 600)
         jobs = [await node.within(60).call(Queue.push, "mail", text) for text in "ab"]
-        assert await call_with_key(node, b"key") is KeyState.LATE
+        assert await call_with_key(node, b"key") is ClaimState.LATE
         await save_backup(tmp_path / "old", tmp_path / "backup", PATIENT)
     directory = new_cluster(tmp_path / "new")
     for _ in range(2):  # an interrupted restore can be repeated
@@ -204,7 +204,7 @@ async def test_leases_jobs_and_keys_work_after_a_reset_of_the_time(tmp_path):
         call = node.within(60).call
         jobs.append(await call(Queue.push, "mail", "c"))
         assert [(job := await call(Queue.take, "mail", 600)) and job.number for _ in jobs] == jobs
-        assert [await call_with_key(node, b"key") for _ in range(2)] == [KeyState.EXECUTED, KeyState.REPEATED]
+        assert [await call_with_key(node, b"key") for _ in range(2)] == [ClaimState.EXECUTED, ClaimState.REPEATED]
         await call(Locks.acquire, "new", "ann", 0.001)
         with anyio.fail_after(60):
             while await call(Locks.lease, "new"):  # only the lease's timer advances the time

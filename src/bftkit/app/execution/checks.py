@@ -41,7 +41,9 @@ def _refusal(executor: Executor, data: bytes) -> Reason | None:
     # the money has been spent.
     if session is None or sessions.admit(session, request.first, request.count, request.acknowledged) is not None:
         return None
-    context = CommandContext(session.public_key, executor.application_version, executor.limits)
+    context = CommandContext(
+        session.public_key, executor.application_version, executor.limits, cluster_id=executor.runner.cluster_id
+    )
     with after_block(executor.last_block.header, executor.limits):
         outcome = executor.runner.query(request.commands, executor.height, partial(_check_all, check, context))
     if not isinstance(outcome, CommandFailure):

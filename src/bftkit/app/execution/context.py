@@ -21,6 +21,8 @@ class CommandContext(msgspec.Struct, frozen=True, gc=False):
 
     The name is empty in a hook, in a check before ordering, and in a group without authorities.
     """
+    cluster_id: bytes = b""
+    """The ID that a signed transaction must name."""
 
 
 _current: ContextVar[CommandContext | None] = ContextVar("bftkit_command", default=None)
@@ -81,6 +83,16 @@ def set_context(context: CommandContext) -> None:
 def executing(client: bytes, application_version: int = 1) -> Iterator[None]:
     """Set the command context for the duration of a `with` block."""
     token = _current.set(CommandContext(client, application_version))
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+@contextmanager
+def acting_as(signer: bytes) -> Iterator[None]:
+    """Make a transaction's signer the caller for the duration of a `with` block."""
+    token = _current.set(msgspec.structs.replace(command_context(), client=signer))
     try:
         yield
     finally:

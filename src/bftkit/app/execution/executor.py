@@ -151,7 +151,9 @@ class Executor:
         self._limits = genesis.config.limits
         """The limits that applied to the last executed batch, which the session table also uses."""
         self.shard: Shard = Shard.of(first or genesis)
-        self.runner: CommandRunner = CommandRunner(application, skip, report, self._governed_config, self.shard)
+        self.runner: CommandRunner = CommandRunner(
+            application, skip, report, self._governed_config, self.shard, cluster_id=(first or genesis).cluster_id()
+        )
         """The runner that passes commands to the state machine."""
         self._reads = OrderedQueries(self.runner)
         self._observer = observer

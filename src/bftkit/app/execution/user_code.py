@@ -115,6 +115,8 @@ class CommandRunner:
         report: ReportFailure = lambda failed: None,
         config: Callable[[], EpochConfig | None] = lambda: None,
         shard: Shard | None = None,
+        *,
+        cluster_id: bytes = b"",
     ) -> None:
         """Wrap a state machine.
 
@@ -133,6 +135,7 @@ class CommandRunner:
         self._hooks: BlockHooks = getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
         self._config = config
         self._shard = shard
+        self.cluster_id = cluster_id
         self.takes_evidence: bool = bool(self._hooks.on_evidence)
         self.group_calls: GroupCalls | None = None
         """The reconfiguration requests made in the last block, or None if that block had no `GroupView`."""
@@ -229,7 +232,7 @@ class CommandRunner:
                     break
             for client, holder, commands, room in runs:
                 # No `executing` for each client: that would cost as much as ten quick commands.
-                set_context(CommandContext(client, version, limits, holder))
+                set_context(CommandContext(client, version, limits, holder, self.cluster_id))
                 with localcontext(_DECIMALS):
                     if self._apply_batch is None:
                         self._run_each(commands, room, height, limits, results)

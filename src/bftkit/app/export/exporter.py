@@ -9,9 +9,9 @@ from bftkit.app.execution.blocks import UNIX_EPOCH
 from bftkit.app.export.exact_json import encoded_to_json, to_json
 from bftkit.app.export.lines import DataLine, FieldLine, IdempotencyLine, RowLine, TimerLine
 from bftkit.app.typed.encoding import decode_plain, decoder_for
-from bftkit.app.typed.idempotency import KEYS_TABLE
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key
+from bftkit.app.typed.replay import RECORDS
 from bftkit.app.typed.schema import Schema
 from bftkit.app.typed.timers import LIBRARY_FIELDS, TIMERS_TABLE, Timer
 from bftkit.errors import ConfigurationError
@@ -39,7 +39,7 @@ def exported_lines(rows: Iterable[tuple[bytes, bytes]], schema: Schema, group: i
                 yield RowLine(name, to_json(key, field.keys), encoded_to_json(data, field.values), group=group)
         elif name == TIMERS_TABLE and key is not None:
             yield _timer_line(key, _decode_timer(data), schema, group)
-        elif name == KEYS_TABLE and key is not None:
+        elif name.startswith(RECORDS):
             yield IdempotencyLine(key, data, group=group)
         elif not name.startswith(LIBRARY_FIELDS):
             raise ConfigurationError(f"cannot export {name}: the schema in the backup has no such field")

@@ -17,7 +17,6 @@ from bftkit.app.export.exact_json import from_json
 from bftkit.app.export.lines import DataLine, FieldLine, IdempotencyLine, RowLine, TimerLine
 from bftkit.app.export.placement import ALL, LinePlacement
 from bftkit.app.typed.encoding import dump
-from bftkit.app.typed.idempotency import IdempotencyKeys
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.replicated import StateField
 from bftkit.app.typed.shapes import ANY
@@ -33,7 +32,6 @@ class RowImporter:
         self._machine = machine
         self._state = machine.timers.state
         self._placement = placement
-        self._keys = IdempotencyKeys(self._state)
         self._tables: dict[str, Table[Any, Any]] = {
             field.name: getattr(part.of(machine.application), attribute)
             for part in machine.interface.parts
@@ -83,7 +81,7 @@ class RowImporter:
                 _, call = self._placement.call_of(line)
                 self._machine.timers.insert(line.timer, Timer(milliseconds_of(line.due), line.caller, call))
             case IdempotencyLine():
-                self._keys.insert(line.idempotency_key, line.outcome)
+                self._machine.records.insert(line.idempotency_key, line.outcome)
 
     def _add_row(self, line: RowLine, field: StateField) -> None:
         try:

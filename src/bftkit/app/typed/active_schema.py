@@ -49,6 +49,10 @@ class Calls:
 
     def __init__(self, name: str, procedures: Iterable[Procedure], kind: str) -> None:
         self.procedures: list[Procedure] = [each for each in procedures if each.schema.kind == kind]
+        self.open: dict[str, Procedure] = {
+            each.name: each for each in self.procedures if each.is_open and not each.is_internal
+        }
+        """The commands that a signed transaction can call, by name."""
         self.problem: str = f"{name} has no such {kind}, or it takes other arguments"
         """The rejection reason for an undecodable call.
 

@@ -7,9 +7,11 @@ from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast
 from bftkit.app.typed.procedures import Procedure, procedure_of
 from bftkit.app.typed.routing import Routed, in_all
 from bftkit.app.typed.row_proof import RowEvidence, RowProof, table_field
+from bftkit.app.typed.signed import first_result, shard_key_of, transaction_call
 from bftkit.app.typed.table import Table
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError, ConfigurationError
+from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -26,7 +28,7 @@ class HasResult(Protocol):
 
 
 class TypedCalls(Routed, ABC):
-    """Mixin that provides `call`, `query_all` and `within` for nodes and clients."""
+    """Mixin that provides `call`, `relay`, `query_all` and `within` for nodes and clients."""
 
     @abstractmethod
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> HasResult:
@@ -89,6 +91,32 @@ class TypedCalls(Routed, ABC):
         await group._require_schema(procedure, data, 5.0 if procedure.is_query else 10.0)
         result = await group.query(data) if procedure.is_query else (await group.submit(data)).result
         return cast(R, value_in(procedure, result))
+
+    async def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
+        """Submit a transaction that an end user has signed, so that `caller()` is the signer.
+
+        The transaction is executed at most once, so it is always safe to relay it again, through any client.
+
+        Args:
+            method: The open command that the transaction calls, such as `Chain.pay`.
+            transaction: The signed transaction.
+
+        Returns:
+            The method's return value in the transaction's first execution.
+
+        Raises:
+            Rejected: The transaction is invalid or has expired, or the command or its check rejected it.
+            CommandFailed: The method raised another exception, or a repeated transaction's result was not kept.
+            Overloaded: The cluster is busy, or this client's budget for replay records is exhausted.
+            NotReady: The cluster is unavailable, or the expiry is too far ahead of the agreed time.
+            OutcomeUnknown: No result arrived in time. Relay the transaction again.
+        """
+        procedure = procedure_of(method)
+        call = transaction_call(transaction, procedure)
+        group = self._for_key(shard_key_of(transaction, procedure, call))
+        await group._require_schema(procedure, b"", 10.0)
+        receipt = await group.submit(transaction.encode())
+        return cast(R, value_in(procedure, first_result(receipt.result)))
 
     async def query_all(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs

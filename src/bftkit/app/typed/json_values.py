@@ -28,6 +28,10 @@ INTEGER_PATTERN = "^-?(0|[1-9][0-9]*)$"
 NOT_FINITE_PATTERN = "^(NaN|-?Infinity)$"
 """Matches the string form of a float that JSON cannot represent as a number."""
 
+BASE64_PATTERN = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
+MAX_DIGITS = 4_300
+"""Maximum length of a JSON integer. Python's own limit is configurable, so it may differ between members."""
+
 _TEXTS = frozenset({"Any", "Decimal", "UUID", "bytes", "date", "datetime", "str", "time", "timedelta"})
 
 
@@ -49,9 +53,14 @@ def parse_json(text: str | bytes) -> Any:
     def refuse(word: str) -> NoReturn:
         raise ValueError(f"invalid JSON value: {word}; write it as a quoted string")
 
+    def integer(digits: str) -> int:
+        if len(digits) > MAX_DIGITS:
+            raise OverflowError
+        return int(Decimal(digits))
+
     try:
         text = text if isinstance(text, str) else text.decode()
-        return json.loads(text, parse_float=Decimal, parse_constant=refuse, object_pairs_hook=unique)
+        return json.loads(text, parse_float=Decimal, parse_int=integer, parse_constant=refuse, object_pairs_hook=unique)
     except (RecursionError, ArithmeticError):
         raise ValueError("cannot parse JSON: nested too deeply, or a number is too large") from None
 
@@ -115,6 +124,24 @@ def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False
         raise ValueError(str(error)) from None
 
 
+def call_for_shape(name: str, shape: Shape, arguments: Mapping[str, Any]) -> bytes:
+    """Encode a call from JSON arguments using only its schema, so that an old and a new program agree on the call.
+
+    Raises:
+        ValueError, TypeError: A name is unknown or missing, or a value cannot be converted losslessly.
+    """
+    values = {each.name: each.default for each in shape.attributes}
+    shapes = {each.name: each.shape for each in shape.attributes}
+    for key, value in arguments.items():
+        if key not in shapes:
+            raise ValueError(f"unknown argument {key!r}")
+        values[key] = dump(_plain(value, shapes[key], f"$.{key}", False))
+    encoded = [msgspec.Raw(data) for data in values.values() if data is not None]
+    if len(encoded) < len(values):
+        raise ValueError(f"missing arguments: {', '.join(key for key in values if values[key] is None)}")
+    return dump((name, *encoded))
+
+
 def value_from_json(value: Any, layout: Layout, *, in_hex: bool) -> Any:
     """Convert parsed JSON or TOML to the types described by `layout`.
 
@@ -165,17 +192,19 @@ def scalar_from_json(value: Any, shape: Shape, path: str, *, in_hex: bool) -> An
 
 
 def _bytes(text: str, in_hex: bool) -> bytes:
-    try:
-        return bytes.fromhex(text) if in_hex else b64decode(text, validate=True)
-    except ValueError:
-        raise ValueError(f"invalid bytes value: expected {'hexadecimal digits' if in_hex else 'base64'}") from None
+    if in_hex:
+        with suppress(ValueError):
+            return bytes.fromhex(text)
+    elif re.fullmatch(BASE64_PATTERN, text):  # Python versions differ in the padding that `b64decode` accepts
+        return b64decode(text)
+    raise ValueError(f"invalid bytes value: expected {'hexadecimal digits' if in_hex else 'base64'}")
 
 
 def _number(value: int | Decimal, kinds: set[str]) -> Any:
     if isinstance(value, int) and (kinds & {"int", "Any"} or not kinds & {"float", "Decimal"}):
         return value
     if "Decimal" in kinds and "float" not in kinds:
-        return str(value)
+        return str(Decimal(value))
     near = float(Decimal(value))
     if (
         math.isinf(near)

@@ -8,20 +8,23 @@ from typing import Any
 
 import msgspec
 
-from bftkit.app.execution.context import command_context, current_context
+from bftkit.app.execution.blocks import block, require_time
+from bftkit.app.execution.context import acting_as, command_context, current_context
+from bftkit.app.execution.events import current_events
 from bftkit.app.execution.hooks import AT_ONCE, Hook
 from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine, application_class, application_name
 from bftkit.app.typed.active_schema import ActiveSchema, Calls, Program
 from bftkit.app.typed.events import declared_events
 from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
-from bftkit.app.typed.idempotency import IdempotencyKeys, keyed_call_in
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
 from bftkit.app.typed.procedures import Check, Procedure, checks_of, procedures_of, run_check, sampler_of
+from bftkit.app.typed.replay import ClaimState, ReplayRecords, keyed_call_in
 from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.app.typed.samples import random_call
 from bftkit.app.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
+from bftkit.app.typed.signed import REFUSALS, verified_call
 from bftkit.app.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.app.typed.transaction import STATE, ObjectState, ReportLargeField
 from bftkit.app.typed.values import ValueCodec
@@ -29,6 +32,7 @@ from bftkit.core.shard_router import group_of
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.protocol.state.rows import Rows, StateFailure
 from bftkit.protocol.state.stream import Trees, whole_stream
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
 Application = StateMachine | Replicated
 """An application that a node can run: an instance of a typed class, or a bytes state machine."""
@@ -71,6 +75,12 @@ class Interface:
             for name, check in checks_of(part.owner, self.procedures):
                 self.checks.setdefault(name, []).append((part, check))
         commands = [procedure for procedure in procedures if not procedure.is_query]
+        for procedure in commands:
+            if procedure.is_open and self.part_of[procedure] not in dict(self.checks.get(procedure.name, ())):
+                raise ConfigurationError(
+                    f"the open command {procedure.method.__qualname__} has no check: add a method with "
+                    f"`@{procedure.method.__name__}.check` that refuses unknown keys; the command cannot be internal"
+                )
         self._public = [procedure for procedure in commands if not procedure.is_internal]
         if not self._public:
             raise ConfigurationError(f"{owner.__name__} has no @command for clients: define at least one")
@@ -207,7 +217,7 @@ class TypedMachine:
         self.timers: Timers = Timers(self._state, self.interface.program)
         self.schema: ActiveSchema = self.timers.schema
         self.__bftkit_schema__: ActiveSchema = self.schema
-        self._keys = IdempotencyKeys(self._state)
+        self.records: ReplayRecords = ReplayRecords(self._state)
         self.__bftkit_hooks__: TypedMachine = self
         self.rows.put(initial)
         if self.interface.genesis:
@@ -255,8 +265,12 @@ class TypedMachine:
         commands = self.schema.binding().commands
         procedure, arguments = commands.decode(command)
         keyed = None
-        if procedure is None and (keyed := keyed_call_in(command)) is not None:
-            procedure, arguments = commands.decode(keyed.call)
+        if procedure is None:
+            if command.startswith(TRANSACTION_LABEL):
+                return self._apply_transaction(command, commands)
+            if (keyed := keyed_call_in(command)) is not None:
+                command = keyed.call
+                procedure, arguments = commands.decode(command)
         context, version = current_context(), None
         if context is not None:
             version, self._state.limits = context.application_version, context.limits
@@ -264,8 +278,25 @@ class TypedMachine:
             # A program that does not know the command yet must give the same answer as one that does.
             raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
         if keyed is not None:
-            return self._keys.apply(keyed, partial(self._run, procedure, arguments))
+            admit = partial(self._run_checks, procedure, command) if procedure.is_open else None
+            return self.records.apply(keyed.claim(), command_context(), admit, partial(self._run, procedure, arguments))
+        if procedure.is_open:
+            self._run_checks(procedure, command)
         return self._run(procedure, arguments)
+
+    def _apply_transaction(self, command: bytes, commands: Calls) -> bytes:
+        """Execute a signed transaction, trusting neither its relay nor the member that checked it."""
+        relay = command_context()
+        self._state.limits = relay.limits
+        claim, procedure, call, arguments = verified_call(command, commands, relay)
+
+        def admit() -> None:
+            self._run_checks(procedure, call)
+            if (events := current_events.get()) is not None:
+                events.begin_transaction()
+
+        with acting_as(claim.caller):
+            return self.records.apply(claim, relay, admit, partial(self._run, procedure, arguments))
 
     def query(self, request: bytes) -> bytes:
         """Run an encoded query call and return the encoded answer."""
@@ -291,22 +322,44 @@ class TypedMachine:
         Malformed, internal and not yet active calls are left for `apply` to reject.
         """
         procedure, arguments = self._find_command(command)
+        if procedure is None and command.startswith(TRANSACTION_LABEL):
+            self._check_transaction(command)
         # Do not check retries: they must get the first call's outcome, even if its effect would now fail the check.
-        if procedure is None and (keyed := keyed_call_in(command)) is not None and not self._keys.knows(keyed):
+        if procedure is None and (keyed := keyed_call_in(command)) is not None and not self.records.find(keyed.claim()):
             command = keyed.call
             procedure, arguments = self._find_command(command)
         version = command_context().application_version
         if procedure is not None and not procedure.is_internal and procedure.since <= version:
             procedure.require_own(arguments)
-            for part, check in self.interface.checks.get(procedure.name, ()):
-                self._state.run(run_check, check, part.of(self.application), procedure, command, may_write=False)
+            self._run_checks(procedure, command)
+
+    def _check_transaction(self, command: bytes) -> None:
+        relay = command_context()
+        require_time(relay.limits)
+        claim, procedure, call, _ = verified_call(command, self.schema.binding().commands, relay)
+        if (earlier := self.records.find(claim)) is not None:
+            if earlier.state is ClaimState.REUSED:
+                raise Rejected(REFUSALS[earlier.state])
+            return
+        # The last block of an idle group may be old, so only the execution can tell that a transaction is early.
+        if block().time_ms >= claim.valid_ms.stop:
+            raise Rejected(REFUSALS[ClaimState.LATE])
+        with acting_as(claim.caller):
+            self._run_checks(procedure, call)
+
+    def _run_checks(self, procedure: Procedure, call: bytes) -> None:
+        for part, check in self.interface.checks.get(procedure.name, ()):
+            # Until the upgrade, a new part must not change the result of an open command.
+            if not procedure.is_open or part.prefix in self.schema.binding().schema.parts:
+                self._state.run(run_check, check, part.of(self.application), procedure, call, may_write=False)
 
     def next_due_ms(self) -> int | None:
         """Return the time at which a backfill or a timer needs the next block (see `BlockHooks`)."""
         return AT_ONCE if self.schema.has_backfill() else self.timers.next_due_ms()
 
     def due(self, time_ms: int) -> Iterable[Hook]:
-        """Advance any backfill, and return the scheduled commands that are due at `time_ms` (see `BlockHooks`)."""
+        """Expire replay records, advance any backfill, and return the scheduled commands that are due at `time_ms`."""
+        self.records.expire(time_ms)
         if self.schema.has_backfill():
             self.schema.backfill()
         due_ms = self.timers.next_due_ms()
@@ -319,6 +372,8 @@ class TypedMachine:
         if procedure is None:
             raise Rejected(self.interface.commands.problem)
         self._state.limits = command_context().limits
+        if procedure.is_open:
+            self._run_checks(procedure, call)
         self._run(procedure, arguments)
 
     def _hooks(self, mark: str) -> list[Callable[..., None]]:

@@ -57,6 +57,7 @@ class _Mark(msgspec.Struct, frozen=True):
     shard_by: str = ""
     former_name: str = ""
     is_retired: bool = False
+    is_open: bool = False
 
 
 class CommandMethod(Protocol[P, R_co]):
@@ -83,7 +84,8 @@ class CommandMethod(Protocol[P, R_co]):
         and may use `caller()`. Any other exception also refuses the call, and is logged.
 
         A check is an optimization, not a security boundary. The state may change before the command runs, so the
-        command must enforce the same conditions.
+        command must enforce the same conditions. Open commands are the exception: every replica runs their checks again
+        just before the command, so these checks must be deterministic. A direct call of the method runs no check.
 
         Args:
             method: A method with the same parameters as the command.
@@ -98,7 +100,13 @@ class CommandMethod(Protocol[P, R_co]):
 def command(method: Callable[Concatenate[Any, P], R], /) -> CommandMethod[P, R]: ...
 @overload
 def command(
-    *, since: int = 1, internal: bool = False, shard_by: str = "", renamed_from: str = "", retired: bool = False
+    *,
+    since: int = 1,
+    internal: bool = False,
+    open_to_all: bool = False,
+    shard_by: str = "",
+    renamed_from: str = "",
+    retired: bool = False,
 ) -> Callable[[Callable[Concatenate[Any, P], R]], CommandMethod[P, R]]: ...
 def command(
     method: Callable[..., Any] | None = None,
@@ -106,6 +114,7 @@ def command(
     *,
     since: int = 1,
     internal: bool = False,
+    open_to_all: bool = False,
     shard_by: str = "",
     renamed_from: str = "",
     retired: bool = False,
@@ -120,6 +129,8 @@ def command(
         since: The first application version that has the command. A command added to a running cluster does not need
             this option: it becomes available with the next `bftkit cluster upgrade`.
         internal: Whether the command is available only to `schedule`, and not to clients.
+        open_to_all: Whether any Ed25519 key may call the command with a signed transaction. An open command must have a
+            check, which should refuse unknown keys.
         shard_by: The parameter that selects the group in a sharded cluster. Clients send the call to that group, and
             all other groups reject it. If omitted, the caller must choose a group.
         renamed_from: The command's original name, which encoded calls and HTTP continue to use.
@@ -129,7 +140,7 @@ def command(
     Returns:
         The decorated method, or a decorator if `method` is omitted.
     """
-    mark = _Mark("command", since, internal, shard_by, renamed_from, retired)
+    mark = _Mark("command", since, internal, shard_by, renamed_from, retired, open_to_all)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
@@ -291,7 +302,14 @@ class Procedure:
         key = shape.attributes[self.arguments.__struct_fields__.index(self.shard_by)].name if self.shard_by else ""
         self._use(
             MethodSchema(
-                mark.kind, shape, self.results.layout.shape, mark.since, key, mark.is_internal, mark.is_retired
+                mark.kind,
+                shape,
+                self.results.layout.shape,
+                mark.since,
+                key,
+                mark.is_internal,
+                mark.is_retired,
+                mark.is_open,
             )
         )
 
@@ -300,6 +318,7 @@ class Procedure:
         self.since: int = schema.since
         self.is_internal: bool = schema.is_internal or schema.is_retired
         """Whether the method is unavailable to clients, so that only timers can call it."""
+        self.is_open: bool = schema.is_open
         self.has_decimals: bool = any(each.kind == "Decimal" for each in schema.arguments.walk())
         self.has_maps: bool = any(each.kind in ("object", "dict") for each in schema.arguments.walk())
         self.may_nest: bool = any(each.kind in ("Any", "Raw") for each in schema.arguments.walk())

@@ -53,6 +53,8 @@ class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
 
     A retired method stays in the active schema only if it was scheduled at the last upgrade.
     """
+    is_open: bool = False
+    """Whether any key may call the command with a signed transaction."""
 
 
 class Schema(msgspec.Struct, frozen=True):
@@ -143,6 +145,8 @@ def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterat
         yield from method_differences(name, method, present)
         if present.since > method.since:
             yield subject.differs("has", f"since={method.since}", f"since={present.since}")
+        if method.is_open and not present.is_open:  # the program might lack the check that the active schema runs
+            yield subject.differs("has", "open_to_all=True", "open_to_all=False") + " (retire the command instead)"
         if is_sharded and present.shard_by != method.shard_by:
             yield subject.differs("has", f"shard_by={method.shard_by!r}", f"shard_by={present.shard_by!r}")
     for name, shape in old.events.items():

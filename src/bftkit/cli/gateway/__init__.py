@@ -38,6 +38,7 @@ def _tokens(cluster: ClusterLocation, file: Path | None) -> "Tokens":
 @click.option("--listen", default="127.0.0.1:8080", show_default=True, metavar="HOST:PORT", help="Listen address.")
 @_tokens_option
 @click.option("--require-token", is_flag=True, help="Require a token for reads even on loopback. Use behind a proxy.")
+@click.option("--open-relay", is_flag=True, help="Relay signed transactions without a token.")
 @click.option("--host", "hosts", multiple=True, metavar="NAME", help="An allowed host name for the gateway.")
 @click.option("--origin", "origins", multiple=True, metavar="URL", help="An allowed cross-origin site.")
 @click.option("--certificate", type=_FILE, help="Serve HTTPS with this certificate chain.")
@@ -68,7 +69,8 @@ def gateway(
 ) -> int:
     """Serve the cluster's commands, queries, events and blocks over HTTP, until SIGTERM or Ctrl-C.
 
-    Commands always require a token. Reads require a token unless the gateway listens on loopback.
+    Commands require a token, except signed transactions with --open-relay. Reads require a token unless the gateway
+    listens on loopback.
     """
     if context.invoked_subcommand is not None:
         sources = map(context.get_parameter_source, (*context.params, "client", "group"))
@@ -135,7 +137,7 @@ def token() -> None:
     "--right",
     "rights",
     multiple=True,
-    type=click.Choice(["read", "write", "events", "blocks"]),
+    type=click.Choice(["read", "write", "relay", "events", "blocks"]),
     default=("read", "write", "events"),
     show_default=True,
     help="A permission to grant. May be repeated. `blocks` includes proofs, and exposes all clients' data.",

@@ -9,22 +9,22 @@ from bftkit import Rejected, Replicated, command, encode_call
 from bftkit.app.execution.context import executing
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.execution.user_code import CommandRunner
-from bftkit.app.typed import idempotency
-from bftkit.app.typed.idempotency import (
-    AHEAD_MS,
-    DELAY_MS,
+from bftkit.app.typed import replay
+from bftkit.app.typed.machine import TypedMachine
+from bftkit.app.typed.replay import (
+    PERIOD_MS,
     REPEAT_MS,
+    SKEW_MS,
+    ClaimOutcome,
+    ClaimState,
     KeyedCall,
-    KeyedOutcome,
-    KeyState,
     decode_outcome,
 )
-from bftkit.app.typed.machine import TypedMachine
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
 
 EVE, BOB = b"e" * 32, b"b" * 32
-KEPT_MS = REPEAT_MS + DELAY_MS
+KEPT_MS = 2 * PERIOD_MS
 
 
 class Tally(Replicated):
@@ -60,16 +60,18 @@ class Replica:
     def __init__(self, limits: Limits | None = None) -> None:
         self.tally = Tally()
         self.machine = TypedMachine(self.tally)
-        self.height, self.limits = 0, limits or Limits()
+        self.height, self.limits, self.holder = 0, limits or Limits(), "a/gateway"
 
     def run(self, data: bytes, client: bytes = EVE, at: int = 0) -> Any:
         self.height += 1
-        batch = CommittedBatch(0, self.height, [data], clients=((client, 1),), time_ms=at, limits=self.limits)
+        batch = CommittedBatch(
+            0, self.height, [data], clients=((client, 1),), time_ms=at, limits=self.limits, holders=(self.holder,)
+        )
         return CommandRunner(self.machine).run(batch)[0]
 
     def add(self, key: bytes, amount: int, client: bytes = EVE, at: int = 0, sent: int | None = None) -> Any:
         result = self.run(keyed(key, encode_call(Tally.add, amount), at if sent is None else sent), client, at)
-        return result if isinstance(result, CommandFailure) else decode_outcome(result)
+        return result if isinstance(result, CommandFailure) else decode_outcome(result, self.height)
 
     def rows(self) -> int:
         return len(list(self.machine.digests()))
@@ -77,89 +79,88 @@ class Replica:
 
 def test_a_repeat_gets_the_first_result_and_height_also_from_a_snapshot():
     first, second = Replica(), Replica()
-    assert first.add(b"k", 5) == KeyedOutcome(KeyState.EXECUTED, 1, b"\x05")
+    assert first.add(b"k", 5) == ClaimOutcome(ClaimState.EXECUTED, 1, b"\x05")
     first.add(b"other", 1)
     second.machine.restore(first.machine.snapshot())
     for replica in (first, second):
-        assert replica.add(b"k", 5) == KeyedOutcome(KeyState.REPEATED, 1, b"\x05")
+        assert replica.add(b"k", 5) == ClaimOutcome(ClaimState.REPEATED, 1, b"\x05")
         assert replica.tally.total == 6
 
 
 def test_a_key_belongs_to_one_call():
     replica = Replica()
     replica.add(b"k", 5)
-    assert replica.add(b"k", 6) == KeyedOutcome(KeyState.REUSED)
+    assert replica.add(b"k", 6) == ClaimOutcome(ClaimState.REUSED)
     assert replica.tally.total == 5
 
 
 def test_a_key_belongs_to_one_caller():
     replica = Replica()
-    assert [replica.add(b"k", 5, client).state for client in (EVE, BOB)] == [KeyState.EXECUTED] * 2
+    assert [replica.add(b"k", 5, client).state for client in (EVE, BOB)] == [ClaimState.EXECUTED] * 2
 
 
 def test_a_refusal_is_final_for_its_key():
     replica = Replica()
     assert replica.add(b"k", -5) == CommandFailure("", "below zero")
     replica.add(b"other", 10)
-    assert replica.add(b"k", -5) == KeyedOutcome(KeyState.REPEATED, 1, CommandFailure("", "below zero"))
+    assert replica.add(b"k", -5) == ClaimOutcome(ClaimState.REPEATED, 1, CommandFailure("", "below zero"))
     assert replica.tally.total == 10
 
 
 def test_a_repeat_that_is_sent_in_time_is_never_executed_however_late_it_is_ordered():
-    replica = Replica()
-    replica.add(b"k", 5)
-    states = [replica.add(b"k", 5, at=at, sent=REPEAT_MS).state for at in (KEPT_MS - 1, KEPT_MS, 9 * KEPT_MS)]
-    assert states == [KeyState.REPEATED, KeyState.LATE, KeyState.LATE]
-    assert replica.add(b"k", 5, at=9 * KEPT_MS).state is KeyState.EXECUTED
+    replica, sent = Replica(), replay.PERIOD_MS - 1 + SKEW_MS
+    assert replica.add(b"k", 5, at=sent - SKEW_MS, sent=sent).state is ClaimState.EXECUTED
+    states = {replica.add(b"k", 5, at=at, sent=sent + REPEAT_MS).state for at in range(sent, 2 * KEPT_MS, 60_000)}
+    assert states == {ClaimState.REPEATED, ClaimState.LATE}
+    assert replica.add(b"k", 5, at=2 * KEPT_MS).state is ClaimState.EXECUTED
 
 
 def test_a_block_with_an_old_time_does_not_shorten_the_life_of_a_key():
     replica, day = Replica(), 86_400_000
-    replica.add(b"k", 5, at=0, sent=day)
-    assert replica.add(b"k", 5, at=day + REPEAT_MS).state is KeyState.REPEATED
-
-
-def test_a_sender_cannot_make_a_key_last_for_ever():
-    replica = Replica()
-    replica.add(b"k", 5, sent=1 << 63)
-    assert replica.add(b"k", 5, at=AHEAD_MS + KEPT_MS).state is KeyState.EXECUTED
+    assert [replica.add(b"k", 5, at=at, sent=day).state.name for at in (0, day)] == ["EARLY", "EXECUTED"]
 
 
 def test_expired_keys_leave_the_state():
-    old, new = Replica(), Replica()
-    for number in range(8):
-        old.add(b"%d" % number, 0, BOB)
-    for replica in (old, new):
-        replica.height = 8
-        replica.add(b"a", 0, at=KEPT_MS)
-        replica.add(b"b", 0, at=KEPT_MS)
-    assert old.machine.snapshot() == new.machine.snapshot()
+    first, second = Replica(), Replica()
+    for number in range(200):
+        first.add(b"%d" % number, 0, at=number * KEPT_MS // 200)
+    second.add(b"replaced", 0, at=KEPT_MS)
+    second.machine.restore(first.machine.snapshot())
+    for replica in (first, second):
+        replica.run(encode_call(Tally.add, 0), at=KEPT_MS + PERIOD_MS)
+        assert replica.rows() == 0
 
 
-def test_a_full_share_or_table_refuses_new_keys_and_keeps_the_old_ones():
-    replica, states = Replica(), []
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(idempotency, "CALLER_BYTES", 2 * idempotency.ROW_BYTES)
-        patch.setattr(idempotency, "TOTAL_BYTES", 3 * idempotency.ROW_BYTES)
-        for key, client in [(b"1", EVE), (b"2", EVE), (b"3", EVE), (b"1", BOB), (b"2", BOB), (b"1", EVE)]:
-            states.append(replica.add(key, 1, client).state.name)
-        states.append(replica.add(b"3", 1, at=KEPT_MS).state.name)
-    assert states == ["EXECUTED", "EXECUTED", "NO_ROOM", "EXECUTED", "NO_ROOM", "REPEATED", "EXECUTED"]
-    assert replica.tally.total == 4
+def test_a_full_budget_refuses_only_its_owner_and_keeps_the_old_keys():
+    replica = Replica(Limits(authority_bytes=60_000))
+
+    def flood(holder: str, client: bytes) -> int:
+        replica.holder, count = holder, 0
+        while count < 100 and replica.add(f"{holder}{count}".encode(), 0, client).state is ClaimState.EXECUTED:
+            count += 1
+        return count
+
+    first = flood("a/gateway", EVE)
+    assert 0 < flood("a/gateway", BOB) < first
+    assert [flood("a/gateway", bytes([number]) * 32) for number in range(10)][-1] == 0
+    others = [flood(f"a/{number}", EVE) for number in range(20)]
+    assert others[0] > others[-1] == 0
+    assert flood("b/gateway", EVE) == first
+    assert replica.add(b"b/gateway0", 0).state is ClaimState.REPEATED
+    assert replica.add(b"new", 0, at=PERIOD_MS).state is ClaimState.EXECUTED
 
 
-@pytest.mark.parametrize(("length", "limits"), [(70_000, Limits()), (1_000, Limits(max_row_bytes=1_000))])
+@pytest.mark.parametrize(("length", "limits"), [(70_000, Limits()), (1_000, Limits(max_result_bytes=1_003))])
 def test_a_long_result_is_not_kept_but_its_key_is(length, limits):
     replica, call = Replica(limits), keyed(b"k", encode_call(Tally.text, length))
     assert len(decode_outcome(replica.run(call)).result or b"") > length
-    assert decode_outcome(replica.run(call)) == KeyedOutcome(KeyState.REPEATED, 1, None)
+    assert decode_outcome(replica.run(call)) == ClaimOutcome(ClaimState.REPEATED, 1, None)
     assert replica.tally.total == 1
 
 
-def test_a_command_does_not_run_where_its_key_cannot_be_stored():
-    replica = Replica(Limits(max_row_bytes=32))
-    assert "max_row_bytes" in replica.add(b"k", 5).reason
-    assert replica.rows() == 0
+def test_the_limits_on_rows_cannot_lose_a_key():
+    replica = Replica(Limits(max_row_bytes=32, max_key_bytes=8))
+    assert [replica.add(b"k", 5).state.name for _ in range(2)] == ["EXECUTED", "REPEATED"]
 
 
 def test_a_key_opens_no_internal_command_and_no_malformed_one():

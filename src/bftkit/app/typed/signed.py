@@ -1,0 +1,166 @@
+"""Sign, verify and route the transactions that call open commands (decision 0118)."""
+
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from secrets import token_hex
+from typing import Any
+
+import msgspec
+
+from bftkit.app.execution.blocks import milliseconds_of
+from bftkit.app.execution.context import CommandContext
+from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.execution.shard import shard
+from bftkit.app.typed.active_schema import Calls
+from bftkit.app.typed.json_values import call_for_shape, json_form, parse_json
+from bftkit.app.typed.procedures import Procedure, procedure_of
+from bftkit.app.typed.replay import PERIOD_MS, REPEAT_MS, Claim, ClaimState, decode_outcome
+from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import CommandFailed, NotReady, Overloaded, Rejected
+from bftkit.protocol.wire.auth import SigningKey, verify
+from bftkit.protocol.wire.signed_transaction import SignedTransaction
+
+DEFAULT_LIFETIME = timedelta(minutes=10)
+NO_ROOM_S = 60
+"""Seconds after which a relay whose budget is exhausted should retry."""
+
+REFUSALS = {
+    ClaimState.REUSED: "nonce reused: the signer has already used this nonce in a different transaction",
+    ClaimState.NO_ROOM: "too many recent calls: this client's budget for replay records is exhausted; retry later",
+    ClaimState.LATE: "transaction expired: the agreed time has reached its expiry",
+    ClaimState.EARLY: f"transaction not valid yet: it expires more than {REPEAT_MS // 60_000} minutes from now",
+}
+
+
+def sign_transaction(
+    key: SigningKey,
+    cluster_id: bytes,
+    method: Callable[..., Any],
+    arguments: Mapping[str, Any],
+    *,
+    nonce: str | None = None,
+    expires: datetime | None = None,
+) -> SignedTransaction:
+    """Sign a call to an open command, without contacting the cluster.
+
+    Args:
+        key: The user's key, whose public key `caller()` returns.
+        cluster_id: The cluster's ID, such as `Client.cluster_id`, from a source that the user trusts.
+        method: A command with ``open_to_all=True``, such as `Chain.pay`.
+        arguments: The arguments by name.
+        nonce: 1 to 64 visible ASCII characters; random by default. Of a signer's concurrent transactions with the same
+            nonce, a group executes at most one.
+        expires: When the transaction becomes invalid, at most one hour from now. The default is in ten minutes.
+
+    Returns:
+        The transaction, which any client or gateway can relay.
+
+    Raises:
+        TypeError: The command is not open, the arguments do not match it or cannot be written as JSON, or `expires`
+            has no time zone.
+        Rejected: The cluster ID or the nonce is malformed, or the transaction is too large.
+    """
+    procedure = procedure_of(method)
+    if not procedure.is_open:
+        raise TypeError(f"{procedure.method.__qualname__} is not open: declare it with `@command(open_to_all=True)`")
+    call = procedure.encode((), dict(arguments))
+    values = msgspec.structs.asdict(procedure.decode(call))
+    text = msgspec.json.encode(json_form({name: values[name] for name in arguments}, procedure.by_name)).decode()
+    expires_ms = milliseconds_of(expires or datetime.now(UTC) + DEFAULT_LIFETIME)
+    nonce = token_hex(16) if nonce is None else nonce
+    unsigned = SignedTransaction(cluster_id, key.public_key, nonce, expires_ms, procedure.name, text)
+    if (
+        procedure.encode_fields(msgspec.structs.astuple(procedure.decode(transaction_call(unsigned, procedure))))
+        != call
+    ):
+        raise TypeError(f"JSON cannot represent the arguments of {procedure.name} exactly: annotate their types")
+    return SignedTransaction.decode(msgspec.structs.replace(unsigned, signature=key.sign(unsigned.statement)).encode())
+
+
+def require_authentic(transaction: SignedTransaction, cluster_id: bytes) -> None:
+    """Raise Rejected unless a decoded transaction was signed by its signer for this cluster."""
+    if transaction.cluster_id != cluster_id:
+        raise Rejected(f"wrong cluster: the transaction is not signed for the cluster ID {cluster_id.hex()}")
+    # `verify` refuses small-order keys, and the format has no room for the longer signature of a run key.
+    if not verify(transaction.signer, transaction.statement, transaction.signature):
+        raise Rejected("invalid signature: the transaction was not signed by its signer, or was altered")
+
+
+def claim_of(transaction: SignedTransaction) -> Claim:
+    """Return a transaction's claim to its nonce."""
+    name = sha256(b"nonce" + transaction.signer + transaction.nonce.encode()).digest()
+    valid_ms = range(transaction.expires_ms - PERIOD_MS, transaction.expires_ms)
+    return Claim(transaction.signer, name, transaction.hash, valid_ms)
+
+
+def transaction_call(transaction: SignedTransaction, procedure: Procedure) -> bytes:
+    """Convert a transaction's JSON arguments to an encoded call, whose types are not yet checked.
+
+    Raises:
+        Rejected: The transaction calls another method, or its arguments are malformed.
+    """
+    if transaction.method != procedure.name:
+        raise Rejected(f"wrong method: the transaction does not call {procedure.name}")
+    try:
+        return call_for_shape(procedure.name, procedure.schema.arguments, parse_json(transaction.arguments))
+    except (TypeError, ArithmeticError, *DECODE_ERRORS) as error:
+        raise _invalid_arguments(procedure) from error
+
+
+def _invalid_arguments(procedure: Procedure) -> Rejected:
+    # The text becomes a result, so it must not quote an error of Python or msgspec.
+    names = ", ".join(each.name for each in procedure.schema.arguments.attributes)
+    return Rejected(f"invalid arguments: the transaction does not match {procedure.name}({names})")
+
+
+def shard_key_of(transaction: SignedTransaction, procedure: Procedure, call: bytes) -> Any:
+    """Return the key that selects a transaction's only group: its `shard_by` argument, or else its signer.
+
+    Raises:
+        Rejected: The arguments are invalid.
+    """
+    try:
+        return procedure.key_in(call) if procedure.shard_by else transaction.signer
+    except DECODE_ERRORS as error:
+        raise _invalid_arguments(procedure) from error
+
+
+def verified_call(
+    command: bytes, commands: Calls, context: CommandContext
+) -> tuple[Claim, Procedure, bytes, msgspec.Struct]:
+    """Verify an encoded transaction, and return its claim, its command, the encoded call and the arguments.
+
+    Raises:
+        Rejected: The transaction is malformed or forged, or is not a call to an open command of this group.
+    """
+    transaction = SignedTransaction.decode(command)
+    require_authentic(transaction, context.cluster_id)
+    procedure = commands.open.get(transaction.method)
+    if procedure is None or procedure.since > context.application_version:
+        raise Rejected(f"no such open command: {transaction.method}")
+    call = transaction_call(transaction, procedure)
+    if (arguments := commands.decode(call)[1]) is None:
+        raise _invalid_arguments(procedure)
+    if shard().groups > 1:
+        shard().require(shard_key_of(transaction, procedure, call))
+    return claim_of(transaction), procedure, call, arguments
+
+
+def first_result(result: bytes) -> bytes:
+    """Return the result of a transaction's first execution, given the result of relaying it.
+
+    See `TypedCalls.relay` for the errors.
+    """
+    outcome = decode_outcome(result)
+    if outcome.state is ClaimState.NO_ROOM:
+        raise Overloaded(REFUSALS[outcome.state], NO_ROOM_S)
+    if outcome.state in REFUSALS:
+        raise (NotReady if outcome.state is ClaimState.EARLY else Rejected)(REFUSALS[outcome.state])
+    if outcome.result is None:
+        raise CommandFailed(
+            "ResultTooLarge", f"the transaction was executed at height {outcome.height}, but its result was not kept"
+        )
+    if isinstance(first := outcome.result, CommandFailure):
+        raise CommandFailed(first.kind, first.reason) if first.kind else Rejected(first.reason)
+    return first
