@@ -40,7 +40,7 @@ class Target(Store, events=[Offer]):
     notes: Table[str, Any]
     offers: Table[tuple[int, bytes], Offer]
 
-    @command
+    @command(open_to_all=True)
     def note(self, key: str, value: Any) -> Any:
         self.notes.get(key)
         self.notes[key] = value
@@ -51,11 +51,15 @@ class Target(Store, events=[Offer]):
         if value is None:
             raise Rejected(key)
 
-    @command
+    @command(open_to_all=True)
     def offer(self, key: tuple[int, bytes], until: datetime, price: Decimal, details: Any) -> None:
         self.offers[key] = offer = Offer(until.timestamp(), price, details, key[0] * 10**18, until.replace(tzinfo=None))
         emit(offer)
         schedule(until, Target.withdraw, key)
+
+    @offer.check
+    def check_offer(self, key: tuple[int, bytes], until: datetime, price: Decimal, details: Any) -> None:
+        pass
 
     @command
     def withdraw(self, key: tuple[int, bytes]) -> Offer:

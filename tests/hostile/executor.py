@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from bftkit import EngineChoice, encode_call
+from bftkit import EngineChoice, SignedTransaction, encode_call
 from bftkit.app.execution.blocks import UNIX_EPOCH, BlockBody, BlockSummary
 from bftkit.app.execution.checks import check_requests
 from bftkit.app.execution.executor import Answer, Executor
@@ -53,7 +53,7 @@ class _ReadBack:
 
     def append(self, summary: BlockSummary, body: bytes) -> None:
         msgspec.msgpack.decode(canonical(summary), type=BlockSummary)
-        msgspec.msgpack.decode(body, type=BlockBody)
+        msgspec.msgpack.decode(body, type=BlockBody).executed_transactions()
 
 
 def _executor(source: Executor | None = None) -> Executor:
@@ -99,6 +99,19 @@ def execute(script: bytes) -> Executor:
     return first
 
 
+def transactions(random: Random, count: int) -> Iterator[bytes]:
+    """Yield correctly signed transactions, each with a boundary value in one field or argument."""
+    numbers = ["0", "-1", "9" * 15, "9" * 80, "9" * 5_000, "1e400", "1e-400", "0e9999999999999999999", "NaN"]
+    texts = ['""', '"sNaN"', '"\\ud800"', '"A==="', '"9999-12-31T23:59:59-23:59"', "\n", "\0", "withdraw", "note"]
+    others = ["", "null", "true", "[]", '{"[[":1}', '{"a":1,"a":1}', *("[" * n + "]" * n for n in (63, 65, 5_000))]
+    for nonce in range(count):
+        fields = [str(nonce), "60000", "offer", "1", '"aw=="', '"1970-01-01T00:30:00Z"', "2", "[null]"]
+        fields[random.randrange(len(fields))] = random.choice(numbers + texts + others)
+        arguments = '{{"key":[{},{}],"until":{},"price":{},"details":{}}}'.format(*fields[3:])
+        unsigned = SignedTransaction(GENESIS.cluster_id(), KEYS[1].public_key, *fields[:3], arguments)
+        yield replace(unsigned, signature=KEYS[1].sign(unsigned.statement)).encode()
+
+
 def scripts() -> Iterator[bytes]:
     """Yield valid scripts, from which mutations begin."""
     random, key, soon = Random(0), KEYS[0].public_key, UNIX_EPOCH + timedelta(minutes=30)
@@ -123,6 +136,17 @@ def scripts() -> Iterator[bytes]:
         ]
         yield canonical([*used, (READS, [read])])
         yield canonical([*used, (0, opened), (0, [envelope(4, call), CloseSession(key, bytes(16), _SIGNED)])])
+    for _ in range(4):
+        relayed = list(transactions(random, 25))
+        yield canonical(
+            [
+                (0, opened[:1]),
+                *(
+                    (FROM_SNAPSHOT * (index % 10 == 0), [envelope(2 * index + 1, each, each)])
+                    for index, each in enumerate(relayed)
+                ),
+            ]
+        )
     change = change_of(GENESIS)
     ready = QuorumCertificate.of(ready_statement(1, change.digest()), dict.fromkeys(range(5), _SIGNED), 5)
     request = request_of(GENESIS, change)

@@ -23,6 +23,7 @@ NOT_GENERATED = {
     "Header": "edits reach it inside the links of a HotStuff proof",
     "KeyedCall": "edits reach it inside a command",
     "ClaimOutcome": "it is a result, on which f + 1 members agree",
+    "_Record": "a member writes it itself, and the state root covers it",
     "ReplyHead": "it is another view of a Reply",
     "SnapshotManifest": "a node writes it itself, from parts that are generated",
     "_SavedGroups": "it only lists the backups in a directory",
@@ -61,6 +62,7 @@ def test_the_executor_survives_mutated_logs():
     random, scripts = Random(0), list(executor.scripts())
     ends = list(map(executor.execute, scripts))
     assert any(each.changes.state.epoch for each in ends)
+    assert any(len(each.application.application.offers) > 1 for each in ends)  # only transactions add several
     assert all(each.applied or len(each.sessions) for each in ends)
     for script in scripts * 5:
         executor.execute(executor.mutated(script, random))

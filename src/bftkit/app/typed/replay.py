@@ -11,7 +11,7 @@ delay it.
 from collections.abc import Callable
 from enum import IntEnum
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -23,7 +23,7 @@ from bftkit.app.execution.user_code import failure_of, is_local
 from bftkit.app.typed.keys import encode_value, field_key
 from bftkit.app.typed.timers import LIBRARY_FIELDS
 from bftkit.app.typed.transaction import ObjectState
-from bftkit.core.batch import TimeMs
+from bftkit.core.batch import MAX_TIME_MS, TimeMs
 from bftkit.core.bounds import Digest, Number, Payload
 from bftkit.core.ids import DECODE_ERRORS
 
@@ -119,6 +119,8 @@ TOO_EARLY = ClaimOutcome(ClaimState.EARLY).encode()
 
 _decode_call = msgspec.msgpack.Decoder(KeyedCall).decode
 _decode_outcome = msgspec.msgpack.Decoder(ClaimOutcome).decode
+_Periods = Annotated[list[Number], msgspec.Meta(max_length=MAX_TIME_MS // PERIOD_MS + 1)]
+_decode_periods = msgspec.msgpack.Decoder(_Periods).decode
 _decode_record = msgspec.msgpack.Decoder(_Record).decode
 
 
@@ -203,7 +205,7 @@ class ReplayRecords:
     def _load(self) -> None:
         if self._generation != self._rows.generation:
             data = self._state.read(_PERIODS_ROW)
-            self._periods = msgspec.msgpack.decode(data, type=list[int]) if data else []
+            self._periods = _decode_periods(data) if data else []
             self._generation = self._rows.generation
 
     def _find(self, claim: Claim) -> ClaimOutcome | None:
