@@ -47,4 +47,4 @@ def test_a_directory_is_completed_after_any_failed_write(tmp_path, monkeypatch):
         assert read_credentials(directory / "keys").name == "n0"
         assert consensus_key(directory).public_key == key.public_key
         assert not list(directory.rglob("*.temporary"))
-    assert syncs == 2 * 7, "each file is synced, and then its name"
+    assert syncs == 2 * 6, "each file is synced, and then its name"

@@ -136,6 +136,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
                 certificate even at their connection limit.
             group: Restricts the client to one group of a sharded cluster.
             observer: The "host:port" or "name@host:port" of an observer to connect to and trust instead of the members.
+                Write "authority/name@host:port" if the observer belongs to another organization.
                 Reads are then not linearizable, but reflect everything that this client has already seen. `read`
                 returns their height.
             **options: Overrides for fields of `ClientSettings`.

@@ -37,8 +37,8 @@ MUTANTS = (
     _mutant(
         "a client accepts another observer",
         "A client trusts only the observer that it has named.",
-        "client.config:_ObserverDialer.__call__",
-        rewriting("name or None", "None"),
+        "client.config:_ObserverDialer._dial",
+        rewriting('holder.rpartition("/")[2] or None', "None"),
         tests.test_a_client_trusts_only_the_observer_that_it_has_named,
     ),
     _mutant(

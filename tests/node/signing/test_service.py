@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from bftkit.admin.signers import write_certificates
 from bftkit.errors import ConfigurationError, KeyUnavailable, StorageError, StorageLocked
 from bftkit.host import systemd
+from bftkit.host.network.credentials import client_context
 from bftkit.host.storage.files import FileStorage
 from bftkit.node.failpoints.failpoints import VARIABLE, Failpoints, parse_failpoints
 from bftkit.node.failpoints.storage import FailpointStorage
@@ -184,7 +185,7 @@ async def test_only_its_operator_lets_it_forget_checkpoints(node):
         node.signed.pop((0, ("checkpoint", 0, 4)), None)
 
 
-async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path):
+async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path, monkeypatch):
     node = HostileNode(tmp_path, "tls")
     own = node.node / "keys/signer"
     shutil.copytree(own, tmp_path / "stolen")
@@ -192,6 +193,8 @@ async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path):
     with pytest.raises(ConfigurationError, match="files other than"):
         write_certificates(node.signer, own.parent)
     async with running(node.signer):
+        # An intruder does not verify the signer's certificate.
+        monkeypatch.setattr("bftkit.node.signing.channel.client_context", lambda files, _: client_context(files, None))
         for files in (tmp_path / "stolen", own.parent):
             with pytest.raises(ChannelLost):
                 await dial_signer(

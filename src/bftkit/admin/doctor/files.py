@@ -162,9 +162,10 @@ def tls(node: LocalNode) -> Iterator[Observation]:
     """Check that the node uses TLS."""
     if node.config.runtime.insecure:
         status: Verdict = "WARN" if node.is_for_tests else "FAIL"
-        yield Observation(
-            status, "it connects without TLS", "Set insecure = false in [runtime] of all members and clients."
-        )
+        way_out = "Set insecure = false in [runtime] of all members and clients."
+        if not node.config.genesis.authorities:
+            way_out = "Create a cluster with TLS, and restore a backup into it."
+        yield Observation(status, "it connects without TLS", way_out)
     else:
         yield Observation("PASS", "TLS is on")
 

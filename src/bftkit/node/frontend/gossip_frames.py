@@ -77,6 +77,6 @@ def gossip_performers(
     def close(effect: Any) -> None:
         effect.connection.close(effect.reason)
         if effect.is_fault:
-            on_fault(effect.connection.name, effect.reason)
+            on_fault(effect.connection.peer.holder, effect.reason)
 
     return {SendGossip: send, CloseGossip: close}
