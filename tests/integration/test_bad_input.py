@@ -118,7 +118,7 @@ async def _raw(net: Net, data: bytes, *, tls: bool) -> bytes:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.load_cert_chain(files.certificate, files.key)
-        context.load_verify_locations(files.authority)
+        context.verify_mode = ssl.CERT_NONE
     stream: ByteStream = await anyio.connect_tcp(host, port)
     if context is not None:
         stream = await TLSStream.wrap(stream, server_side=False, ssl_context=context, standard_compatible=False)
@@ -289,7 +289,7 @@ async def test_a_member_that_names_another_cluster(tmp_path: Path) -> None:
 async def test_a_certificate_of_the_right_authority_for_another_cluster(tmp_path: Path) -> None:
     async with _net(tmp_path) as net:
         authority = read_authority(net.directory / "authority")
-        certificate = issue(CertificateAuthority("elsewhere", authority.certificate, authority.key), "node", "n3")
+        certificate = issue(CertificateAuthority("elsewhere", authority.name, authority.key), "node", "n3")
         words = "the certificate belongs to cluster 'elsewhere'"
         assert words in await _dial_as(net, _identity(net, "n3"), certificate, tmp_path / "n3")
         await net.refused("n0", words)

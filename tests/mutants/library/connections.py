@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 import anyio
 from anyio.streams.stapled import StapledObjectStream
 
+from bftkit.core.authority import Authority, Grant
 from bftkit.core.channel import PROPOSALS
 from bftkit.core.epoch import Revocation
 from bftkit.errors import HandshakeRefused
@@ -156,11 +157,22 @@ def _look_at_a_revoked_client() -> str | None:
     """A member refuses the hello of a revoked client."""
     keys = [SigningKey(bytes([seed]) * 32) for seed in (1, 2)]
     revoked = (Revocation("web", b"c" * 32, 1),)
-    own = LocalIdentity(cluster="c", role="peer", name="n0", key=keys[0], nonce=bytes(32), revoked=revoked)
+    own = LocalIdentity(
+        cluster="c",
+        role="peer",
+        name="n0",
+        key=keys[0],
+        nonce=bytes(32),
+        revoked=revoked,
+        authorities=(Authority("acme", (bytes(32),)),),
+    )
     other = LocalIdentity(
         cluster="c", role="client", name="web", key=keys[1], nonce=bytes(32), certificate_digest=b"c" * 32
     )
-    channel, roles = ChannelIdentity("client", "web", b"c" * 32), frozenset({"client"})
+    channel, roles = (
+        ChannelIdentity(Grant("acme", bytes(32), "client", "web", bytes(32), 1), b"c" * 32),
+        frozenset({"client"}),
+    )
     member = Handshake(own, initiator=False, members={}, channel=channel, accepted_roles=roles)
     (hello,) = Handshake(other, initiator=True, members={}, channel=None).start()
     member.receive(FrameDecoder(HANDSHAKE_FRAMES).feed(hello)[0])

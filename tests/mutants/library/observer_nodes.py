@@ -8,6 +8,7 @@ from typing import Any
 
 from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
 from tests.node.observing import test_observer_node as tests
+from tests.node.reconfig import test_authorities as authorities
 
 
 def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], test: Any) -> Mutant:
@@ -20,6 +21,20 @@ def _mutant(name: str, breaks: str, target: str, make: Callable[[Any], Any], tes
 
 
 MUTANTS = (
+    _mutant(
+        "a client trusts any organization's observer",
+        "An observer belongs to the client's own authority, unless the client names another.",
+        "client.config:_ObserverDialer._dial",
+        rewriting("each.name == self._authority()", "True"),
+        authorities.test_a_client_trusts_another_organizations_observer_only_by_name_and_until_it_is_expelled,
+    ),
+    _mutant(
+        "an expelled observer stays connected",
+        "Removing an authority closes the connections that it admitted.",
+        "node.frontend.client_listener:ClientListener.close_untrusted",
+        doing_nothing,
+        authorities.test_a_client_trusts_another_organizations_observer_only_by_name_and_until_it_is_expelled,
+    ),
     _mutant(
         "a diverged state is served after a restart",
         "An observer whose state has differed from a certified one does not start from it again.",

@@ -97,10 +97,15 @@ async def test_a_client_trusts_another_organizations_observer_only_by_name_and_u
     net, dark = tmp_path / "net", create_authority("testnet", "dark")
     write_authority(dark, tmp_path / "dark")
 
+    async def dial_and_close(connector):
+        connection = await connector._dial_observer(SimpleNamespace(newest_config=None))
+        connection.close("the test is over")
+        await connection.run()
+
     async def refusal(address):
         connector = parts_for_observer(client_parts(net), address)["connector"]
         with pytest.raises(HandshakeRefused) as refused:
-            await connector._dial_observer(SimpleNamespace(newest_config=None))
+            await dial_and_close(connector)
         return refused.value.reason
 
     async with members(net) as (node,):
@@ -117,6 +122,7 @@ async def test_a_client_trusts_another_organizations_observer_only_by_name_and_u
                 assert "untrusted observer" in await refusal(pin + address)
             async with Client.open(net, observer=f"dark/eye@{address}", open_timeout_s=PATIENCE_S) as client:
                 await client.within(PATIENCE_S).call(Notes.put, "a", "b")
+            (served,) = node.runtime.member.observers.visitors
             await set_authorities(net, main)
-            await until(lambda: not node.runtime.member.observers.visitors)
+            assert "unknown authority" in str(served.reason)
             assert "untrusted observer" in await refusal(f"dark/eye@{address}")

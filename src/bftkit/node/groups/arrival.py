@@ -261,8 +261,9 @@ class _Standby:
         local, chain = self._hello(), self._placement.chain
         if self._certificate is None:
             return local
-        own, known = self._certificate.files.grant, (chain.genesis, *chain.links[: local.epoch])
-        if any(own.has_issuer_in(each.config.authorities) for each in known):
+        own = self._certificate.files.grant
+        known = (chain.genesis.config, *(link.config for link in chain.links[: local.epoch]))
+        if any(own.has_issuer_in(each.authorities) for each in known):
             return local
         return msgspec.structs.replace(local, authorities=(*local.authorities, Authority(own.authority, (own.issuer,))))
 

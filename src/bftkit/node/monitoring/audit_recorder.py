@@ -271,4 +271,6 @@ class AuditRecorder:
 
 
 def _actor_of(connection: ClientConnection) -> Actor:
-    return Actor("admin" if connection.role == "admin" else "client", connection.peer.holder, connection.public_key.hex())
+    return Actor(
+        "admin" if connection.role == "admin" else "client", connection.peer.holder, connection.public_key.hex()
+    )
