@@ -6,7 +6,10 @@ import pytest
 from msgspec import inspect
 
 from bftkit.node.snapshot_io import served_chunk
-from bftkit.replication.replica.messages import SnapshotChunk
+from bftkit.replication.member.history.download import GapDownload
+from bftkit.replication.member.history.effects import HistoryGap
+from bftkit.replication.member.history.server import page_of
+from bftkit.replication.replica.messages import HistoryPage, SnapshotChunk
 from bftkit.replication.replica.outputs import SendSnapshotChunk
 from bftkit.testing.checks.safety import Violation
 from tests.hostile import executor, nodes, record, simulated
@@ -14,6 +17,7 @@ from tests.hostile.campaign import attack, draw
 from tests.hostile.corpus import Corpus, Object, type_info
 from tests.hostile.moves import moves, parts
 from tests.hostile.record import Record
+from tests.node.history.test_backfill import CHAIN, FALSE_CHAIN
 from tests.replication.replica.sync.test_node_requests import Absence
 from tests.test_bounded_fields import decoded_types
 
@@ -93,3 +97,16 @@ def test_no_altered_chunk_of_a_typed_state_is_stored():
     assert len(altered) > 10
     assert not any(download.add_chunk(0, chunk) for chunk in altered)
     absence.catch_up()
+
+
+@pytest.mark.slow
+def test_no_generated_page_yields_a_false_block():
+    gap, corpus, rejected = HistoryGap(98, 100, CHAIN[-1][0].hash, 10**6, 0), Corpus(), 0
+    corpus.add(genuine := page_of(GapDownload(gap).request, CHAIN))
+    corpus.add(page_of(genuine.request, FALSE_CHAIN))
+    for move in draw(moves({"member to member": (HistoryPage,)}), 1, 300):
+        if page := simulated._decoded(move.message(corpus, genuine), HistoryPage):
+            download = GapDownload(gap)
+            rejected += not download.add(page)
+            assert download.blocks == CHAIN[::-1][: len(download.blocks)]
+    assert rejected > 10

@@ -524,6 +524,7 @@ class ApplyLoop:
         self._roots, self.snapshot_at_ms = None, now
         self._hit("application.after_install")
         executor = self.executor
+        executor.resume_blocks()
         return SnapshotInstalled(
             now,
             certificate,

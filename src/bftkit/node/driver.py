@@ -23,6 +23,8 @@ from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
+from bftkit.node.history.backfill_io import log_progress, read_page, update_history
+from bftkit.node.history.store import BlockStore
 from bftkit.node.inline_work import BlockingWorker, JobQueue
 from bftkit.node.monitoring.histograms import Histogram
 from bftkit.node.snapshot_io import keep_chunk, served_chunk
@@ -30,6 +32,11 @@ from bftkit.protocol.wire.framing import Frame
 from bftkit.replication.member import effects
 from bftkit.replication.member.codec import Encoded, body_frame
 from bftkit.replication.member.gossip.effects import GossipChunkRead, ReadGossipChunk
+from bftkit.replication.member.history.effects import (
+    BackfillProgress,
+    ReadHistory,
+    UpdateHistory,
+)
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.member.reads import Read
 from bftkit.replication.observer.machine import ObserverMachine
@@ -113,6 +120,8 @@ class MachineDriver(Generic[M]):
         self._is_turning = self._has_results = False
         self._syncer = BlockingWorker(may_block=may_block, pauses=True)
         self._syncs, self._chunks = JobQueue(self._syncer), JobQueue(BlockingWorker())
+        self._backfill_jobs = JobQueue(BlockingWorker())
+        """A separate queue, so that old blocks never delay the chunks of a state transfer."""
         self._wanted_sync: effects.Sync | None = None
         self.performers: dict[type[Any], Callable[[Any], Any]] = {
             effects.Sync: partial(setattr, self, "_wanted_sync"),
@@ -139,8 +148,23 @@ class MachineDriver(Generic[M]):
             StorageError: The disk failed.
         """
         async with anyio.create_task_group() as tasks:
-            for run in (self._next_turn.run, self._syncs.run, self._chunks.run):
+            for run in (self._next_turn.run, self._syncs.run, self._chunks.run, self._backfill_jobs.run):
                 tasks.start_soon(run)
+
+    def keep_history(self, name: str, store: BlockStore, start: int, free_bytes: Callable[[], int] | None) -> None:
+        """Serve the history of the node `name` to other nodes, and fill its gaps above height `start`.
+
+        Call this method after recovery and before the first turn.
+        """
+        put = self._backfill_jobs.put
+        self.performers |= {
+            ReadHistory: lambda job: put(partial(read_page, store, job), self.done),
+            UpdateHistory: lambda job: put(partial(update_history, store, start, free_bytes, job), self.done),
+            BackfillProgress: partial(log_progress, name),
+        }
+        store.resume(self._application.executor.last_block)
+        if store.is_on_disk:
+            self.member.backfill.start(store)
 
     # -- inputs -----------------------------------------------------------------------------------
 

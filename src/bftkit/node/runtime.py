@@ -380,6 +380,7 @@ class NodeRuntime(NodeTasks):
         )
         driver = MemberDriver(self.member, parts, disk, self.apply_loop, self._on_report, self._fail)
         self.driver: MemberDriver = driver
+        driver.keep_history(self.name, self._history, parts.first_genesis.start.height, parts.free_bytes)
         self.audit: AuditRecorder = AuditRecorder(parts, replica, executor)
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
         self.reads: LocalReads = LocalReads(self.apply_loop, driver.read, driver.done)
@@ -438,7 +439,7 @@ class NodeRuntime(NodeTasks):
             reads=self.reads,
             local=self.local,
             prover=self.prover,
-            blocks=BlockServer(self._history, self.apply_loop.executor, self.replica.commits),
+            blocks=BlockServer(self._history, self.apply_loop.executor, self.replica.commits, self.member.backfill),
             watches=Watches(self.apply_loop),
             backups=BackupServer(self._parts, self.driver, disk, self.audit),
             workers=self.workers,

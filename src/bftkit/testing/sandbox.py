@@ -199,7 +199,7 @@ class Sandbox:
         )
         results, self._header = runner.run(batch), BlockHeader.of(batch)
         body = block_body(batch, results, runner.hook_failures, runner.emitted)
-        self._hash = block_hash(self._header, sha256(body).digest())
+        self._hash = block_hash(self._header, sha256(body).digest(), len(body))
         self._events += with_shapes(runner.emitted.events)
         self._raise_failure()
         return results

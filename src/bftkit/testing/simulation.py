@@ -18,7 +18,9 @@ from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
 from bftkit.protocol.reconfig.change import REQUEST_KIND, promoted_learners
+from bftkit.replication.member.history.backfill import MAX_RETRY_MS
 from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.testing.checks.history import fillable_gap
 from bftkit.testing.checks.reconfig_trace import TracingCheckers
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.engine_specs import Settings
@@ -282,6 +284,7 @@ def run(world: World) -> int:
     heal_ms = settle(world)
     _expect_requests_to_end(world)
     _expect_timers_to_run(world)
+    _expect_history(world)
     _expect_silence(world)
     return heal_ms
 
@@ -508,6 +511,18 @@ def _expect_timers_to_run(world: World) -> None:
         )
 
 
+def _expect_history(world: World) -> None:
+    """Check that the correct members of a healed group complete each other's histories."""
+    if world.may_halt or not world.context.drawn.keeps_history:
+        return
+    height = min(node.executor.height for node in _correct_members(world))
+    end_us = world.events.now_us + 1_000 * 2 * MAX_RETRY_MS
+    while problem := fillable_gap({f"n{node.index}": node.store for node in _correct_members(world)}, height):
+        if world.events.now_us > end_us:
+            raise Violation(f"incomplete history in a healed group: {problem}")
+        _advance(world, 1_000)
+
+
 def _timers(world: World) -> list[int]:
     """Return the due time of each correct member's next application timer, in Unix milliseconds."""
     return [time_ms for node in _correct_members(world) if (time_ms := node.executor.next_due_ms) is not None]
@@ -530,7 +545,7 @@ def _expect_silence(world: World) -> None:
     sent = world.network.sent
     _advance(world, observed_ms)
     messages = world.network.sent - sent
-    waiting = any(node.replica.status().waiting_for for node in world.nodes)
+    waiting = any(node.replica.status().waiting_for or node.member.backfill.missing for node in world.nodes)
     if messages > (HEARTBEATS_PER_S * len(world.nodes) ** 2 if beats else 0) and not waiting:
         raise Violation(
             "excessive idle traffic: "

@@ -9,7 +9,7 @@ import anyio
 import msgspec
 
 from bftkit import NotReady
-from bftkit.app.execution.blocks import BlockSummary, after_block
+from bftkit.app.execution.blocks import BlockSummary, LastBlock, after_block
 from bftkit.app.execution.requests import Reason, Result
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.client.admin_messages import (
@@ -59,10 +59,13 @@ class History:
 
     @property
     def server(self) -> BlockServer:
-        return BlockServer(self.store, self.node.executor, self.node.replica.commits)
+        return BlockServer(self.store, self.node.executor, self.node.replica.commits, self.node.member.backfill)
 
     def discard_after(self, height: int) -> None:
         self.store.discard_after(height)
+
+    def resume(self, last: LastBlock) -> None:
+        self.store.resume(last)
 
     def sync(self) -> None:
         self.store.sync()

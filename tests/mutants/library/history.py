@@ -5,7 +5,7 @@ from typing import Any
 
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
-from tests.node.history import test_feed, test_in_memory, test_remote, test_store
+from tests.node.history import test_backfill, test_feed, test_in_memory, test_remote, test_store
 
 _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
 _QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
@@ -88,8 +88,8 @@ MUTANTS = (
     _mutant(
         "a stored block is not checked",
         "A correct member serves a damaged block.",
-        "node.history.store:BlockStore._load",
-        rewriting("zlib.crc32(body, zlib.crc32(head)) != checksum", "False"),
+        "node.history.segment_file:decode_records",
+        rewriting("zlib.crc32(body) != checksum", "False"),
         test_store.test_a_damaged_block_is_not_served,
     ),
     _mutant(
@@ -149,6 +149,89 @@ MUTANTS = (
         rewriting("self._file.truncate(self._sizes[first])", "pass"),
         test_store.test_blocks_that_were_not_written_follow_with_the_next_one,
         2,
+    ),
+    _mutant(
+        "a fetched block needs no link",
+        "A peer forges old blocks.",
+        "replication.member.history.download:GapDownload.add",
+        rewriting("summary.hash != self._hash", "False"),
+        test_backfill.test_a_faulty_source_neither_forges_nor_stops_the_history,
+        "another chain",
+    ),
+    _mutant(
+        "a fetched body is not verified",
+        "A peer forges old commands.",
+        "replication.member.history.download:GapDownload.add",
+        rewriting("self._digest.digest() != summary.body_digest", "False"),
+        test_backfill.test_a_faulty_source_neither_forges_nor_stops_the_history,
+        "false bodies",
+    ),
+    _mutant(
+        "a piece may be short",
+        "A peer sends a large block byte by byte.",
+        "replication.member.history.download:GapDownload.add",
+        rewriting("len(piece) != length", "False"),
+        test_backfill.test_blocks_larger_than_a_frame_arrive_despite_false_pieces,
+        "short",
+    ),
+    _mutant(
+        "the hash omits the length of the body",
+        "A peer fills the memory with an endless body.",
+        "app.execution.blocks:block_hash",
+        rewriting("body_digest, body_bytes))", "body_digest))"),
+        test_backfill.test_blocks_larger_than_a_frame_arrive_despite_false_pieces,
+        "endless",
+    ),
+    _mutant(
+        "a slow source keeps its turn",
+        "A peer sends the history block by block.",
+        "replication.member.history.backfill:Backfill._ask",
+        rewriting("self._sources[name].spent_ms", "0"),
+        test_backfill.test_a_faulty_source_neither_forges_nor_stops_the_history,
+        "single blocks",
+    ),
+    _mutant(
+        "a source without blocks is asked again at once",
+        "Members that keep less are flooded.",
+        "replication.member.history.backfill:Backfill._finish",
+        rewriting("now + backoff_ms", "now + 100"),
+        test_backfill.test_sources_that_keep_less_are_asked_rarely_but_forever,
+    ),
+    _mutant(
+        "pages are served without a pause",
+        "A peer takes the bandwidth that consensus needs.",
+        "replication.member.history.server:HistoryServer.on_read",
+        rewriting("transfer_ms(result.page)", "0"),
+        test_backfill.test_a_flood_of_requests_is_paced_and_starves_no_other_node,
+    ),
+    _mutant(
+        "erased blocks are fetched again",
+        "The backfill undoes an erasure.",
+        "node.history.store:BlockStore.gaps",
+        rewriting("max(start, self._floor)", "start"),
+        test_backfill.test_erased_history_is_not_fetched_again,
+    ),
+    _mutant(
+        "adjacent segments need no link",
+        "Blocks of a forged state stay in the history.",
+        "node.history.store:BlockStore.gaps",
+        rewriting("extent.hash != expected", "False"),
+        test_backfill.test_stored_blocks_that_do_not_link_to_the_state_are_replaced,
+    ),
+    _mutant(
+        "a discarded state still anchors blocks",
+        "Blocks of a forged state enter the history.",
+        "node.history.store:BlockStore.fill",
+        rewriting("if revision != self._revision:", "if False:"),
+        test_backfill.test_blocks_that_were_verified_against_a_discarded_state_are_not_stored,
+    ),
+    _mutant(
+        "discarded blocks return without a link",
+        "Blocks of a false log are served again.",
+        "node.history.store:BlockStore.relink",
+        rewriting("blocks[-1][0].hash == gap.hash", "True"),
+        test_backfill.test_discarded_blocks_return_only_if_they_are_genuine,
+        False,
     ),
 )
 """All of them."""

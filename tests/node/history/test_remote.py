@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import anyio
 import pytest
 
-from bftkit import Client, HistoryTrimmed, Node, Rejected, blocking, encode_call
+from bftkit import Client, Node, Rejected, blocking, encode_call
 from bftkit.admin import Operator, SwapRequest
 from bftkit.admin.certificates import renew
 from bftkit.admin.clients import add_client
@@ -89,8 +89,10 @@ async def test_a_reader_misses_nothing_across_a_state_transfer_three_engines_and
         await until(lambda: snapshot_position(net.nodes["n1"]) > 20)
         await net.start("n0")
         await until(lambda: net.nodes["n0"].runtime.apply_loop.executor.height >= len(events))
-        with pytest.raises(HistoryTrimmed):  # so it has fetched the state
-            await take(net.nodes["n0"].emitted(Noted), len(events))
+        assert net.nodes["n0"].runtime.apply_loop.commands < len(events) - 2  # so it has fetched the state
+        assert [each.number for each in await take(net.nodes["n0"].emitted(Noted), len(events))] == events
+        arguments = ["blocks", "--member", "n0", "--after", "0", "--cluster", str(net.directory), "--timeout", "100"]
+        assert await anyio.to_thread.run_sync(run, arguments) == FINE
         for engine in ("hotstuff", "raft"):
             async with Operator.open(net.directory, timeout=PATIENCE_S) as operator:
                 await operator.swap(SwapRequest(engine=engine, allow_downgrade=True), timeout=PATIENCE_S)

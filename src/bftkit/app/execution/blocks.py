@@ -107,7 +107,14 @@ class BlockSummary(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     @property
     def hash(self) -> bytes:
         """Return the hash of the block."""
-        return block_hash(self.header, self.body_digest)
+        return block_hash(self.header, self.body_digest, self.body_bytes)
+
+
+StoredBlock = tuple[BlockSummary, bytes]
+"""A block with its encoded body."""
+
+BLOCK_OVERHEAD_BYTES = 512
+"""Estimated memory use of a block, excluding its body."""
 
 
 class BlockKeeper(Protocol):
@@ -121,6 +128,12 @@ class BlockKeeper(Protocol):
 
     def discard_after(self, height: int) -> None:
         """Durably remove the blocks above `height`.
+
+        This method is called on the execution thread.
+        """
+
+    def resume(self, last: LastBlock) -> None:
+        """Continue after the last block of a recovered or installed state.
 
         This method is called on the execution thread.
         """
@@ -139,10 +152,13 @@ def block_body(
     return canonical(BlockBody(batch.clients, batch.commands, results, failures, emitted.events, emitted.transactions))
 
 
-def block_hash(header: BlockHeader, body_digest: bytes) -> bytes:
-    """Return a block's hash, which covers its header, commands, results and events."""
+def block_hash(header: BlockHeader, body_digest: bytes, body_bytes: int) -> bytes:
+    """Return a block's hash, which covers its header, commands, results and events.
+
+    The hash also covers the body's length, which bounds a download before its digest can be checked.
+    """
     fields = header.height, header.time_ms, header.parent, header.origin
-    return sha256(b"bftkit/block\x00" + canonical((*fields, body_digest))).digest()
+    return sha256(b"bftkit/block\x00" + canonical((*fields, body_digest, body_bytes))).digest()
 
 
 def milliseconds_of(moment: datetime) -> int:

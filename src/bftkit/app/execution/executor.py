@@ -504,6 +504,11 @@ class Executor:
         if self._history is not None:
             self._history.discard_after(after)
 
+    def resume_blocks(self) -> None:
+        """Anchor the history at the last block of a state that was just installed and verified."""
+        if self._history is not None:
+            self._history.resume(self.last_block)
+
     def roots(self) -> tuple[bytes, bytes]:
         """Return the state root at the current height, and the root of the library's own state."""
         if self.rows is not None:

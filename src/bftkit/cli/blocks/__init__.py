@@ -22,21 +22,29 @@ HASH_DIGITS = 12
 @click.command()
 @click.option("--after", type=Integer(0), show_default="from the oldest block", help="Start after this height.")
 @click.option("--follow", is_flag=True, help="Keep printing new blocks until Ctrl-C.")
+@click.option("--member", metavar="NAME", help="Download from this member only, and wait while it fetches old blocks.")
 @cluster_or_observer
 @timeout_option
 @json_option
-def blocks(*, after: int | None, follow: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
+def blocks(
+    *, after: int | None, follow: bool, member: str | None, cluster: ClusterLocation, timeout: float, as_json: bool
+) -> None:
     """Print the cluster's blocks after verifying them.
 
     The client needs a reader certificate. Each group of a sharded cluster has its own blocks: select one with --group.
     """
+    from bftkit.client.internals import ClientInternals
+
     if as_json and follow:
         raise click.UsageError("--json cannot be combined with --follow, which never finishes")
     documents: list[dict[str, Any]] = []
 
     async def read() -> None:
         async with cluster.group_client(sessions=0, open_timeout_s=timeout) as client:
-            last = None if follow else await client.newest_height(timeout=timeout)
+            newest = None if follow and member is None else await client.newest_height(timeout=timeout)
+            if member is not None:  # the client now knows the current members
+                ClientInternals(client).feed().use_only(member)
+            last = None if follow else newest
             await _read(client, after, last, timeout, keep if as_json else lambda block: click.echo(_line(block)))
 
     def keep(block: "Block") -> None:

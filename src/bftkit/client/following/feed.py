@@ -18,6 +18,7 @@ from bftkit.client.admin_queries import MAX_RETRY_S, AdminQueries, SendQuery
 from bftkit.client.following.agreement import judge
 from bftkit.core.checkpoint import block_count, generation_of
 from bftkit.core.epoch import Genesis
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import HistoryLost, HistoryTrimmed, Rejected
 
 BODIES_S = 1.0
@@ -43,11 +44,23 @@ class Feed:
         self._queries = queries
         self._send = send
         self._require_open = require_open
+        self._source: str | None = None
+        """The name of a member that must itself supply every block, or None to use any member."""
         self._spent_s = defaultdict[int, float](float)
         """Total download time per member.
 
         The member with the lowest total is asked next, which avoids slow members.
         """
+
+    def use_only(self, member: str) -> None:
+        """Download all blocks from one member. They are still verified against the summaries of f + 1 members.
+
+        Raises:
+            Rejected: The group has no such member.
+        """
+        if member not in self._queries.names:
+            raise Rejected(f"{member} is not a member: expected one of {', '.join(self._queries.names)}")
+        self._source = member
 
     def refuse_later_generation(self, after: int) -> None:
         """Raise HistoryLost if the height belongs to a later generation than the local genesis."""
@@ -63,6 +76,9 @@ class Feed:
         timeout = BODIES_S
         while True:
             blocks = (await self._agreed_after(after))[:most]
+            if self._source is not None:
+                own = await self._agreed_after(after, self._source)
+                blocks = [(summary, members) for (summary, _), (_, members) in zip(blocks, own, strict=False)]
             ends = accumulate(summary.body_bytes for summary, _ in blocks)
             blocks = blocks[: max(1, sum(end <= BODIES_BYTES for end in ends))]
             summaries = [summary for summary, _ in blocks]
@@ -76,16 +92,17 @@ class Feed:
             timeout = min(2 * timeout, LONGEST_BODIES_S)
             await anyio.sleep(MAX_RETRY_S)
 
-    async def _agreed_after(self, after: int) -> list[tuple[BlockSummary, list[int]]]:
-        queries = self._queries
+    async def _agreed_after(self, after: int, only: str | None = None) -> list[tuple[BlockSummary, list[int]]]:
+        """Wait for the next summaries from f + 1 members, or from the member named `only`."""
+        queries, alone = self._queries, None if only is None else Quorum.of(FaultModel.CRASH, 1)
         while True:
             responses = await queries.gather(
                 GetBlocks(after),
-                self._send,
+                lambda member, ask: (only is None or queries.names[member] == only) and self._send(member, ask),
                 self._require_open,
-                lambda some: judge(some, after, queries.quorum).wait_s,
+                lambda some: judge(some, after, alone or queries.quorum).wait_s,
             )
-            verdict = judge(responses, after, queries.quorum)
+            verdict = judge(responses, after, alone or queries.quorum)
             if verdict.blocks:
                 return verdict.blocks
             if verdict.oldest is not None:

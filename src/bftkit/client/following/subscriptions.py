@@ -145,8 +145,8 @@ class Subscriptions(Routed, ABC):
         with anyio.move_on_after(timeout):
             return Block._of(*(await self._feed().blocks_after(height - 1, most=1))[0])
         raise NotReady(
-            f"timed out after {timeout:g} s waiting for block {height}: it is not committed yet, or too few members "
-            "responded"
+            f"timed out after {timeout:g} s waiting for block {height}: it is not committed yet, it is still being "
+            "fetched, or too few members responded"
         )
 
     async def blocks(self, *, after: int = 0) -> AsyncGenerator[Block, None]:

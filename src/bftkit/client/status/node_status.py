@@ -236,6 +236,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's generation, which starts at 0 and increases with each restore from a backup."""
     time_ahead_ms: Integer = 0
     """Milliseconds by which the agreed time is ahead of the node's clock, or 0 if it is not ahead."""
+    backfill: LongText | None = None
+    """The old blocks that the node is fetching or cannot fetch, or None if its history is complete."""
 
 
 class Silence(StrEnum):

@@ -307,7 +307,7 @@ class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
         int | Literal["all"],
         key(
             "Bytes of blocks to keep on disk, in addition to the log, or all. 0 keeps only the last 4 to 8 MiB, "
-            "in memory.",
+            "in memory. With any other value, missing blocks are fetched from other nodes.",
             RESTART,
             _history_rule,
         ),

@@ -283,6 +283,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         last_refusal=node.member.requests.last_refusal or None,
         audit=node.audit.head(),
         damage=node.damage or None,
+        backfill=node.member.backfill.status or None,
         refusals=tuple(f"{each.address}: {each.reason}" for port in node.refusals for each in port.latest()),
         insecure=None if node.uses_tls is None else not node.uses_tls,
         tls=node.uses_tls,

@@ -6,19 +6,22 @@ Readers pull blocks one request at a time, so a slow reader uses no resources be
 import anyio
 import anyio.to_thread
 
+from bftkit.app.execution.blocks import StoredBlock
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import BLOCK_LISTS, BODIES_BYTES, MAX_SUMMARIES, AdminResponse, BlockList, GetBodies
 from bftkit.errors import NotReady
-from bftkit.node.history.store import BlockStore, StoredBlock
+from bftkit.node.history.store import BlockStore
 from bftkit.node.history.waiting import Waiter, Waiting
+from bftkit.replication.member.history.backfill import Backfill
 from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog
 
 
 class BlockServer:
     """Serves `GetBlocks` and `GetBodies` requests from the block history."""
 
-    def __init__(self, history: BlockStore, executor: Executor, commits: CommitLog) -> None:
+    def __init__(self, history: BlockStore, executor: Executor, commits: CommitLog, backfill: Backfill) -> None:
+        self._backfill = backfill
         self._commits = commits
         self._history = history
         self._executor = executor
@@ -35,7 +38,7 @@ class BlockServer:
         """Reply with summaries of the blocks above height `after`, waiting for a new block if necessary.
 
         Raises:
-            NotReady: The node has no verified state.
+            NotReady: The node has no verified state, or is still fetching the next block.
         """
         if after < self._executor.height:
             waiter.reply(AdminResponse(waiter.number, await self._list(after)))
@@ -43,9 +46,12 @@ class BlockServer:
             self._after[waiter] = after
 
     async def _list(self, after: int) -> bytes:
-        height = self._executor.height
+        # Check before the read as well, because the backfill may finish while the read is running.
+        height, was_awaited = self._executor.height, self._backfill.may_fetch(after + 1)
         blocks = [summary for summary, _ in await self._read(after + 1) if summary.header.height <= height]
         oldest = blocks[0].header.height if blocks else height + 1
+        if oldest != after + 1 and (was_awaited or self._backfill.may_fetch(after + 1)):
+            raise NotReady(f"block {after + 1} is still being fetched from other nodes: try again later")
         return BLOCK_LISTS.encode(BlockList(oldest, tuple(blocks) if oldest == after + 1 else ()))
 
     async def bodies(self, request: GetBodies) -> bytes:

@@ -4,50 +4,67 @@ The most recent blocks are kept in memory, and a configurable amount of history 
 
 A *segment* is a run of consecutive blocks, stored in a file named after its first height. A block is synced before the
 resulting state is committed. After a restart or a snapshot installation, the node starts a new segment, so files never
-need repair. A segment ends at its first damaged record or where the next segment begins, and gaps are reported to
-readers (decision 0075).
+need repair. A segment ends at its first damaged record or where the next segment begins (decision 0075). The
+backfill closes a gap by adding whole segments (decision 0119).
 """
 
 import logging
 import re
-import struct
-import zlib
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections import deque
+from collections.abc import Sequence
 from contextlib import closing
-from itertools import accumulate
+from itertools import accumulate, islice
 from threading import Lock
 from typing import NamedTuple
 
-import msgspec
-
-from bftkit.app.execution.blocks import BlockSummary
-from bftkit.core.ids import DECODE_ERRORS, canonical
-from bftkit.errors import StorageError
-from bftkit.host.storage.file_header import PREAMBLE_BYTES, check_preamble, encode_preamble
+from bftkit.app.execution.blocks import BLOCK_OVERHEAD_BYTES, BlockSummary, LastBlock, StoredBlock
+from bftkit.core.ids import LARGEST_NUMBER
+from bftkit.errors import StorageError, StorageFull
+from bftkit.host.storage.atomic_write import TEMPORARY_SUFFIX, remove_leftovers, replace_file
+from bftkit.host.storage.file_header import check_preamble
 from bftkit.host.storage.interface import AppendFile, Storage
+from bftkit.node.history.segment_file import (
+    MAGIC,
+    PREAMBLE,
+    VERSION,
+    decode_records,
+    encode_file,
+    encode_record,
+    read_ends,
+)
+from bftkit.replication.member.history.effects import (
+    HistoryGap,
+)
 
 DIRECTORY = "history"
-MAGIC, VERSION = b"bfthist\0", 1
+FLOOR_FILE = "history.floor"
+"""The file with the height up to which an operator has erased the history, by deleting `DIRECTORY`.
+
+The file is empty between the discovery of the deletion and the recovery of the state.
+"""
+_FETCHED = f"{DIRECTORY}/fetched{TEMPORARY_SUFFIX}"
 
 SEGMENT_BYTES = 4 * 1024 * 1024
 """Size at which a segment is closed and a new segment begins."""
-BLOCK_OVERHEAD_BYTES = 512
-"""Estimated memory use of a block, excluding its body."""
 SEGMENTS_IN_MEMORY = 2
 """Number of recent history segments kept in memory.
 
 The same limit applies to the cache for segments read from disk.
 """
 
-_RECORD = struct.Struct(">IIQ")
-"""The record header: CRC-32 of the summary and body, summary length, and body length."""
 _NAME = re.compile(r"(\d{20})\.blocks")
-_decode_summary = msgspec.msgpack.Decoder(BlockSummary).decode
+_UNLINKED_NAME = re.compile(r"(\d+)-(\d+)\.unlinked")
 _log = logging.getLogger("bftkit")
 
-StoredBlock = tuple[BlockSummary, bytes]
-"""A block with its encoded body."""
+
+class Extent(NamedTuple):
+    """The heights that a segment holds, and the hashes that link it to its neighbours."""
+
+    first: int
+    last: int
+    parent: bytes
+    hash: bytes
 
 
 class _Segment(NamedTuple):
@@ -62,7 +79,7 @@ class _Segment(NamedTuple):
 class BlockStore:
     """A node's block history.
 
-    Only one thread may append, but any thread may sync or read.
+    One thread may append and another may fill gaps. Any thread may sync or read.
     """
 
     def __init__(self, storage: Storage, max_bytes: int | None, segment_bytes: int = SEGMENT_BYTES) -> None:
@@ -93,14 +110,21 @@ class BlockStore:
         self._written, self._is_failing = 0, False
         """Number of blocks written to the last segment's file, and whether the last write failed."""
         self._unsynced: set[int] = set()
-        self._damaged: set[int] = set()
-        """The starting heights of the files whose damage has already been logged."""
+        self._damaged: dict[int, int] = {}
+        """The number of readable blocks in each file that is known to be damaged."""
+        self._extents: dict[int, Extent] = {}
+        self._anchor: tuple[int, bytes] | None = None
+        """The height and hash of the block before the segment that is being appended, if the state is verified."""
+        self._floor: int | None = 0
+        self._revision = 0
+        self.is_on_disk: bool = max_bytes != 0
+        self.is_scan_due: bool = False
+        """Whether gaps may have appeared since the last call to `gaps`."""
         self._sizes: dict[int, int] = {}
         """The size of each history file in bytes, keyed by the file's starting height."""
         # With a limit of 0, leave existing files alone: a configuration mistake must not destroy an archive.
         if max_bytes != 0:
-            storage.make_directory(DIRECTORY)
-            storage.sync_directory("")
+            self._floor = _open_directory(storage)
             firsts = (int(found[1]) for found in map(_NAME.fullmatch, storage.list(DIRECTORY)) if found)
             self._sizes = {first: storage.size(_path(first)) for first in firsts}
         self._firsts = sorted(self._sizes)
@@ -114,7 +138,7 @@ class BlockStore:
         """
         height = summary.header.height
         if height != self._next or self._room <= 0:
-            self._begin(height)
+            self._begin(height, summary.header.parent)
         self._newest[-1].blocks.append((summary, body))
         self._next, self._room = height + 1, self._room - len(body) - BLOCK_OVERHEAD_BYTES
         if self._max_bytes == 0:
@@ -128,38 +152,60 @@ class BlockStore:
             self._is_failing = True
             self.close()
 
-    def _begin(self, height: int) -> None:
+    def _begin(self, height: int, parent: bytes) -> None:
         self.close()
         self._room, self._written = self._segment_bytes, 0
         with self._lock:
             earlier = [segment for segment in self._newest if segment.first + len(segment.blocks) <= height]
             self._newest = [*earlier, _Segment(height, [])][-SEGMENTS_IN_MEMORY:]
             self._loaded.clear()
+            self.is_scan_due |= self._is_failing or self._anchor is None
+            self._anchor = height - 1, parent
             replaced = self._firsts[bisect_left(self._firsts, height) :]
         self._remove(replaced[::-1])
         self._remove(self._beyond_limit())
 
+    def resume(self, last: LastBlock) -> None:
+        """Continue after the last block of a recovered or installed state, whose hash anchors the older blocks.
+
+        Raises:
+            StorageError: The erasure of the history cannot be recorded.
+        """
+        if self._floor is None:
+            replace_file(self._storage, FLOOR_FILE, [b"%d\n" % last.header.height])
+            self._floor = last.header.height
+            _log.warning("the history was erased: blocks up to height %d will not be fetched again", self._floor)
+        with self._lock:
+            self._anchor, self._room, self.is_scan_due = (last.header.height, last.hash), 0, True
+
     def discard_after(self, height: int) -> None:
         """Durably remove the blocks above `height`.
+
+        The blocks may be the only genuine copies, so they are set aside for `relink`, where no reader finds them.
 
         Raises:
             StorageError: The disk failed. This error is not suppressed, because incorrect blocks must not survive.
         """
         self.close()
-        kept = bisect_right(self._firsts, height)
         with self._syncing:
+            with self._lock:
+                self._anchor, self._revision, self._extents = None, self._revision + 1, {}
+            kept = bisect_right(self._firsts, height)
             for first in self._firsts[kept:][::-1]:
-                self._storage.remove(_path(first))
+                ends = read_ends(self._storage, _path(first))
+                last = ends[1].header.height if ends else first + len(self._load(first, None).blocks) - 1
+                self._storage.rename(_path(first), _unlinked_path(first, last))
                 self._forget(first)
             for first in self._firsts[-1:]:
                 self._storage.read(_path(first), 0, self._sizes[first])  # `_load` would treat an error as a gap
-                blocks = self._load(first, None).blocks[: height + 1 - first]
-                size = sum(_RECORD.size + len(canonical(summary)) + len(body) for summary, body in blocks)
+                blocks = self._load(first, None).blocks
+                self._set_aside(blocks[height + 1 - first :])
+                size = len(encode_file(blocks[: height + 1 - first]))
                 if first + len(blocks) > height:  # else the file ends earlier, or is not readable beyond its damage
                     with closing(self._storage.open_append(_path(first))) as file:
-                        file.truncate(PREAMBLE_BYTES + size)
+                        file.truncate(size)
                         file.sync()
-                    self._sizes[first] = PREAMBLE_BYTES + size
+                    self._sizes[first] = size
             if self._max_bytes != 0:
                 self._storage.sync_directory(DIRECTORY)
         with self._lock:
@@ -168,12 +214,21 @@ class BlockStore:
             # A new cache: a reader may be about to add what it has loaded before the removal.
             self._loaded, self._room = deque(maxlen=SEGMENTS_IN_MEMORY), 0
 
+    def _set_aside(self, blocks: Sequence[StoredBlock]) -> None:
+        if blocks:
+            path = _unlinked_path(blocks[0][0].header.height, blocks[-1][0].header.height)
+            try:
+                replace_file(self._storage, path, [encode_file(blocks)])
+            except StorageFull as error:  # catching up matters more
+                _log.warning("%d uncertified blocks must be fetched again: %s", len(blocks), error)
+
     def _forget(self, first: int) -> None:
         with self._lock:
             del self._sizes[first]
             self._firsts.remove(first)
             self._unsynced.discard(first)
-            self._damaged.discard(first)
+            self._damaged.pop(first, None)
+            self._extents.pop(first, None)
         self._listed = 0
 
     def _write(self, segment: _Segment) -> None:
@@ -186,15 +241,13 @@ class BlockStore:
             self._file = self._storage.open_append(_path(first))
             if first not in self._sizes:
                 with self._lock:
-                    self._firsts.append(first)
+                    insort(self._firsts, first)
                     self._sizes[first] = 0
             self._file.truncate(self._sizes[first])
         while self._written < len(segment.blocks):
-            summary, body = segment.blocks[self._written]
-            head = canonical(summary)
-            buffers = [_RECORD.pack(zlib.crc32(body, zlib.crc32(head)), len(head), len(body)), head, body]
+            buffers = encode_record(*segment.blocks[self._written])
             if not self._written:
-                buffers.insert(0, encode_preamble(MAGIC, VERSION))
+                buffers.insert(0, PREAMBLE)
             self._file.write(buffers)
             self._written += 1
             with self._lock:
@@ -204,6 +257,8 @@ class BlockStore:
     def _remove(self, firsts: list[int]) -> None:
         for first in firsts:
             with self._syncing:
+                if first not in self._sizes:  # the other writing thread was faster
+                    continue
                 self._forget(first)
                 try:
                     self._storage.remove(_path(first))
@@ -214,9 +269,10 @@ class BlockStore:
         """Return the oldest files that can be deleted while still retaining `max_bytes` of history."""
         if self._max_bytes is None:
             return []
-        excess = sum(self._sizes.values()) - self._max_bytes
-        ends = accumulate(self._sizes[first] for first in self._firsts)
-        return self._firsts[: sum(end <= excess for end in ends)]
+        with self._lock:
+            excess = sum(self._sizes.values()) - self._max_bytes
+            ends = accumulate(self._sizes[first] for first in self._firsts)
+            return self._firsts[: sum(end <= excess for end in ends)]
 
     def sync(self) -> None:
         """Make the appended blocks durable.
@@ -261,44 +317,151 @@ class BlockStore:
 
     def _load(self, first: int, end: int | None) -> _Segment:
         """Read a segment file, stopping at height `end` or at the first damaged record."""
-        path, segment, cache = _path(first), _Segment(first, []), self._loaded
+        path, segment, cache, anchor = _path(first), _Segment(first, []), self._loaded, self._anchor
         try:
             data = self._storage.read(path, 0, self._storage.size(path))
-            offset = PREAMBLE_BYTES if check_preamble(data, MAGIC, VERSION, path) else len(data)
+            records = decode_records(data, first) if check_preamble(data, MAGIC, VERSION, path) else ()
         except StorageError as error:
-            self._report_damage(first, str(error))
+            self._report_damage(segment, str(error))
             return segment
-        intact = offset if offset < len(data) else 0
-        while offset + _RECORD.size < len(data) and first + len(segment.blocks) != end:
-            checksum, head_bytes, body_bytes = _RECORD.unpack_from(data, offset)
-            start = offset + _RECORD.size
-            offset = start + head_bytes + body_bytes
-            head, body = data[start : start + head_bytes], data[start + head_bytes : offset]
-            if zlib.crc32(body, zlib.crc32(head)) != checksum:
-                break
-            try:
-                summary = _decode_summary(head)
-            except DECODE_ERRORS:  # zeros have a valid checksum
-                break
-            if summary.header.height != first + len(segment.blocks):
-                break
-            segment.blocks.append((summary, body))
+        intact = 0
+        for block, offset in islice(records, None if end is None else end - first):
+            segment.blocks.append(block)
             intact = offset
         # The last file may end with blocks of an earlier run, which this one is about to execute again.
-        if end is not None:
-            if intact < len(data) and first + len(segment.blocks) != end:
-                self._report_damage(first, f"{path} is damaged from height {first + len(segment.blocks)} on")
+        needed = end if end is not None else anchor[0] + 1 if anchor else 0
+        if intact < len(data) and first + len(segment.blocks) < needed:
+            self._report_damage(segment, f"{path} is damaged from height {first + len(segment.blocks)} on")
+        if first + len(segment.blocks) <= needed:
             with self._lock:
                 cache.append(segment)
         return segment
 
-    def _report_damage(self, first: int, problem: str) -> None:
+    def _report_damage(self, segment: _Segment, problem: str) -> None:
+        first, readable = segment.first, len(segment.blocks)
         with self._lock:  # a file may have been trimmed while it was read
-            is_new = first in self._sizes and first not in self._damaged
+            is_new = first in self._sizes and self._damaged.get(first) != readable
             if is_new:
-                self._damaged.add(first)
+                self._damaged[first], self.is_scan_due = readable, True
+                self._extents.pop(first, None)
         if is_new:
-            _log.error("the history has a gap that readers must fetch from other members: %s", problem)
+            _log.error("the history has a gap that must be fetched from other nodes: %s", problem)
+
+    # -- backfill ---------------------------------------------------------------------------------
+
+    def ending_at(self, height: int, limit: int) -> tuple[list[StoredBlock], int]:
+        """Return up to `limit` consecutive blocks that end at `height`, and the number of bytes read from disk."""
+        with self._lock:
+            segment = next((each for each in (*self._newest, *self._loaded) if each.starting_at(height, 1)), None)
+            place = bisect_right(self._firsts, height)
+            firsts = self._firsts[place - 1 : place + 1] if place and segment is None else []
+            loaded = self._sizes[firsts[0]] if firsts else 0
+        if firsts:
+            segment = self._load(firsts[0], firsts[1] if len(firsts) > 1 else None)
+        if segment is None or not segment.starting_at(height, 1):
+            return [], loaded
+        return segment.blocks[: height + 1 - segment.first][-limit:], loaded
+
+    def extents(self) -> list[Extent] | None:
+        """Return the files that no longer grow, oldest first, or None while the state is being replaced."""
+        with self._lock:
+            if self._anchor is None:
+                return None
+            end = self._anchor[0] + 1
+            firsts = self._firsts[: bisect_left(self._firsts, end)]
+        return list(filter(None, map(self._extent, firsts, [*firsts[1:], end])))
+
+    def _extent(self, first: int, end: int) -> Extent | None:
+        cache = self._extents
+        if (extent := cache.get(first)) is not None and extent.last < end:
+            return extent
+        ends = None if first in self._damaged else read_ends(self._storage, _path(first))
+        if ends is None or not first == ends[0].header.height <= ends[1].header.height < end:
+            if not (blocks := self._load(first, end).blocks):
+                return None
+            ends = blocks[0][0], blocks[-1][0]
+        extent = cache[first] = Extent(first, ends[1].header.height, ends[0].header.parent, ends[1].hash)
+        return extent
+
+    def gaps(self, start: int) -> list[HistoryGap]:
+        """Return the gaps within the retention limit, newest first.
+
+        `start` is the height at which this generation began. A segment that does not link to the next block counts as
+        a gap, but remains in place until verified blocks replace it.
+        """
+        with self._lock:
+            anchor, revision, sizes, self.is_scan_due = self._anchor, self._revision, dict(self._sizes), False
+        if anchor is None or self._floor is None or (extents := self.extents()) is None:
+            return []
+        (height, expected), floor, gaps = anchor, max(start, self._floor), []
+        room = LARGEST_NUMBER if self._max_bytes is None else self._max_bytes
+        room -= sum(size for first, size in sizes.items() if first > height)
+        for extent in reversed([Extent(0, 0, b"", b""), *extents]):
+            if height <= floor or room <= 0:
+                break
+            if extent.last < height:
+                first = max(extent.last, floor) + 1
+                gaps.append(HistoryGap(first, height, expected, self._segment_bytes, revision))
+            elif extent.hash != expected:
+                continue
+            height, expected, room = extent.first - 1, extent.parent, room - sizes.get(extent.first, 0)
+        return gaps
+
+    def fill(self, blocks: Sequence[StoredBlock], revision: int) -> None:
+        """Durably add verified, consecutive blocks at the end of a gap, unless the gap's revision is outdated.
+
+        Raises:
+            StorageError: The disk is full or has failed.
+        """
+        first, last = blocks[0][0].header.height, blocks[-1][0].header.height
+        data = encode_file(blocks)
+        replace_file(self._storage, _FETCHED, [data])  # outside the lock, for which execution may be waiting
+        with self._syncing:
+            if revision != self._revision:
+                self._storage.remove(_FETCHED)
+                return
+            self._storage.rename(_FETCHED, _path(first))
+            with self._lock:
+                replaced = self._firsts[bisect_right(self._firsts, first) : bisect_right(self._firsts, last)]
+                if first not in self._sizes:
+                    insort(self._firsts, first)
+                self._sizes[first] = len(data)
+                self._damaged.pop(first, None)
+                self._extents.pop(first, None)
+        self._remove(replaced)
+        with self._lock:
+            self._newest = [each for each in self._newest if each.first > last or self._revision != revision]
+            self._loaded = deque(maxlen=SEGMENTS_IN_MEMORY)
+        self._storage.sync_directory(DIRECTORY)
+        self._remove(self._beyond_limit())
+
+    def relink(self, gaps: Sequence[HistoryGap]) -> None:
+        """Restore one file of discarded blocks that the hash of a gap proves genuine.
+
+        `gaps` must be the latest result of `gaps`. Files that cannot help to fill any gap are deleted.
+
+        Raises:
+            StorageError: The disk is full or has failed.
+        """
+        storage = self._storage
+        names = list(filter(None, map(_UNLINKED_NAME.fullmatch, storage.list(DIRECTORY))))
+        with self._lock:  # after the listing, which may include files that are newer than `gaps`
+            if self._anchor is None or self.is_scan_due:
+                return
+            anchored = self._anchor[0]
+        for first, last in ((int(name[1]), int(name[2])) for name in names):
+            path = _unlinked_path(first, last)
+            if last <= anchored and not any(gap.first <= last and first <= gap.last for gap in gaps):
+                storage.remove(path)
+            for gap in (gap for gap in gaps if first <= gap.last <= last):
+                blocks = [block for block, _ in decode_records(storage.read(path, 0, storage.size(path)), first)]
+                # The blocks of one file always form a chain, so the last hash covers all of them.
+                if (blocks := blocks[max(0, gap.first - first) : gap.last + 1 - first]) and blocks[-1][
+                    0
+                ].hash == gap.hash:
+                    self.fill(blocks, gap.revision)
+                    self.is_scan_due = True
+                    return
 
     def close(self) -> None:
         """Close the history file that is being written."""
@@ -308,6 +471,24 @@ class BlockStore:
                 file.close()
             except StorageError as error:
                 _log.error("the history on the disk may have a gap: %s", error)
+
+
+def _open_directory(storage: Storage) -> int | None:
+    """Create the history directory if necessary, and return the erased height, or None after a new erasure."""
+    is_known = storage.exists(FLOOR_FILE)
+    if is_known and not storage.exists(DIRECTORY):
+        replace_file(storage, FLOOR_FILE, [])
+    storage.make_directory(DIRECTORY)
+    storage.sync_directory("")
+    remove_leftovers(storage, DIRECTORY)
+    if not is_known:
+        replace_file(storage, FLOOR_FILE, [b"0\n"])
+    floor = storage.read(FLOOR_FILE, 0, 32).strip()
+    return int(floor) if floor.isdigit() else None
+
+
+def _unlinked_path(first: int, last: int) -> str:
+    return f"{DIRECTORY}/{first}-{last}.unlinked"
 
 
 def _path(first: int) -> str:

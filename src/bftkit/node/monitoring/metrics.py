@@ -295,6 +295,11 @@ _DISK = (
     _of_disk("bftkit_disk_free_bytes", "Free space on the data directory's file system.", "free_bytes"),
     _of_disk("bftkit_log_bytes", "Size of the log on the disk.", "log_bytes"),
     _of_disk("bftkit_state_bytes", "Size of the database and the snapshots on the disk.", "snapshot_bytes"),
+    _gauge(
+        "bftkit_history_missing_blocks",
+        "Blocks in the gaps of the history, which the node is trying to fetch.",
+        lambda node: node.member.backfill.missing,
+    ),
     _gauge("bftkit_snapshot_bytes", "Size of the newest snapshot.", lambda node: node.replica.commits.state_bytes),
     _gauge(
         "bftkit_snapshot_timestamp_seconds",

@@ -7,6 +7,7 @@ It never votes, so its data directory is always safe to delete.
 import logging
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 
 import anyio
 from anyio.abc import TaskGroup, TaskStatus
@@ -40,6 +41,7 @@ from bftkit.node.observing.status import ObserverStatus, metrics_of
 from bftkit.node.recovery import open_state, recover_observer
 from bftkit.node.runtime import LOG_DIRECTORY, NodeTasks
 from bftkit.node.safety.data_dir import damage_found
+from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.trust import first_fork
@@ -121,6 +123,8 @@ class ObserverRuntime(NodeTasks):
         machine.observers.slots = parts.file.observer.max_observers
         loop = ApplyLoop(executor, disk.bodies, disk.state, clock, self._on_applied, may_block=self._may_block)
         driver = MachineDriver(machine, clock, disk, loop, self._on_report, self._fail, may_block=self._may_block)
+        free_bytes = partial(free_bytes_in, Path(parts.file.observer.data))
+        driver.keep_history(self.name, history, parts.first.start.height, free_bytes)
         self.machine: ObserverMachine = machine
         self.apply_loop: ApplyLoop = loop
         self.driver: MachineDriver[ObserverMachine] = driver
@@ -203,6 +207,7 @@ class ObserverRuntime(NodeTasks):
             clients=sum(each.role != "observer" for each in self.parts.port.connections),
             commands=self.apply_loop.commands,
             reads=self.service.reads.count,
+            missing_blocks=machine.backfill.missing,
         )
 
     async def _report_changes(self) -> None:

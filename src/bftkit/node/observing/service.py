@@ -42,7 +42,7 @@ class ObserverService:
         self._machine, self._loop, self._executor = machine, loop, loop.executor
         self._wake = wake
         self.reads: LocalReads = LocalReads(loop, self._on_read, lambda queried: None)
-        self.blocks: BlockServer = BlockServer(history, loop.executor, machine.chain.commits)
+        self.blocks: BlockServer = BlockServer(history, loop.executor, machine.chain.commits, machine.backfill)
         self.watches: Watches = Watches(loop)
         fields = () if (typed := typed_machine_in(loop.executor.application)) is None else typed.interface.fields
         self.prover: Prover = Prover(machine.chain, bodies, loop, self._want_root, fields)

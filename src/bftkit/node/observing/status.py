@@ -27,6 +27,8 @@ class ObserverStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Number of commands executed since startup."""
     reads: int
     """Number of queries answered since startup."""
+    missing_blocks: int
+    """Number of old blocks in the gaps that the observer is trying to fill."""
 
 
 def metrics_of(status: ObserverStatus) -> list[tuple[str, str, float]]:
@@ -40,6 +42,7 @@ def metrics_of(status: ObserverStatus) -> list[tuple[str, str, float]]:
         ("bftkit_observer_height", "Height of the last executed block.", status.height),
         ("bftkit_observer_certified_height", "Height of the newest certified checkpoint.", status.certified_height),
         ("bftkit_observer_block_timestamp_seconds", "Agreed time of the last block.", status.time_ms / 1_000),
+        ("bftkit_observer_history_missing_blocks", "Blocks in the gaps of the history.", status.missing_blocks),
         ("bftkit_observer_sources", "Number of sources that the observer follows.", len(status.sources)),
         ("bftkit_observer_served", "Number of downstream observers.", len(status.served)),
         ("bftkit_observer_clients", "Number of client connections.", status.clients),

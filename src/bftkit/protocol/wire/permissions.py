@@ -73,6 +73,8 @@ PERMISSIONS = (
         ("BeginVisit", "ClaimSlot", "FetchSupply", "FetchConfirmations", "WantRoot", "PassOn"),
     ),
     Permission("fetch a snapshot", (SenderRole.OBSERVER, *_REPLICAS), ("FetchSnapshot",)),
+    Permission("fetch old blocks", (SenderRole.OBSERVER, *_REPLICAS), ("FetchHistory",), "a rate limit"),
+    Permission("supply old blocks", _REPLICAS, ("HistoryPage",), "the hashes of the blocks"),
     Permission(
         "catch up",
         _REPLICAS,

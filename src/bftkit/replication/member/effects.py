@@ -17,6 +17,10 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import SignedBytes
 from bftkit.replication.member.codec import Encoded
+from bftkit.replication.member.history.effects import (
+    HistoryRead,
+    HistoryUpdated,
+)
 from bftkit.replication.replica import outputs
 from bftkit.replication.replica.inputs import ChunksLost
 from bftkit.replication.replica.messages import SnapshotChunk
@@ -275,6 +279,17 @@ class HandedOver(msgspec.Struct, frozen=True, gc=False):
 
 
 Result = (
-    Synced | ChunkRead | ChunkStored | Verified | Queried | Checked | Applied | Sampled | SignAnswer | SignerConnection
+    Synced
+    | ChunkRead
+    | ChunkStored
+    | Verified
+    | Queried
+    | Checked
+    | Applied
+    | Sampled
+    | SignAnswer
+    | SignerConnection
+    | HistoryRead
+    | HistoryUpdated
 )
 """The effect results that `MemberMachine.done` accepts."""

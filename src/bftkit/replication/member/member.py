@@ -33,6 +33,11 @@ from bftkit.replication.member.gossip.messages import FetchConfirmations
 from bftkit.replication.member.gossip.server import MEMBER_SLOTS, GossipServer
 from bftkit.replication.member.handover import Handover
 from bftkit.replication.member.health import Health
+from bftkit.replication.member.history.backfill import FORGED_PAGE, Backfill, Senders
+from bftkit.replication.member.history.effects import (
+    HistoryRead,
+    HistoryUpdated,
+)
 from bftkit.replication.member.ingress import Ingress
 from bftkit.replication.member.leadership import Leadership
 from bftkit.replication.member.pauses import Pauses
@@ -45,7 +50,7 @@ from bftkit.replication.member.skip_gate import ApplyJob, SkipGate
 from bftkit.replication.replica import outputs, reports
 from bftkit.replication.replica.engine_io import ENGINE_TIMER
 from bftkit.replication.replica.inputs import ConfirmationsWanted, LinkDown, LinkUp, ReplicaInput, RootWanted
-from bftkit.replication.replica.messages import Ping
+from bftkit.replication.replica.messages import FetchHistory, HistoryPage, Ping
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.signer.messages import SignAnswer
 
@@ -133,6 +138,7 @@ class MemberMachine:
         self.observers: GossipServer = GossipServer(
             context, served, MEMBER_SLOTS, self.requests.on_passed, self._on_nonce, self.want_root
         )
+        self.backfill: Backfill = Backfill(context, self._history_sources, self._is_catching_up)
         self._performers = self._output_handlers()
         self._results = self._result_handlers()
         if self.skip_gate.height is not None:
@@ -172,6 +178,8 @@ class MemberMachine:
             effects.Applied: self._on_applied,
             effects.ChunkRead: self._on_chunk_read,
             GossipChunkRead: self.observers.on_chunk_read,
+            HistoryRead: self.observers.history.on_read,
+            HistoryUpdated: self.backfill.on_updated,
             effects.ChunkStored: self._on_chunk_stored,
             effects.Verified: self._on_verified,
             effects.Queried: self.reads.on_queried,
@@ -285,8 +293,10 @@ class MemberMachine:
 
     def _take(self, event: Received) -> None:
         """Pass a peer's message to the replica, unless disk backpressure requires dropping it."""
-        if type(event.message) is Ping:
+        if (kind := type(event.message)) is Ping:
             self.leadership.on_ping(event)
+        elif kind is FetchHistory or kind is HistoryPage:
+            self._on_history(self.context.settings.membership.name(event.sender), event.message)
         elif self.disk.drops(event.message):
             self.counters.deferred += 1
         else:
@@ -362,6 +372,28 @@ class MemberMachine:
         if index is not None:
             self.context.inputs.append((LinkUp if is_up else LinkDown)(self.context.now, index))
             self.leadership.on_link(peer, is_up=is_up)
+
+    # -- history ----------------------------------------------------------------------------------
+
+    def _on_history(self, peer: str, message: FetchHistory | HistoryPage) -> None:
+        if isinstance(message, FetchHistory):
+            self.observers.history.take(peer, message, partial(self._send_page, peer))
+        elif not self.backfill.on_page(peer, message):
+            self.counters.rejected += 1
+            self.ingress.last_rejection = f"{peer}: {FORGED_PAGE}"
+
+    def _send_page(self, peer: str, page: HistoryPage) -> None:
+        if self.context.settings.membership.index(peer) is not None:  # the peer may have been removed meanwhile
+            self.egress.answer(peer, page)
+
+    def _history_sources(self) -> Senders:
+        settings, connected = self.replica.settings, self.replica.peers.connected
+        names = (settings.membership.name(peer) for peer in settings.others if connected[peer])
+        return {name: partial(self.egress.answer, name) for name in names}
+
+    def _is_catching_up(self) -> bool:
+        commits, ahead = self.replica.commits, self.replica.checkpoints.ahead
+        return commits.lacks_state or any(each.position > commits.executed for each in ahead) or self.disk.is_full
 
     # -- snapshots and epochs ---------------------------------------------------------------------
 

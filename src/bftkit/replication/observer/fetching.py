@@ -173,7 +173,7 @@ class Fetcher:
     def _ask_for_chunk(self, offering: list[Neighbour]) -> None:
         now, commits = self._context.now, self._chain.commits
         if self._download_at is None:
-            # A snapshot leaves a gap in the history here, so first look for a neighbour that has the log.
+            # No other node may retain the blocks that a snapshot skips, so first look for a neighbour that has the log.
             self._download_at = now + (VISIT_MS if commits.executed and not commits.lacks_state else 0)
             self._sources.hurry()
         if now < self._download_at:

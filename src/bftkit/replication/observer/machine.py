@@ -22,6 +22,11 @@ from bftkit.replication.member.disk import HIGH_BYTES, MAX_QUEUED_CHUNKS, Disk
 from bftkit.replication.member.gossip.effects import GossipChunkRead
 from bftkit.replication.member.gossip.messages import MAX_HOPS
 from bftkit.replication.member.gossip.server import OBSERVER_SLOTS, SUPPLY_POSITIONS, GossipServer
+from bftkit.replication.member.history.backfill import FORGED_PAGE, Backfill
+from bftkit.replication.member.history.effects import (
+    HistoryRead,
+    HistoryUpdated,
+)
 from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.observer.fetching import Fetcher
 from bftkit.replication.observer.lease import ObserverLease
@@ -59,6 +64,7 @@ class ObserverMachine:
         self.observers: GossipServer = GossipServer(
             context, chain, OBSERVER_SLOTS, self.requests.on_passed, self.lease.relay, self.roots.want
         )
+        self.backfill: Backfill = Backfill(context, self.sources.history_sources, self._is_catching_up)
         self._done: deque[Any] = deque()
         context.call_later(0, self._tick)
 
@@ -91,6 +97,10 @@ class ObserverMachine:
         lags = disk.is_full or disk.unsynced_bytes > HIGH_BYTES or disk.chunks >= MAX_QUEUED_CHUNKS
         is_executing = commits.executing - commits.executed >= SUPPLY_POSITIONS and not commits.lacks_state
         return lags or is_executing or self._fetcher.installing is not None
+
+    def _is_catching_up(self) -> bool:
+        commits = self.chain.commits
+        return commits.lacks_state or self.chain.checkpoints.newest > commits.executed or self._is_busy
 
     def done(self, *results: effects.Result | GossipChunkRead) -> None:
         """Queue the results of completed effects for the next call to `turn`."""
@@ -133,6 +143,10 @@ class ObserverMachine:
     def _work(self, *, only_results: bool) -> None:
         context = self.context
         self._fetcher.take_answers()
+        for source in list(self.sources.neighbours.values()):
+            page, source.page = source.page, None
+            if page is not None and not self.backfill.on_page(self.sources.identity(source.connection), page):
+                self.sources.drop(source, FORGED_PAGE, is_fault=True)
         self.roots.update()
         for name, confirmation in self.lease.update():
             self.observers.send_confirmation(name, confirmation)
@@ -148,6 +162,7 @@ class ObserverMachine:
             self._fetcher.ask()
 
     def _tick(self) -> None:
+        self.backfill.advance()  # before a visit ends
         self.sources.tick(is_busy=self._is_busy)
         self.context.call_later(TICK_MS, self._tick)
 
@@ -174,5 +189,9 @@ class ObserverMachine:
                     self._fetcher.on_chunks_lost()
             case GossipChunkRead():
                 self.observers.on_chunk_read(result)
+            case HistoryRead():
+                self.observers.history.on_read(result)
+            case HistoryUpdated():
+                self.backfill.on_updated(result)
             case _:
                 raise TypeError(f"unexpected effect result for an observer: {type(result).__name__}")

@@ -8,6 +8,7 @@ that only follow each other.
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -35,8 +36,15 @@ from bftkit.replication.member.gossip.messages import (
     SlotState,
     Supply,
 )
+from bftkit.replication.member.history.backfill import Senders
 from bftkit.replication.observer.chain import ObservedChain
-from bftkit.replication.replica.messages import EpochConfirmation, FetchSnapshot, SnapshotChunk
+from bftkit.replication.replica.messages import (
+    EpochConfirmation,
+    FetchHistory,
+    FetchSnapshot,
+    HistoryPage,
+    SnapshotChunk,
+)
 
 SOURCES = 3
 """Number of sources that an observer keeps, of which at most one is a member.
@@ -128,6 +136,9 @@ class Neighbour:
     """Time of the neighbour's last message, or None if that message arrived after the last tick."""
     root: SignedRoot | None = None
     """The last root certificate received, until it is verified."""
+    page: HistoryPage | None = None
+    """The last history page received, until it is verified."""
+    owed_pages: int = 0
     have: Have | None = None
     has_slot: bool = False
     has_claimed: bool = False
@@ -306,6 +317,15 @@ class Sources:
             neighbour.needed_until = max(neighbour.needed_until, self._context.now + DELIVERY_TIMEOUT_MS)
         self.send(neighbour, request)
 
+    def history_sources(self) -> Senders:
+        """Return all neighbours, so that the regular visits also find the nodes that retain old blocks."""
+        return {self.identity(link): partial(self._request_history, each) for link, each in self.neighbours.items()}
+
+    def _request_history(self, neighbour: Neighbour, request: FetchHistory) -> None:
+        neighbour.owed_pages += 1
+        neighbour.needed_until = max(neighbour.needed_until, self._context.now + SILENCE_MS)
+        self.send(neighbour, request)
+
     def take_confirmations(self) -> list[tuple[Neighbour, EpochConfirmation]]:
         """Remove and return the unverified epoch confirmations, each with the neighbour that sent it."""
         taken, self._confirmations = self._confirmations, []
@@ -330,6 +350,9 @@ class Sources:
         match message:
             case Have():
                 self._on_have(neighbour, message)
+            case HistoryPage() if neighbour.owed_pages:
+                neighbour.owed_pages -= 1
+                neighbour.page = message
             case SignedRoot():
                 neighbour.root = message
             case EpochConfirmation():

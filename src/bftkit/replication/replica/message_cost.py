@@ -7,7 +7,14 @@ medians measured on one AMD EPYC core with Python 3.11.
 from typing import Any
 
 from bftkit.core.batch import BatchBody
-from bftkit.replication.replica.messages import ClockReading, ConfirmEpoch, FetchBodies, OfferBodies, SnapshotChunk
+from bftkit.replication.replica.messages import (
+    ClockReading,
+    ConfirmEpoch,
+    FetchBodies,
+    HistoryPage,
+    OfferBodies,
+    SnapshotChunk,
+)
 
 MESSAGE_US = 20
 """Microseconds to decode a message and validate its structure, excluding signatures.
@@ -68,7 +75,7 @@ def data_length(message: Any) -> int:
     match message:
         case BatchBody():
             return len(message.blob)
-        case SnapshotChunk():
+        case SnapshotChunk() | HistoryPage():
             return len(message.data)
     return 0
 

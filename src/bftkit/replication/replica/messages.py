@@ -6,6 +6,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from bftkit.app.execution.blocks import BlockSummary
 from bftkit.core.batch import BatchBody, BatchRef, ReadingMs, SignedReading, reading_statement, ref_problem
 from bftkit.core.bounds import Digest, Integer, Number, OptionalDigest, Payload, Positive, RunSignature, Signature
 from bftkit.core.certificate import certificate_problem
@@ -283,6 +284,29 @@ class SnapshotChunk(ReplicaMessage, frozen=True, tag="chunk"):
     """
 
 
+HISTORY_PAGE_BYTES = 256 * 1024
+"""Maximum size of the block bodies in one `HistoryPage`."""
+
+
+class FetchHistory(ReplicaMessage, frozen=True, tag="fetch-history"):
+    """Request executed blocks, from height `last` down to height `first`."""
+
+    first: Number
+    last: Number
+    offset: Number
+    """The number of bytes of the body at `last` that the sender already has."""
+
+
+class HistoryPage(ReplicaMessage, frozen=True, tag="history"):
+    """The newest blocks that a `FetchHistory` asks for, or no blocks if the sender lacks the block at `last`."""
+
+    request: FetchHistory
+    summaries: Annotated[tuple[BlockSummary, ...], Meta(max_length=MAX_LISTED)]
+    """Consecutive blocks, newest first."""
+    data: Annotated[bytes, Meta(max_length=HISTORY_PAGE_BYTES)]
+    """The concatenated bodies, or one piece of a body that is larger than a page."""
+
+
 class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
     """A stall report, sent when the sender has pending work but the epoch has no commits yet."""
 
@@ -371,6 +395,8 @@ AnyReplicaMessage = (
     | SnapshotAvailable
     | FetchSnapshot
     | SnapshotChunk
+    | FetchHistory
+    | HistoryPage
     | EpochTransitions
     | ConfirmEpoch
     | EpochConfirmation
@@ -392,6 +418,8 @@ CROSS_EPOCH_MESSAGES = (
     SnapshotAvailable,
     FetchSnapshot,
     SnapshotChunk,
+    FetchHistory,
+    HistoryPage,
     EpochTransitions,
 )
 """Messages that are valid between replicas in different epochs.
@@ -403,7 +431,7 @@ LEARNER_MESSAGES = (BatchBody, CheckpointVote, TransitionVote, EpochTransitions,
 """Message types that are broadcast to learners as well as to voting members."""
 
 
-BULK_MESSAGES = (Commits, SnapshotChunk, Probe)
+BULK_MESSAGES = (Commits, SnapshotChunk, HistoryPage, Probe)
 """Messages that are sent with the lowest priority."""
 
 

@@ -173,7 +173,7 @@ class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
     certified_height: int = LARGEST_NUMBER
     """The height above which stored blocks must be discarded.
 
-    The snapshot leaves a gap in the history, so no certified hash could ever link to those blocks.
+    No certified hash links to those blocks. The backfill restores them once it has proved them genuine.
     """
 
 

@@ -206,6 +206,8 @@ class Profile(msgspec.Struct, frozen=True):
     """
     collect_requests: int = 0
     """Mempool capacity as a number of maximum-size requests, or 0 for the `ReplicaTuning` default."""
+    keeps_history: bool = False
+    """Whether members keep all blocks on disk, and fetch the blocks that they did not execute."""
     signers: int = 0
     """Number of members that use an external signer, starting with any twins."""
     signer_faults: float = 0.0

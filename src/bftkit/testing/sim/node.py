@@ -23,6 +23,8 @@ from bftkit.host.storage.wal.log import Log
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.disk import ReplicaDisk
+from bftkit.node.history.backfill_io import read_page, update_history
+from bftkit.node.history.store import BlockStore
 from bftkit.node.recovery import open_state, recover_replica
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
@@ -34,6 +36,7 @@ from bftkit.replication.member.egress import with_signature
 from bftkit.replication.member.gossip.effects import CloseGossip, GossipChunkRead, ReadGossipChunk, SendGossip
 from bftkit.replication.member.handover import STOPPING
 from bftkit.replication.member.health import CHECK_MS
+from bftkit.replication.member.history.effects import BackfillProgress, ReadHistory, UpdateHistory
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.member.reads import Read
 from bftkit.replication.member.signature_pipeline import JOB_TIMEOUT_MS, valid_signatures
@@ -58,6 +61,7 @@ from bftkit.replication.signer.messages import SignRequest
 from bftkit.testing.byzantine.tampering import Behaviour
 from bftkit.testing.checks.agreed_time import early_batch
 from bftkit.testing.checks.durability import DurabilityAudit
+from bftkit.testing.checks.history import CheckedStore
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.engine_specs import FindEngine
@@ -235,6 +239,9 @@ class SimulatedNode(SimulatedMemberContext):
         self._performers = self._effect_handlers()
         if self.signer is not None:
             self._performers[SignRequest] = partial(self.signer.ask, self)
+        if self.store.is_on_disk:
+            self.store.resume(self.executor.last_block)
+            self.member.backfill.start(self.store)
         self.crash_plan.reached("node.after_recovery")
         self.member.start(self._incarnation_name())
         self.turn()
@@ -254,8 +261,10 @@ class SimulatedNode(SimulatedMemberContext):
         genesis, has_queries = settings.genesis, self.workload.make_query is not None
         self.machine: TaggedMachine = TaggedMachine(self.workload.new_machine(), must_answer=has_queries)
         observer = MemberObserver(context, self.index) if self.honest else None
+        self.store: BlockStore = self._open_store()
+        history = self.store if self.store.is_on_disk else self.history
         self.executor = Executor(
-            self.machine, genesis, self.processor.verify, first=genesis, observer=observer, history=self.history
+            self.machine, genesis, self.processor.verify, first=genesis, observer=observer, history=history
         )
         chunk_bytes = settings.tuning.snapshot_chunk_bytes
         state = open_state(self.executor, self.disk, self.clock, chunk_bytes, self.crash_plan.reached)
@@ -268,6 +277,15 @@ class SimulatedNode(SimulatedMemberContext):
             context.checkers.bodies_found(self.index, [digest for digest, _ in self.replica.bodies.indices()])
             snapshot = self.replica.serving.snapshot
             context.checkers.state_found(self.index, snapshot[0].checkpoint.height if snapshot is not None else 0)
+
+    def _open_store(self) -> BlockStore:
+        if not self.context.drawn.keeps_history:
+            return BlockStore(self.disk, 0)
+        return CheckedStore(self.disk, self.context.blocks) if self.honest else BlockStore(self.disk, None)
+
+    def _update_history(self, job: UpdateHistory) -> None:
+        self.context.counters["backfilled blocks"] += len(job.blocks)
+        self.turn(update_history(self.store, self.first.genesis.start.height, None, job))
 
     def _incarnation_name(self) -> bytes:
         """Draw a random identifier for this incarnation.
@@ -532,6 +550,9 @@ class SimulatedNode(SimulatedMemberContext):
                 GossipChunkRead(job, served_chunk(state, job.snapshot, job.request))
             ),
             **dict.fromkeys((SendGossip, CloseGossip), lambda job: job.connection.perform(job, self._disk.bodies.get)),
+            ReadHistory: lambda job: self._done(read_page(self.store, job)),
+            UpdateHistory: lambda job: self.later(sum(self.context.profile.sync_us), self._update_history, job),
+            BackfillProgress: lambda progress: None,
             Append: self._append,
             DeleteBodies: lambda output: self._disk.bodies.forget(output.digests),
             Execute: self._execute,

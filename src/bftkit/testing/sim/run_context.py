@@ -5,6 +5,7 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
+from bftkit.app.execution.blocks import StoredBlock
 from bftkit.core.ids import canonical
 from bftkit.testing.campaign.journal import Journal
 from bftkit.testing.checks.safety import Checkers
@@ -26,6 +27,8 @@ class RunContext:
         """The active fault profile, which changes from `drawn` to `CALM` when the faults end."""
         self.healed: bool = False
         """Whether the fault phase has ended."""
+        self.blocks: dict[int, StoredBlock] = {}
+        """The executed block at each height, if the profile keeps history."""
         self.hits: Counter[str] = Counter()
         """Number of faults that actually took effect, by kind."""
         self.counters: Counter[str] = Counter()

@@ -4,12 +4,14 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, cast
 
-from bftkit.app.execution.blocks import BlockSummary
+from bftkit.app.execution.blocks import BlockSummary, LastBlock
 from bftkit.app.execution.checks import check_requests
 from bftkit.app.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.disk import ReplicaDisk
+from bftkit.node.history.backfill_io import read_page, update_history
+from bftkit.node.history.store import BlockStore
 from bftkit.node.recovery import open_state, recover_observer
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
@@ -22,10 +24,12 @@ from bftkit.replication.member.gossip.effects import (
     ReadGossipChunk,
     SendGossip,
 )
+from bftkit.replication.member.history.effects import ReadHistory, UpdateHistory
 from bftkit.replication.observer.machine import ObserverMachine
 from bftkit.replication.observer.sources import ObserverEnvironment
 from bftkit.replication.replica import outputs
 from bftkit.replication.replica.reports import Report
+from bftkit.testing.checks.history import CheckedStore
 from bftkit.testing.checks.tagged_machine import TaggedMachine
 from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode
@@ -45,6 +49,9 @@ class BlockHashes(dict[int, bytes]):
         """Remove the later blocks."""
         for later in [each for each in self if each > height]:
             del self[later]
+
+    def resume(self, last: LastBlock) -> None:
+        """Do nothing."""
 
     def sync(self) -> None:
         """Do nothing."""
@@ -84,7 +91,9 @@ class SimulatedObserver:
         identity, segment_bytes = identity_of(first.genesis, self.name), self._context.drawn.segment_bytes
         log = open_log(self.storage, LOG_DIRECTORY, identity, None, segment_bytes=segment_bytes)
         application = TaggedMachine(like.workload.new_machine(), must_answer=False)
-        self.executor = Executor(application, first.genesis, verify, history=self.blocks)
+        keeps = self._context.drawn.keeps_history
+        self.store = CheckedStore(self.storage, self._context.blocks) if keeps else BlockStore(self.storage, 0)
+        self.executor = Executor(application, first.genesis, verify, history=self.store if keeps else self.blocks)
         state = open_state(self.executor, self.storage, self._clock, first.tuning.snapshot_chunk_bytes)
         self.disk: ReplicaDisk = ReplicaDisk(log, BodyCache(log, MEMORY_BYTES), state)
         chain = recover_observer(first.genesis, self.executor, self.disk, verify, like.find_engine, first.tuning)
@@ -92,6 +101,9 @@ class SimulatedObserver:
         self._application = ApplyLoop(self.executor, self.disk.bodies, state, self._clock, lambda result: None)
         self._jobs: list[Any] = []
         self._wakes_at: int | None = None
+        if keeps:
+            self.store.resume(self.executor.last_block)
+            self.machine.backfill.start(self.store)
         self.alive = True
         self.turn()
 
@@ -152,6 +164,10 @@ class SimulatedObserver:
                 done(GossipChunkRead(effect, served_chunk(disk.state, effect.snapshot, effect.request)))
             case effects.RunChecks(requests):
                 done(effects.Checked(check_requests(self.executor, requests)))
+            case ReadHistory():
+                done(read_page(self.store, effect))
+            case UpdateHistory():
+                self._later(profile.sync_us, lambda: self.turn(update_history(self.store, 0, None, effect)))
             case effects.Respond():
                 self.replies.append(effect)
             case Report():

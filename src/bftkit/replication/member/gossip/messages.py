@@ -19,7 +19,14 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.protocol.reconfig.epoch_chain import Links
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import CAPS, FrameType
-from bftkit.replication.replica.messages import MAX_LISTED, EpochConfirmation, FetchSnapshot, SnapshotChunk
+from bftkit.replication.replica.messages import (
+    MAX_LISTED,
+    EpochConfirmation,
+    FetchHistory,
+    FetchSnapshot,
+    HistoryPage,
+    SnapshotChunk,
+)
 
 MAX_GOSSIP_BYTES = 4 << 20
 """Maximum size of an encoded gossip message."""
@@ -189,8 +196,8 @@ class SignedRoot(GossipMessage, frozen=True, tag="signed-root"):
         return self.certificate.statement.position
 
 
-ToSource = BeginVisit | ClaimSlot | FetchSupply | FetchSnapshot | FetchConfirmations | WantRoot | PassOn
-ToObserver = Referral | Have | Supply | SnapshotChunk | EpochConfirmation | SignedRoot
+ToSource = BeginVisit | ClaimSlot | FetchSupply | FetchSnapshot | FetchConfirmations | WantRoot | PassOn | FetchHistory
+ToObserver = Referral | Have | Supply | SnapshotChunk | EpochConfirmation | SignedRoot | HistoryPage
 
 TO_SOURCE: Codec[Any] = Codec(ToSource)
 TO_OBSERVER: Codec[Any] = Codec(ToObserver)

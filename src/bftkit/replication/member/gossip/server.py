@@ -37,7 +37,14 @@ from bftkit.replication.member.gossip.messages import (
     Supply,
     WantRoot,
 )
-from bftkit.replication.replica.messages import MAX_LISTED, EpochConfirmation, FetchSnapshot, first_links
+from bftkit.replication.member.history.server import HistoryServer
+from bftkit.replication.replica.messages import (
+    MAX_LISTED,
+    EpochConfirmation,
+    FetchHistory,
+    FetchSnapshot,
+    first_links,
+)
 from bftkit.replication.replica.outputs import SendSnapshotChunk
 from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.serving import page_through
@@ -143,6 +150,8 @@ class GossipServer:
         relay_nonce: Callable[[bytes, FetchConfirmations], None],
         want_root: Callable[[], None],
     ) -> None:
+        self.history: HistoryServer = HistoryServer(context)
+        """The server for old blocks, which guests may fetch too: a node with a free slot may not retain them."""
         self._want_root = want_root
         self._relay_nonce = relay_nonce
         self._context = context
@@ -185,6 +194,7 @@ class GossipServer:
         if (visitor := self.visitors.pop(connection, None)) is not None:
             self._holders.pop(visitor, None)
             self._claims.pop(visitor, None)
+            self.history.forget(connection)
 
     def _close(self, connection: Connection, reason: str, *, is_fault: bool = False) -> None:
         self.disconnect(connection)
@@ -222,6 +232,9 @@ class GossipServer:
                 visitor.request = message
             case FetchConfirmations():
                 self._relay_nonce(visitor.connection.holder, message)
+            case FetchHistory():
+                to = visitor.connection
+                self.history.take(to, message, lambda page: self._context.effects.append(SendGossip(to, page)))
             case WantRoot():
                 self._want_root()
             case PassOn(requests):
