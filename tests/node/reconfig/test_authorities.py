@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from bftkit import Client, Node
 from bftkit.admin.certificates import renew
 from bftkit.admin.clients import add_client
+from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.config_check import check_cluster_files
 from bftkit.admin.observers import new_observer
 from bftkit.admin.operator import Operator
@@ -32,6 +33,7 @@ async def set_authorities(net, *authorities):
             ChangeConditions(allow_missing=True),
             timeout=PATIENCE_S,
         )
+        ClusterDirectory(net).update(operator)
         return operator.configs
 
 
