@@ -316,7 +316,8 @@ def dry_run_text(document: dict[str, Any]) -> str:
 
 
 def _readiness(answer: dict[str, Any]) -> str:
-    return f"{answer['engine']} {answer['version']} is ready, with {answer['state_bytes']:,} bytes of state"
+    size = f", with {answer['state_bytes']:,} bytes of state" if answer["state_bytes"] else ""
+    return f"{answer['engine']} {answer['version']} is ready{size}"
 
 
 def live_text(what: str, report: dict[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""Make all members erase deleted data from their disks (decision 0111)."""
+"""Make an organization's members erase deleted data from their disks (decision 0111)."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -14,7 +14,7 @@ from bftkit.client.client import Client
 from bftkit.client.config import client_parts
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady
-from bftkit.node.backup.compaction import COMPACTION_STAGES, CompactionStage
+from bftkit.node.backup.compaction import COMPACTION_STAGES, CompactionStage, replicas_of_operator
 from bftkit.node.backup.server import signed_snapshot_request
 from bftkit.protocol.wire.sanitize import printable
 
@@ -22,7 +22,9 @@ _ACTIVITIES = {CompactionStage.LOG: "trimming its log", CompactionStage.DATABASE
 
 
 async def compact_members(where: Path, options: BackupOptions, report: Callable[[str], None]) -> int:
-    """Erase the commands acknowledged so far, and the data that they deleted, from the disks of all members.
+    """Erase the commands acknowledged so far, and the data that they deleted, from the members' disks.
+
+    If the group has several authorities, only the members of the operator's own organization are compacted.
 
     Args:
         where: The cluster directory.
@@ -30,10 +32,10 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
         report: Called with a description of the remaining work whenever it changes.
 
     Returns:
-        The height up to which all members have erased the data.
+        The height up to which these members have erased the data.
 
     Raises:
-        ConfigurationError: The directory has no operator key.
+        ConfigurationError: The directory has no operator key, or the operator's organization has no member.
         NotReady: The cluster is not committing or has a learner, or a member did not finish within `options.wait_s`.
     """
     parts, keys = client_parts(where, options.address, as_operator=True, group=options.group), read_operator_keys(where)
@@ -44,8 +46,13 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
         admin, chain = client.admin, Operator(client.admin, settings.genesis)
         await chain.refresh()
         request = signed_snapshot_request(chain.first, client.public_key, keys_of_operators(chain.genesis, keys)[0])
+        own = replicas_of_operator(chain.genesis.config, request.operator)
+        if not own:
+            raise ConfigurationError("nothing to compact: the operator's organization runs no member of this group")
+        if others := [name for name in chain.genesis.config.names() if name not in own]:
+            report(f"skipping {', '.join(others)}: each organization compacts its own members")
         request = replace(request, height=await admin.barrier(timeout=options.timeout_s), compacts=True)
-        deadline, reported, done = anyio.current_time() + options.wait_s, "", set[str]()
+        deadline, reported, done = anyio.current_time() + options.wait_s, "", set(others)
         while True:
             answers = await admin.ask(request, timeout=options.timeout_s)
             stages = {name: _stage_in(answer) for name, answer in answers.items() if name not in done}

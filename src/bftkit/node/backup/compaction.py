@@ -7,6 +7,7 @@ needs. The operator polls the member and advances the log. A member that restart
 from collections.abc import Callable
 from enum import IntEnum
 
+from bftkit.core.epoch import EpochConfig
 from bftkit.host.clock import Clock
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.driver import MemberDriver
@@ -24,6 +25,13 @@ class CompactionStage(IntEnum):
 
 
 COMPACTION_STAGES: Codec[CompactionStage] = Codec(CompactionStage)
+
+
+def replicas_of_operator(config: EpochConfig, operator: bytes) -> list[str]:
+    """Return the names of the replicas that an operator's organization runs, which are all if there is only one."""
+    owners = [each.name for each in config.authorities if operator in each.operators]
+    replicas = config.members + config.learners
+    return [each.name for each in replicas if len(config.authorities) <= 1 or each.authority in owners]
 
 
 class Compaction:

@@ -24,7 +24,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import Rejected, StorageError
 from bftkit.host.storage.snapshots.store import ServedChunk
-from bftkit.node.backup.compaction import COMPACTION_STAGES, Compaction
+from bftkit.node.backup.compaction import COMPACTION_STAGES, Compaction, replicas_of_operator
 from bftkit.node.components import NodeComponents
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.driver import MemberDriver
@@ -36,6 +36,8 @@ from bftkit.replication.replica.inputs import SnapshotFetched, SnapshotWanted
 
 BACKUP_KIND = "backup"
 """The kind of statement that an operator signs to authorize a backup."""
+FOREIGN_SNAPSHOT_MS = 30_000
+"""Minimum interval between the snapshots that an operator of another organization can make a node take."""
 _DOWNLOADS_KEPT = 16
 
 
@@ -77,6 +79,8 @@ class BackupServer:
         self._audit = audit
         self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
         """Client, operator and height of recent downloads that are already in the audit log."""
+        self._next_snapshot_at: dict[bytes, int] = {}
+        """The time from which each operator of another organization may request its next snapshot."""
         self.served_at: datetime | None = None
         """The time at which the node last served a snapshot's final chunk, or None if no backup has finished."""
 
@@ -102,7 +106,7 @@ class BackupServer:
             record = partial(self._audit.compaction_started, request.operator, asker)
             return COMPACTION_STAGES.encode(self._compaction.advance(request.height, record))
         if request.chunk is None:
-            return SNAPSHOT_LISTS.encode(self._list(request.height))
+            return SNAPSHOT_LISTS.encode(self._list(request.height, None if asker is None else request.operator))
         return BACKUP_CHUNKS.encode(await self._chunk(request.height, request.chunk))
 
     def _authority_problem(self, request: GetSnapshot, asker: bytes) -> str:
@@ -113,19 +117,31 @@ class BackupServer:
         """
         if request.operator not in self._driver.replica.settings.genesis.config.operators.keys:
             return "only operators of the group may fetch its state"
+        if request.compacts and not self._is_own(request.operator):
+            return "only an operator of the member's own organization may compact it"
         is_valid = verify(request.operator, _permission_bytes(self._first, asker), request.signature)
         return "" if is_valid else "the operator's signature is not valid"
+
+    def _is_own(self, operator: bytes) -> bool:
+        settings = self._driver.replica.settings
+        return settings.name in replicas_of_operator(settings.genesis.config, operator)
 
     def _held(self) -> tuple[tuple[CheckpointCertificate, MerkleRoot], ...]:
         serving = self._driver.replica.serving
         return tuple(held for held in (serving.snapshot, serving.older_snapshot) if held is not None)
 
-    def _list(self, height: int) -> SnapshotList:
+    def _list(self, height: int, operator: bytes | None) -> SnapshotList:
         held = self._held()
         if height <= max((certificate.checkpoint.height for certificate, _ in held), default=0):
             return SnapshotList(held, 0)
-        self._driver.handle(SnapshotWanted(self._clock.now_ms(), height))
-        return SnapshotList(held, self._driver.replica.commits.positions_to_wanted_snapshot)
+        commits, now = self._driver.replica.commits, self._clock.now_ms()
+        if operator is None or self._is_own(operator):
+            self._driver.handle(SnapshotWanted(now, height))
+        elif height <= commits.height and now >= self._next_snapshot_at.get(operator, now):
+            # The current height serves all pending backups; any other height would replace their request.
+            self._next_snapshot_at[operator] = now + FOREIGN_SNAPSHOT_MS
+            self._driver.handle(SnapshotWanted(now, commits.height))
+        return SnapshotList(held, commits.positions_to_wanted_snapshot)
 
     async def _chunk(self, height: int, number: int) -> ServedChunk:
         chunk = None

@@ -190,8 +190,10 @@ class AdminHandler:
             case admin_messages.OfferEpochs():
                 return node.changes.take_offer(operation)
             case admin_messages.TryChange():
-                delays = node.driver.finality_delays_ms
-                return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
+                delays, authority = node.driver.finality_delays_ms, "" if asker is None else asker.authority
+                return msgspec.json.encode(
+                    await dry_run(node.changes, node.apply_loop, delays, operation.change, authority)
+                )
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
             case admin_messages.GetChangedHeight():

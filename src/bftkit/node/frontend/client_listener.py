@@ -74,6 +74,7 @@ class ClientConnection:
         "_connection",
         "_on_backlog",
         "address",
+        "authority",
         "certificate_digest",
         "holder",
         "name",
@@ -100,6 +101,8 @@ class ClientConnection:
         """
         self.holder: bytes = self.name.encode()
         """The client's name as bytes, which the member uses to identify the client."""
+        self.authority: str = "" if connection.peer.grant is None else connection.peer.grant.authority
+        """The authority that issued the client's certificate, or an empty string without TLS."""
         self.certificate_digest: bytes = connection.peer.certificate_digest
         """SHA-256 of the certificate's signed part, or empty on an insecure port."""
         self.sender_role: SenderRole = _SENDER_ROLES[self.role]

@@ -237,6 +237,7 @@ class _Standby:
             max_connections=MAX_STANDBY_CLIENTS,
         )
         self._certificate = None if tls is None else CertificateWatch(tls, (self._port.use_credentials,), clock, None)
+        self._authority = "" if tls is None else tls.grant.authority
         self._domain = config.node.failure_domain
         self._is_over = anyio.Event()
 
@@ -290,7 +291,7 @@ class _Standby:
                 connection.close("the client is reading replies too slowly")
                 return
             try:
-                answer = AdminResponse(ask.id, self._perform(ask.operation))
+                answer = AdminResponse(ask.id, self._perform(ask.operation, connection.authority))
             except NotReady as error:
                 answer = AdminResponse(ask.id, refusal=Reason.unavailable(str(error)))
             except Rejected as error:
@@ -298,7 +299,7 @@ class _Standby:
             if not isinstance(ask.operation, Listen):
                 connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)])
 
-    def _perform(self, operation: AdminOperation) -> bytes:
+    def _perform(self, operation: AdminOperation, authority: str) -> bytes:
         links = self._placement.chain.links
         # Answer only if there are newer epochs; otherwise the client would take this machine for a current member.
         if isinstance(operation, GetEpochs) and operation.after < len(links):
@@ -307,6 +308,8 @@ class _Standby:
             )
         if not isinstance(operation, OfferEpochs) or self._is_over.is_set():
             raise NotReady(self._refusal)
+        if authority != self._authority:  # unsigned hints could cut this machine off; signed records are still used
+            operation = msgspec.structs.replace(operation, addresses={})
         if self._has_failed:
             if self._placement.dismisses_failed(operation):
                 self._is_over.set()

@@ -64,8 +64,8 @@ class AuditRecorder:
         self._watched = parts.audit.watched
         self._cluster = parts.settings.genesis.config.cluster
         self._group = parts.first_genesis.config.group if parts.first_genesis.groups else msgspec.UNSET
-        self._throttles: dict[tuple[AuditAction, Result], Throttle] = {}
-        """One throttle for each kind of event, so that a flood of refusals cannot hide other events."""
+        self._throttles: dict[tuple[AuditAction, Result, str], Throttle] = {}
+        """One throttle for each kind of event and authority, so that a flood cannot hide other events."""
         self._executed = self._recorded = 0
         self.refusals: int = 0
         """Number of connections refused by either side since startup."""
@@ -173,10 +173,10 @@ class AuditRecorder:
         by = Actor("user", account()) if asker is None else _actor_of(asker)
         if problem is not None:
             # Do not name the operators: the signatures may be forged.
-            self._record_once(Event(AuditAction.CHANGE_SUBMITTED, "change", (by,), "refused", problem))
+            self._record_once(Event(AuditAction.CHANGE_SUBMITTED, "change", (by,), "refused", problem), asker=asker)
             return
         event = request_event(AuditAction.CHANGE_SUBMITTED, self._replica.settings.genesis.config, command)
-        self._record_once(event._replace(actors=(*event.actors, by), outcome="accepted"))
+        self._record_once(event._replace(actors=(*event.actors, by), outcome="accepted"), asker=asker)
 
     def snapshot_read(self, height: int, operator: bytes, problem: str, asker: ClientConnection) -> None:
         """Record a snapshot download.
@@ -185,10 +185,12 @@ class AuditRecorder:
         """
         by = _actor_of(asker)
         if problem:
-            self._record_once(Event(AuditAction.SNAPSHOT_READ, self._name, (by,), "refused", problem))
+            self._record_once(Event(AuditAction.SNAPSHOT_READ, self._name, (by,), "refused", problem), asker=asker)
             return
         actors = (Actor("operator", key=operator.hex()), by)
-        self._record(Event(AuditAction.SNAPSHOT_READ, self._name, actors, "accepted", details={"height": height}))
+        event = Event(AuditAction.SNAPSHOT_READ, self._name, actors, "accepted", details={"height": height})
+        # Each download is a distinct event, but an unlimited number would rotate all other entries out of the log.
+        self._record_once(event, object(), asker)
 
     def compaction_started(self, operator: bytes, asker: ClientConnection | None, height: int) -> None:
         """Record that an operator is erasing the log up to `height`."""
@@ -232,9 +234,11 @@ class AuditRecorder:
 
     # -- entries ----------------------------------------------------------------------------------
 
-    def _record_once(self, event: Event, about: Any = None) -> None:
+    def _record_once(self, event: Event, about: Any = None, asker: ClientConnection | None = None) -> None:
         """Record a remotely triggered event, rate-limiting duplicates."""
-        throttle = self._throttles.setdefault((event.action, event.outcome), Throttle())
+        throttle = self._throttles.setdefault(
+            (event.action, event.outcome, "" if asker is None else asker.authority), Throttle()
+        )
         if throttle.allows(about or (event.object, event.actors, event.reason), self._parts.clock.now_ms()):
             left_out, throttle.left_out = throttle.left_out, 0
             self._record(event._replace(details={**event.details, "left_out_before": left_out}))
