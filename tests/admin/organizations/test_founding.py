@@ -2,17 +2,22 @@
 
 import json
 import shutil
+from hashlib import sha256
 
 import pytest
 from msgspec.structs import replace
 
+from bftkit import Replicated, Table, command
 from bftkit.admin.certificates import renew
 from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.organizations import founding
 from bftkit.admin.organizations.public_file import MAX_PUBLIC_BYTES, read_public_file, write_public_file
 from bftkit.admin.testnet import NewCluster, OwnKeys
 from bftkit.cli.main import FINE, run
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT
+from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
+from bftkit.host.config.chain_file import write_chain
 from bftkit.host.network.credentials import create_authority
 from bftkit.protocol.wire.auth import SigningKey
 from tests.admin.organizations.parties import NAMES, assemble, contents, found, publish
@@ -149,3 +154,38 @@ def test_a_directory_joins_only_once_and_only_as_itself(tmp_path):
     shutil.copy(tmp_path / "dune/public.json", tmp_path / "acme")
     with pytest.raises(ConfigurationError, match="not signed by this organization"):
         founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", fingerprint)
+
+
+class Bank(Replicated):
+    accounts: Table[str, int]
+
+    @command
+    def deposit(self, name: str) -> None:
+        self.accounts[name] += 1
+
+
+def test_each_organization_verifies_the_initial_state(tmp_path):
+    agreed, forged, genesis = tmp_path / "agreed.jsonl", tmp_path / "forged.jsonl", tmp_path / "genesis.toml"
+    for file, value in ((agreed, 1), (forged, 9)):
+        lines = ({"format": "bftkit export 1"}, {"table": "accounts", "key": "dune", "value": value}, {"end": True})
+        file.write_text("".join(json.dumps(line) + "\n" for line in lines))
+    fingerprint = assemble(tmp_path, application=f"{__name__}:Bank", initial_state=forged).fingerprint
+    founding.join_cluster(tmp_path / "dune", genesis, fingerprint, initial_state=forged)
+    assert [*tmp_path.rglob("start.backup")] == [tmp_path / "dune/dune-1/start.backup"]
+
+    # The assembler claims that the forged state came from the agreed export.
+    genesis.write_text(
+        genesis.read_text().replace(*(sha256(file.read_bytes()).hexdigest() for file in (forged, agreed)))
+    )
+    fingerprint, before = founding.fingerprint_of(genesis.read_bytes()), contents(tmp_path)
+    for file, message in ((None, "pass the same --initial-state"), (agreed, "initial state mismatch")):
+        with pytest.raises(ConfigurationError, match=message):
+            founding.join_cluster(tmp_path / "acme", genesis, fingerprint, initial_state=file)
+    assert contents(tmp_path) == before
+
+
+def test_a_chain_must_start_from_the_genesis(tmp_path):
+    founded, chain = assemble(tmp_path), tmp_path / "chain.json"
+    write_chain(chain, Genesis(assemble(tmp_path / "other").configs[0], EMPTY_CHECKPOINT), ())
+    with pytest.raises(ConfigurationError, match="genesis that differs"):
+        founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", founded.fingerprint, chain=chain)

@@ -1,0 +1,78 @@
+"""`bftkit org` with running nodes."""
+
+import pytest
+
+from tests.admin.organizations.parties import NAMES
+from tests.docs.pages import Page
+
+pytestmark = [pytest.mark.processes, pytest.mark.network, pytest.mark.slow, pytest.mark.timeout(600)]
+
+BLUE = '"blue"\n'
+
+
+@pytest.fixture
+def shell(tmp_path):
+    page = Page("docs/decisions/0000-template.md", tmp_path)
+    yield page.shell
+    page.close()
+
+
+def found(shell) -> None:
+    for name in NAMES:
+        shell(f"bftkit org new {name} --id trade --member {name}-1=127.0.0.1:27100")
+    shell("fingerprint=$(bftkit org assemble */public.json --out genesis.toml)")
+    for name in NAMES:
+        shell(f"bftkit org join {name} genesis.toml --fingerprint $fingerprint")
+
+
+def start(shell) -> None:
+    shell("".join(f"bftkit up {name} --detach & " for name in NAMES) + "wait")
+
+
+def approve(shell, command: str) -> str:
+    shell(f"bftkit {command} --cluster bolt --out request.json")
+    shell("bftkit engine sign request.json --cluster cora --yes")
+    assert "not enough signatures" in shell("bftkit engine submit request.json --cluster cora  # exits with 1")
+    shell("bftkit engine sign request.json --cluster dune --yes")
+    return shell("bftkit engine submit request.json --cluster dune && rm request.json")
+
+
+def test_organizations_change_their_own_members_and_restore_a_backup(shell):
+    found(shell)
+    start(shell)
+    shell("bftkit submit put color blue --cluster acme --timeout 60")
+    assert "no node found" in shell("bftkit keys rotate acme-1 --cluster bolt --out never.json  # exits with 2")
+    approve(shell, "keys rotate bolt-1")
+    shell("bftkit org new bolt --id trade --member bolt-2=127.0.0.1:27100")
+    approve(shell, "org add bolt/public.json")
+    shell("bftkit engine history --export chain.json --cluster acme")
+    shell("bftkit org join bolt genesis.toml --fingerprint $fingerprint --chain chain.json && bftkit up bolt --detach")
+    warning = "bolt runs 2 of 5 members"
+    assert warning in approve(shell, "cluster add bolt-2")
+    assert warning in shell("bftkit cluster status --cluster acme")
+    assert warning in shell("bftkit doctor acme --json || true")
+    shell("bftkit snapshot save trade.backup --cluster cora")
+    shell("".join(f"bftkit down {name}; " for name in NAMES) + "mkdir second && cd second")
+
+    found(shell)
+    (line,) = {shell(f"bftkit snapshot restore ../trade.backup {name}").splitlines()[0] for name in NAMES}
+    assert "new fingerprint" in line
+    start(shell)
+    assert shell("bftkit query get color --cluster dune --timeout 60") == BLUE
+
+
+def test_a_sole_owner_replaces_its_authority_key_and_admits_a_partner(shell):
+    shell("bftkit testnet new net --replicas 1 --engine raft && bftkit up net --detach")
+    shell("bftkit clients add idle && bftkit clients add thief --out thief && bftkit submit put color blue")
+    shell("bftkit org rotate && bftkit certs renew && bftkit org rotate --finish")
+    assert shell("bftkit query get color --cluster net/clients/idle --timeout 60") == BLUE
+    shell("bftkit query get color --cluster thief --timeout 2  # exits with 3")
+    shell("bftkit down net && bftkit up net --detach")
+
+    shell("bftkit org new acme --id testnet --member acme-1=127.0.0.1:27100")
+    assert "raft does not tolerate Byzantine faults" in shell("bftkit org add acme/public.json")
+    shell("bftkit engine history --export chain.json && fingerprint=$(sha256sum net/genesis.toml | head -c64)")
+    shell("bftkit org join acme net/genesis.toml --chain chain.json --fingerprint $fingerprint")
+    shell("bftkit up acme --detach")
+    assert "acme can block every change" in shell("bftkit org add acme/public.json")
+    assert shell("bftkit query get color --cluster acme --timeout 60") == BLUE
