@@ -109,8 +109,10 @@ class ClusterDirectory:
             self.planned[name] = here[name]
         elif address or not public_key:
             known = {**address_hints(self.genesis), **here, **(others or {})}
-            replicas = [replica.name for replica in config.members + config.learners if replica.name != name]
-            taken = [used for replica in replicas for used in known.get(replica, ()) if used]
+            replicas = [replica for replica in config.members + config.learners if replica.name != name]
+            if address and len(config.authorities) > 1:  # another organization could announce it to block the change
+                replicas = [replica for replica in replicas if replica.authority == member.authority]
+            taken = [used for replica in replicas for used in known.get(replica.name, ()) if used]
             first, second = (address, next_port(address)) if address else _free_addresses(taken)
             self.planned[name] = first, client_address or second
             check_addresses(name, *self.planned[name], taken)

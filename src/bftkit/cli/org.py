@@ -11,6 +11,7 @@ from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import EXISTING_FILE, Decorator, authority_option, emit, json_option, new_file, print_progress
 from bftkit.cli.reconfiguration import ChangeOptions, EpochChange, print_problems, reconfiguration_command
 from bftkit.cli.signals import ends_on_signals
+from bftkit.errors import Rejected
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -203,7 +204,10 @@ class _Admission(_OrganizationChange):
         if new := [each for each in self._new.members if each.name not in operator.genesis.config.names()]:
             taken = [address for pair in operator.addresses().values() for address in pair if address]
             for member in new:
-                check_addresses(member.name, member.peer_address, next_port(member.peer_address), taken)
+                try:
+                    check_addresses(member.name, member.peer_address, next_port(member.peer_address), taken)
+                except Rejected as conflict:  # not a veto, because a Byzantine member can announce any address
+                    print_progress(f"warning: {conflict}")
             self.second_step = self.next_config
             self.following = (
                 f"send the genesis and the chain from `bftkit engine history --export` to {self._new.name}, and repeat "

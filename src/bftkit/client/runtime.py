@@ -524,7 +524,7 @@ class ClientRuntime:
     @property
     def config(self) -> EpochConfig | None:
         """The configuration of the newest verified epoch, or None if the client does not follow epochs."""
-        return None if self._epochs.genesis is None else self._epochs.genesis.config
+        return self._epochs.config
 
     @property
     def has_ready_observer(self) -> bool:

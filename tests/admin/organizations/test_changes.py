@@ -119,3 +119,12 @@ def test_the_next_key_issues_certificates_only_once_the_group_lists_it(tmp_path)
     renew(acme, epochs=[both])
     assert read_grant(certificate).issuer == new
     assert changes.dropping_old_key(*place)(both).authorities[0].keys == (new,)
+
+
+def test_another_organization_cannot_block_an_address(tmp_path):
+    config, claimed = found(tmp_path).configs[0], ("two.example:1", "two.example:2")
+    directory = ClusterDirectory(tmp_path / "acme")
+    directory.new_member(config, "acme-2", claimed[0], others={"dune-1": claimed})
+    assert directory.planned["acme-2"] == claimed
+    with pytest.raises(Rejected, match="already in use"):
+        directory.new_member(config, "acme-2", claimed[0], others={"acme-1": claimed})

@@ -40,6 +40,7 @@ from bftkit.core.epoch import EpochConfig
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.addresses import address_hints, next_port
 from bftkit.host.config.chain_file import GENESIS_FILE, read_proved_chain
+from bftkit.host.config.genesis_schema import StartSection
 from bftkit.host.config.groups import group_genesis
 from bftkit.host.config.loader import NODE_FILE, GenesisConfig, epoch_config, load_genesis
 from bftkit.host.network.credentials import AUTHORITY_FILE, create_authority, read_authority, read_private_key
@@ -228,6 +229,6 @@ def _founder_problem(own: Organization, genesis: GenesisConfig, initial_state: P
     for member in own.members:
         if addresses.get(member.name) != (member.peer_address, next_port(member.peer_address)):
             return f"the genesis lists another address for {member.name}"
-    if initial_state is None and any(each.start.height for each in (genesis, *genesis.groups)):
+    if initial_state is None and {genesis.start, *(each.start for each in genesis.groups)} != {StartSection()}:
         return "the cluster starts with existing data; pass the same --initial-state as to `bftkit org assemble`"
     return None

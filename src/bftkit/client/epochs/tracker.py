@@ -275,6 +275,11 @@ class EpochTracker:
         """Return the newest known epoch, or None if the client cannot follow epochs."""
         return None if self._newest is None else self._newest.config.epoch
 
+    @property
+    def config(self) -> EpochConfig | None:
+        """The configuration of the newest known epoch, or None if the client cannot follow epochs."""
+        return None if self._newest is None else self._newest.config
+
     def is_in(self, epoch: int | None) -> bool:
         """Return whether `epoch` is still the latest known epoch."""
         return self.epoch == epoch
