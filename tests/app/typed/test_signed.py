@@ -178,6 +178,13 @@ def test_the_check_guards_every_way_to_an_open_command():
     assert member.coins.balances[ANN.public_key] == 40
 
 
+def test_a_refused_signer_leaves_no_row_in_a_block_with_records():
+    first, second = Member(), Member()
+    first.run(signed())
+    second.run(signed(), signed(key=STRANGER))
+    assert first.machine.state_root() == second.machine.state_root()
+
+
 def test_a_rejection_by_the_command_is_final():
     member = Member()
     assert member.run(signed(13), signed(13)) == ["unlucky", "REPEATED"]
@@ -284,7 +291,7 @@ def test_a_new_program_opens_and_checks_nothing_before_the_upgrade():
 
 def test_an_open_command_keeps_its_check():
     class Unchecked(Coins):
-        def is_covered(self) -> None:
+        def is_covered(self, to: bytes, amount: int) -> None:
             pass
 
     with pytest.raises(ConfigurationError, match=r"Coins\.pay has no check"):

@@ -63,21 +63,21 @@ MUTANTS = (
     Mutant(
         "keys: one caller may fill the table",
         "A caller has a share of its holder's budget (decision 0118).",
-        "bftkit.app.typed.replay:ReplayRecords._prepare",
+        "bftkit.app.typed.replay:ReplayRecords._read_counters",
         rewriting("relay.client or ", ""),
         fails(keys.test_a_full_budget_refuses_only_its_owner_and_keeps_the_old_keys),
     ),
     Mutant(
         "keys: the table has no limit",
         "An authority's records are bounded (decision 0118).",
-        "bftkit.app.typed.replay:ReplayRecords._prepare",
+        "bftkit.app.typed.replay:ReplayRecords._read_counters",
         rewriting("authority_of(relay.holder)", "relay.holder"),
         fails(keys.test_a_full_budget_refuses_only_its_owner_and_keeps_the_old_keys),
     ),
     Mutant(
         "transactions: one signer may exhaust its relay",
         "A signer has a share of its relay's budget (decision 0118).",
-        "bftkit.app.typed.replay:ReplayRecords._prepare",
+        "bftkit.app.typed.replay:ReplayRecords._read_counters",
         rewriting("claim.caller != relay.client", "False"),
         fails(signed.test_a_signer_cannot_exhaust_its_relay),
     ),
@@ -150,5 +150,12 @@ MUTANTS = (
         "bftkit.app.execution.events:BlockEvents.begin_transaction",
         rewriting("self._bytes + CALL_EVENT_BYTES", "0"),
         fails(signed.test_a_relay_cannot_burn_a_transaction),
+    ),
+    Mutant(
+        "transactions: a refused signer gets a counter",
+        "Unknown keys cannot grow the state (decision 0118).",
+        "bftkit.app.typed.replay:ReplayRecords._put",
+        rewriting(" if used", ""),
+        fails(signed.test_a_refused_signer_leaves_no_row_in_a_block_with_records),
     ),
 )

@@ -61,6 +61,10 @@ class BlockHooks(Protocol):
         """
         ...
 
+    def after_commands(self, time_ms: int) -> None:
+        """Store the library's own data for a block's commands; unlike a hook, this call cannot be skipped."""
+        ...
+
 
 def group_hooks(hooks: BlockHooks, group: GroupView) -> Iterator[Hook]:
     """Yield the `on_change` and `on_evidence` calls, which run first in a block."""
@@ -102,6 +106,9 @@ class BytesHooks:
     def due(self, time_ms: int) -> Iterable[Hook]:
         """Return a hook that calls `on_time` if the time from `next_due` has been reached."""
         return () if self._next_due is None else (Hook(lambda: self._fire(time_ms)),)
+
+    def after_commands(self, time_ms: int) -> None:
+        """Do nothing, because the library stores no data in a bytes state machine."""
 
     def _fire(self, time_ms: int) -> None:
         due_ms = self._due_ms()

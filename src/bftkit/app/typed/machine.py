@@ -367,6 +367,10 @@ class TypedMachine:
             return ()
         return (Hook(partial(self._run_scheduled, each.call), each.client) for each in self.timers.take_due(time_ms))
 
+    def after_commands(self, time_ms: int) -> None:
+        """Store the block's replay records (see `BlockHooks`)."""
+        self.records.save(time_ms)
+
     def _run_scheduled(self, call: bytes) -> None:
         procedure, arguments = self._find_command(call)
         if procedure is None:

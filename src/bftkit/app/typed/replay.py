@@ -144,7 +144,7 @@ def decode_outcome(result: bytes, height: int = 0) -> ClaimOutcome:
 class ReplayRecords:
     """The replay records in an application's state.
 
-    The rows are written outside the command's transaction, so neither a rollback nor `max_row_bytes` can lose a record.
+    The rows are written together at the end of each block, so neither a rollback nor `max_row_bytes` can lose a record.
     """
 
     def __init__(self, state: ObjectState) -> None:
@@ -152,6 +152,12 @@ class ReplayRecords:
         self._periods: list[int] = []
         """The periods that have records, in ascending order: at most two, unless a restore has reset the time."""
         self._generation: int | None = None
+        self._new: dict[bytes, bytes] = {}
+        """The current block's encoded records, by name."""
+        self._usage: dict[bytes, int] = {}
+        """The counters that the current block has used, by row key."""
+        self._counters: dict[tuple[str, bytes | None, bytes], list[bytes]] = {}
+        """The keys in `_usage` for each holder, session key and caller."""
 
     def find(self, claim: Claim) -> ClaimOutcome | None:
         """Return the outcome for a claim whose name has a record, or None if the name is unused."""
@@ -170,19 +176,26 @@ class ReplayRecords:
         """
         require_time(relay.limits)
         header = block()
-        usage = self._state.run(self._prepare, claim, relay, header.time_ms, may_write=False)
-        if isinstance(usage, ClaimOutcome):
-            return usage.encode()
+        counters = self._state.run(self._prepare, claim, relay, header.time_ms, may_write=False)
+        if isinstance(counters, ClaimOutcome):
+            return counters.encode()
         if admit is not None:
             admit()
         try:
             result = execute()
         except Exception as error:
             if not is_local(error):
-                self._state.run(self._record, claim, header, usage, failure_of(error), may_write=False)
+                self._record(claim, header, counters, failure_of(error))
             raise
-        self._state.run(self._record, claim, header, usage, result, may_write=False)
+        self._record(claim, header, counters, result)
         return result
+
+    def save(self, time_ms: int) -> None:
+        """Write the records and counters of the block that has just been executed."""
+        if self._counters:
+            if self._new:
+                self._state.run(self._put, time_ms // PERIOD_MS, self._new, self._usage, may_write=False)
+            self._new, self._usage, self._counters = {}, {}, {}
 
     def expire(self, time_ms: int) -> None:
         """Delete the records and counters of all periods before the previous period."""
@@ -200,55 +213,68 @@ class ReplayRecords:
             DECODE_ERRORS: The record is malformed.
         """
         self._load()
-        self._put(_decode_record(record).time_ms // PERIOD_MS, name, record, {})
+        self._put(_decode_record(record).time_ms // PERIOD_MS, {name: record}, {})
 
     def _load(self) -> None:
         if self._generation != self._rows.generation:
             data = self._state.read(_PERIODS_ROW)
             self._periods = _decode_periods(data) if data else []
             self._generation = self._rows.generation
+            self._new, self._usage, self._counters = {}, {}, {}
 
     def _find(self, claim: Claim) -> ClaimOutcome | None:
         self._load()
+        data = self._new.get(claim.name)
         for period in self._periods:
-            if data := self._state.read(_prefix(RECORDS, period) + encode_value(claim.name)):
-                record = _decode_record(data)
-                if record.digest != claim.digest:
-                    return ClaimOutcome(ClaimState.REUSED)
-                return ClaimOutcome(ClaimState.REPEATED, record.height, record.result)
-        return None
+            data = data or self._state.read(_prefix(RECORDS, period) + encode_value(claim.name))
+        if data is None:
+            return None
+        record = _decode_record(data)
+        if record.digest != claim.digest:
+            return ClaimOutcome(ClaimState.REUSED)
+        return ClaimOutcome(ClaimState.REPEATED, record.height, record.result)
 
-    def _prepare(self, claim: Claim, relay: CommandContext, time_ms: int) -> ClaimOutcome | dict[bytes, int]:
-        """Return the counters to charge for a new call, by row key, or the outcome if the call must not run."""
+    def _prepare(self, claim: Claim, relay: CommandContext, time_ms: int) -> ClaimOutcome | list[bytes]:
+        """Return the keys of the counters to charge for a new call, or the outcome if the call must not run."""
         if (earlier := self._find(claim)) is not None:
             return earlier
         if time_ms >= claim.valid_ms.stop:
             return ClaimOutcome(ClaimState.LATE)
         if time_ms < claim.valid_ms.start:
             return ClaimOutcome(ClaimState.EARLY)
+        if (counters := self._counters.get(payer := (relay.holder, relay.client, claim.caller))) is None:
+            counters = self._counters[payer] = self._read_counters(claim, relay, time_ms // PERIOD_MS)
+        # The dynamic threshold of `Budget`, extended to session keys and signers: each owner may use only as much as
+        # the enclosing owners have left. Two periods share the budget.
+        if sum(map(self._usage.__getitem__, counters)) >= Budget.of(relay.limits).records // 2:
+            return ClaimOutcome(ClaimState.NO_ROOM)
+        return counters
+
+    def _read_counters(self, claim: Claim, relay: CommandContext, period: int) -> list[bytes]:
         owners = [authority_of(relay.holder).encode(), relay.holder.encode(), relay.client or b""]
         if claim.caller != relay.client:
             owners.append(claim.caller)
-        usage, prefix, path = {}, _prefix(_USAGE, time_ms // PERIOD_MS), b""
+        keys, path = [], bytes(20)
         for owner in owners:
             path = sha256(path + owner).digest()[:20]
-            key = prefix + encode_value(path)
-            usage[key] = int.from_bytes(self._state.read(key) or b"")
-        # The dynamic threshold of `Budget`, extended to session keys and signers: each owner may use only as much as
-        # the enclosing owners have left. Two periods share the budget.
-        if sum(usage.values()) >= Budget.of(relay.limits).records // 2:
-            return ClaimOutcome(ClaimState.NO_ROOM)
-        return usage
+            keys.append(key := _prefix(_USAGE, period) + encode_value(path))
+            if key not in self._usage:
+                self._usage[key] = int.from_bytes(self._state.read(key) or b"")
+        return keys
 
-    def _record(self, claim: Claim, header: BlockHeader, usage: dict[bytes, int], result: Result) -> None:
+    def _record(self, claim: Claim, header: BlockHeader, counters: list[bytes], result: Result) -> None:
         is_kept = len(result) <= min(KEPT_RESULT_BYTES, self._state.limits.max_result_bytes - RECORD_BYTES)
         size = RECORD_BYTES + (len(result) if is_kept else 0)
-        record = _encode(_Record(claim.digest, header.time_ms, header.height, result if is_kept else None))
-        counters = {key: (used + size).to_bytes(8) for key, used in usage.items()}
-        self._put(header.time_ms // PERIOD_MS, claim.name, record, counters)
+        self._new[claim.name] = _encode(
+            _Record(claim.digest, header.time_ms, header.height, result if is_kept else None)
+        )
+        for key in counters:
+            self._usage[key] += size
 
-    def _put(self, period: int, name: bytes, record: bytes, counters: dict[bytes, bytes]) -> None:
-        rows = counters | {_prefix(RECORDS, period) + encode_value(name): record}
+    def _put(self, period: int, records: dict[bytes, bytes], usage: dict[bytes, int]) -> None:
+        prefix = _prefix(RECORDS, period)
+        rows = {prefix + encode_value(name): record for name, record in records.items()}
+        rows |= {key: used.to_bytes(8) for key, used in usage.items() if used}  # a refused signer gets no row
         if period not in self._periods:
             self._periods = sorted([*self._periods, period])
             rows[_PERIODS_ROW] = _encode(self._periods)
