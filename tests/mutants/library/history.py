@@ -75,7 +75,7 @@ MUTANTS = (
         "the hash leaves out the events",
         "Members with different events sign one checkpoint.",
         "app.execution.blocks:block_body",
-        rewriting("failures, events))", "failures, ()))"),
+        rewriting("emitted.events", "()"),
         test_in_memory.test_the_hash_of_a_block_covers_its_events,
     ),
     _mutant(

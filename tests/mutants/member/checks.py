@@ -49,7 +49,7 @@ MUTANTS = (
     Mutant(
         "checks: a check may write",
         "A check runs on one member alone, so it cannot change the state.",
-        "bftkit.app.typed.machine:TypedMachine._check",
+        "bftkit.app.typed.machine:TypedMachine._run_checks",
         rewriting("may_write=False", "may_write=True"),
         fails(typed_checks.test_a_check_cannot_change_the_state),
     ),
