@@ -65,8 +65,8 @@ def forge_state(node: Node) -> None:
         data = b"".join(server._state.parts(height)).replace(b"\xc4\x01n\xc4\x011", b"\xc4\x01n\xc4\x019")
         return data, MerkleTree(len(data), 1 << 18, [sha256(data).digest()])
 
-    def listed(height: int) -> SnapshotList:
-        held, offers = honest(height), []
+    def listed(height: int, operator: bytes | None) -> SnapshotList:
+        held, offers = honest(height, operator), []
         for certificate, _ in held.snapshots:
             with suppress(StorageError):  # another thread has just removed the older one
                 offers.append((certificate, forged(certificate.checkpoint.height)[1].head))
@@ -90,7 +90,7 @@ def forge_height(node: Node) -> None:
     server = node.runtime.parts().backups
     ((certificate, head),) = server._held()
     later = replace(certificate, checkpoint=replace(certificate.checkpoint, height=10**6))
-    server._list = lambda height: SnapshotList(((later, head), (certificate, head)), 10**9)  # type: ignore[method-assign]
+    server._list = lambda *_: SnapshotList(((later, head), (certificate, head)), 10**9)  # type: ignore[method-assign]
 
 
 def withhold_chunks(node: Node) -> None:
