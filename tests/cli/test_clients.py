@@ -2,15 +2,12 @@
 
 import json
 import shutil
-import ssl
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 
 import anyio
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
 
 from bftkit import Client, Node, NotReady, OutcomeUnknown
 from bftkit.admin.testnet import NewCluster, write_testnet
@@ -54,18 +51,8 @@ async def until(condition) -> None:
             await anyio.sleep(0.02)
 
 
-def holders(node: Node) -> list[bytes]:
+def holders(node: Node) -> list[str]:
     return sorted(session.holder for session in node.runtime.apply_loop.executor.sessions)
-
-
-def alter_signature(file: Path) -> None:
-    """Replace the ECDSA signature (r, s) of a certificate by (r, -s), which is valid too."""
-    order = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of P-256
-    certificate = x509.load_pem_x509_certificate(file.read_bytes())
-    r, s = decode_dss_signature(certificate.signature)
-    other, der = encode_dss_signature(r, order - s), ssl.PEM_cert_to_DER_cert(file.read_text())
-    body = der[4 : -len(certificate.signature) - 3] + bytes([3, len(other) + 1, 0]) + other
-    file.write_text(ssl.DER_cert_to_PEM_cert(b"\x30\x82" + len(body).to_bytes(2) + body))
 
 
 def test_a_new_client_has_its_own_key_and_certificate_and_bad_names_leave_nothing(capsys):
@@ -73,7 +60,7 @@ def test_a_new_client_has_its_own_key_and_certificate_and_bad_names_leave_nothin
     assert run(["clients", "add", "web", "--json"]) == FINE
     added = json.loads(capsys.readouterr().out)
     files = read_credentials(Path(added["directory"], "keys"))
-    assert (files.role, files.name, files.digest.hex()) == ("client", "web", added["certificate"])
+    assert (files.role, files.name, files.grant.digest().hex()) == ("client", "web", added["certificate"])
     assert Client.open(added["directory"]).public_key.hex() == added["public_key"]
     assert added["public_key"] != read_signing_key(Path("net/client/keys/signing.key")).public_key.hex()
     before = sorted(Path().rglob("*"))
@@ -93,12 +80,10 @@ def test_a_client_can_have_a_key_that_is_older_than_its_cluster(capsys):
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(("engine", "replicas", "insecure"), [("pbft", 4, False), ("raft", 3, True)])
+@pytest.mark.parametrize(("engine", "replicas"), [("pbft", 4), ("raft", 3)])
 @pytest.mark.quick("raft-*")
-async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_that_was_away(
-    bftkit, engine, replicas, insecure
-):
-    write_testnet(Path("net"), NewCluster(base_port=0, engine=engine, replicas=replicas, insecure=insecure))
+async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_that_was_away(bftkit, engine, replicas):
+    write_testnet(Path("net"), NewCluster(base_port=0, engine=engine, replicas=replicas))
     directory = (await bftkit("clients add web"))["directory"]
     shutil.copytree(directory, "before-renewal")
     async with AsyncExitStack() as stack:
@@ -106,7 +91,7 @@ async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_tha
         await bftkit("certs renew web")
         web = await stack.enter_async_context(Client.open(directory, open_timeout_s=PATIENCE_S))
         other = await stack.enter_async_context(Client.open("net", open_timeout_s=PATIENCE_S))
-        await until(lambda: holders(nodes[-1]) == [b"client", b"web"])
+        await until(lambda: holders(nodes[-1]) == ["main/client", "main/web"])
         await nodes.pop().close()
 
         assert len((await bftkit(f"clients revoke web --timeout {PATIENCE_S}"))["certificates"]) == 2
@@ -115,26 +100,29 @@ async def test_a_revocation_ends_connections_and_sessions_and_binds_a_member_tha
             await web.call(Dict.put, "a", "b")
         with pytest.raises(NotReady, match="revoked the certificate of 'web'"):
             await Client.open("before-renewal", open_timeout_s=PATIENCE_S)
-        if not insecure:
-            alter_signature(Path("before-renewal/keys/certificate.pem"))
-            with pytest.raises(NotReady, match="revoked the certificate of 'web'"):
-                await Client.open("before-renewal", open_timeout_s=PATIENCE_S)
-            assert await anyio.to_thread.run_sync(run, ["clients", "revoke", "operator"]) != 0
+        assert await anyio.to_thread.run_sync(run, ["clients", "revoke", "operator"]) != 0
         await other.within(PATIENCE_S).call(Dict.put, "a", "c")
-        listed = [(each["name"], each["revoked_in"]) for each in (await bftkit("clients list"))["clients"]]
-        assert listed == [("client", None), ("operator", None), ("web", 1), ("web", 1)]
+        listed = [(each["name"], each["is_revoked"]) for each in (await bftkit("clients list"))["clients"]]
+        assert listed == [("client", False), ("operator", False), ("web", True), ("web", True)]
         assert "web" not in [each["name"] for each in (await bftkit("certs renew"))["renewed"]]
 
         returned = await stack.enter_async_context(Node.open(f"net/n{replicas - 1}", Dict()))
         await until(
-            lambda: returned.runtime.settings.epoch and all(holders(n) == [b"client"] for n in (*nodes, returned))
+            lambda: (
+                len(returned.runtime._parts.port._revoked) == 2
+                and all(holders(n) == ["main/client"] for n in (*nodes, returned))
+            )
         )
         with pytest.raises(NotReady, match="revoked"):
             await Client.open(directory, address=returned.runtime._parts.port.address, open_timeout_s=3)
-        if not insecure:
-            await bftkit("clients add web --out again")
-            async with Client.open("again", open_timeout_s=PATIENCE_S) as again:
-                assert await again.within(PATIENCE_S).call(Dict.get, "a") == "c"
+        await bftkit("clients add web --out again")
+        async with Client.open("again", open_timeout_s=PATIENCE_S) as again:
+            assert await again.within(PATIENCE_S).call(Dict.get, "a") == "c"
+        assert returned.runtime.settings.epoch == 0
+    async with Node.open(f"net/n{replicas - 1}", Dict()) as restarted:
+        assert "revoked the certificate of 'web'" in await refusal_by(restarted, directory)
+    entries = (await bftkit(f"audit show net/n{replicas - 1} --action certificate.revoked"))["entries"]
+    assert [each["object"] for each in entries] == ["main/web"] * 2
 
 
 async def refusal_by(node: Node, directory: str) -> str:
@@ -163,8 +151,8 @@ async def test_a_revocation_binds_a_member_that_joins_later(bftkit):
         await bftkit(f"clients revoke web --timeout {PATIENCE_S}")
         await bftkit(f"cluster add n3 --timeout {PATIENCE_S}")
         joined = await stack.enter_async_context(Node.open("net/n3", Dict()))
-        await until(lambda: joined.runtime.settings.has_vote)
-        assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(joined, directory)
+        await until(lambda: joined.runtime.settings.has_vote and joined.runtime._parts.port._revoked)
+        assert "revoked the certificate of 'web'" in await refusal_by(joined, directory)
         assert holders(joined) == []
 
 
@@ -178,7 +166,7 @@ async def test_a_revocation_binds_a_member_that_catches_up_by_snapshot_also_afte
     async with AsyncExitStack() as stack:
         nodes = await start_all(stack, "net", 3)
         await stack.enter_async_context(Client.open(directory, open_timeout_s=PATIENCE_S))
-        await until(lambda: holders(nodes[2]) == [b"web"])
+        await until(lambda: holders(nodes[2]) == ["main/web"])
         await nodes[2].close()
         await bftkit(f"clients revoke web --timeout {PATIENCE_S}")
         # The revocation is not the last change that the member has missed.
@@ -190,9 +178,10 @@ async def test_a_revocation_binds_a_member_that_catches_up_by_snapshot_also_afte
         monkeypatch.setattr(ApplyLoop, "_install", lambda self, job: installed.append(job) or install(self, job))
         for _ in range(2):
             async with Node.open("net/n2", Dict()) as returned:
-                await until(lambda node=returned: node.runtime.settings.epoch == 2 and holders(node) == [b"client"])
+                await until(lambda node=returned: node.runtime.settings.epoch == 1 and holders(node) == ["main/client"])
                 assert installed
-                assert "revoked the certificate of 'web' in epoch 1" in await refusal_by(returned, directory)
+                await until(lambda node=returned: node.runtime._parts.port._revoked)
+                assert "revoked the certificate of 'web'" in await refusal_by(returned, directory)
 
 
 @pytest.mark.full
@@ -230,7 +219,7 @@ async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_
         nodes = await start_all(stack, "net", 4)
         web = await stack.enter_async_context(Client.open(directory, open_timeout_s=PATIENCE_S))
         other = await stack.enter_async_context(Client.open("net", open_timeout_s=PATIENCE_S))
-        await until(lambda: holders(nodes[3]) == [b"client", b"web"])
+        await until(lambda: holders(nodes[3]) == ["main/client", "main/web"])
         lagging = nodes[3].runtime
         port, mempool, delayed = lagging._parts.port, lagging.replica.mempool, []
         async with anyio.create_task_group() as tasks:
@@ -242,7 +231,6 @@ async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_
                 tasks.start_soon(Client.open(directory, open_timeout_s=PATIENCE_S).__aenter__)
                 await until(lambda: mempool.known_requests >= 2)
                 await until(lambda: sum(each.name == "web" for each in port.connections) >= 2)
-                assert lagging.settings.epoch == 0
                 accepted = [each for each in port.connections if each.name == "web"]
                 assert len(accepted) == 2
             for peer, frames in delayed:
@@ -252,7 +240,7 @@ async def test_a_lagging_member_lets_a_revoked_client_change_nothing_and_closes_
             await until(lambda: not mempool.known_requests)
             assert await other.within(PATIENCE_S).call(Dict.size) == 0
             assert await nodes[3].within(PATIENCE_S).call(Dict.size) == 0
-            assert b"web" not in holders(nodes[3])
+            assert "main/web" not in holders(nodes[3])
             tasks.cancel_scope.cancel()
 
 
@@ -272,5 +260,5 @@ async def test_operators_get_into_a_full_node_and_a_node_ends_its_own_session(bf
         assert await anyio.to_thread.run_sync(run, ["clients", "add", "client"]) == USAGE
         assert await anyio.to_thread.run_sync(run, ["clients", "revoke", "stranger"]) == USAGE
         await node.within(PATIENCE_S).call(Dict.put, "a", "b")
-        assert holders(node) == [b"client", b"node n0"]
+        assert holders(node) == ["main/client", "main/n0"]
     assert holders(node) == []

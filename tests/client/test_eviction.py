@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.requests import (
     EVICTED,
     OVERLOADED,
@@ -24,7 +25,7 @@ from bftkit.protocol.wire.auth import SigningKey
 from tests.client.client_world import World, opened, reply_to
 
 OTHER = SigningKey(bytes([9]) * 32)
-crowded = partial(opened, limits=Limits(max_sessions=1), policy=SessionPolicy(run_commands=1))
+crowded = partial(opened, limits=Limits(authority_bytes=bytes_for_sessions(1)), policy=SessionPolicy(run_commands=1))
 BOTH_MODELS = pytest.mark.parametrize("fault_model", FaultModel)
 
 
@@ -101,7 +102,7 @@ def test_refusals_that_the_client_has_counted_move_no_command(fault_model):
 @BOTH_MODELS
 @pytest.mark.parametrize("evictions", [0, 5])
 def test_an_idle_caller_needs_no_tombstone(fault_model, evictions, monkeypatch):
-    monkeypatch.setattr("bftkit.app.execution.sessions.MIN_TOMBSTONES", 1)
+    monkeypatch.setattr("bftkit.app.execution.sessions.TOMBSTONE_BYTES", 1 << 20)
     check_an_idle_caller(crowded(fault_model=fault_model), evictions)
 
 
@@ -159,7 +160,10 @@ def test_only_its_client_closes_a_session():
 
 @BOTH_MODELS
 def test_deferred_commands_move_on_after_an_eviction(fault_model):
-    limits, commands = Limits(max_sessions=1, session_reply_bytes=10), [b"c%d" % number for number in range(12)]
+    limits, commands = (
+        Limits(authority_bytes=bytes_for_sessions(1), session_reply_bytes=10),
+        [b"c%d" % number for number in range(12)],
+    )
     world = opened(fault_model=fault_model, limits=limits, policy=SessionPolicy(run_commands=4))
     world.session.submit(commands)
     world.flush()
@@ -170,7 +174,10 @@ def test_deferred_commands_move_on_after_an_eviction(fault_model):
 
 
 def test_a_copy_of_a_deferred_run_may_meet_the_eviction():
-    limits, commands = Limits(max_sessions=1, session_reply_bytes=10), [b"c%d" % number for number in range(12)]
+    limits, commands = (
+        Limits(authority_bytes=bytes_for_sessions(1), session_reply_bytes=10),
+        [b"c%d" % number for number in range(12)],
+    )
     world = opened(limits=limits, policy=SessionPolicy(run_commands=4))
     world.session.submit(commands)
     world.flush()

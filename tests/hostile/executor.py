@@ -15,12 +15,23 @@ from msgspec.structs import replace
 
 from bftkit import EngineChoice, SignedTransaction, encode_call
 from bftkit.app.execution.blocks import UNIX_EPOCH, BlockBody, BlockSummary
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.checks import check_requests
 from bftkit.app.execution.executor import Answer, Executor
-from bftkit.app.execution.requests import AnyReply, CloseSession, OpenSession, ReadRequest, SignedCommands, decode_batch
+from bftkit.app.execution.requests import (
+    AnyReply,
+    CloseSession,
+    Endorsement,
+    OpenSession,
+    ReadRequest,
+    RevokeGrant,
+    SignedCommands,
+    decode_batch,
+)
 from bftkit.app.typed.machine import TypedMachine, interface_of
 from bftkit.app.typed.replay import KeyedCall
 from bftkit.batteries.store import Store
+from bftkit.core.authority import Authority, Grant
 from bftkit.core.batch import BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Governed, Limits
@@ -43,9 +54,17 @@ from tests.replication.replica.parts import KEYS
 
 CONTROL, READS, LATER, FROM_SNAPSHOT, FALSE_COUNT = 1, 2, 4, 8, 16
 _FIRST = governed(5)
-_LIMITS = Limits(max_sessions=2, session_reply_bytes=64, max_key_bytes=128, max_row_bytes=2_048)
-GENESIS = replace(_FIRST, config=replace(_FIRST.config, limits=_LIMITS, governed=Governed()))
+_LIMITS = Limits(authority_bytes=bytes_for_sessions(2), session_reply_bytes=64, max_key_bytes=128, max_row_bytes=2_048)
+_AUTHORITY = Authority("main", (KEYS[0].public_key,), _FIRST.config.operators.keys)
+_MEMBERS = tuple(replace(member, authority="main") for member in _FIRST.config.members)
+_CONFIG = replace(_FIRST.config, members=_MEMBERS, limits=_LIMITS, governed=Governed(), authorities=(_AUTHORITY,))
+GENESIS = replace(_FIRST, config=_CONFIG)
 _SIGNED = bytes(64)
+_GRANT = Grant("main", KEYS[0].public_key, "client", "holder", KEYS[0].public_key, 7_200_000, signature=_SIGNED)
+OPENED = [
+    OpenSession(KEYS[0].public_key, bytes([number]) * 16, _SIGNED, Endorsement(_GRANT, 3_600_000, _SIGNED))
+    for number in range(3)
+]
 
 
 class _ReadBack:
@@ -117,7 +136,6 @@ def transactions(random: Random, count: int) -> Iterator[bytes]:
 def scripts() -> Iterator[bytes]:
     """Yield valid scripts, from which mutations begin."""
     random, key, soon = Random(0), KEYS[0].public_key, UNIX_EPOCH + timedelta(minutes=30)
-    opened = [OpenSession(key, bytes([number]) * 16, _SIGNED, b"holder") for number in range(3)]
     read = ReadRequest(key, bytes(16), encode_call(Target.everything), _SIGNED)
 
     def envelope(first: int, *calls: bytes) -> SignedCommands:
@@ -132,23 +150,32 @@ def scripts() -> Iterator[bytes]:
     ):
         keyed = canonical(KeyedCall(b"key", 1, call))
         used: list[Any] = [
-            (0, opened[:1]),
+            (0, OPENED[:1]),
             (0, [envelope(1, call, keyed)] * 2),
             (LATER | FROM_SNAPSHOT, [envelope(3, keyed)]),
         ]
         yield canonical([*used, (READS, [read])])
-        yield canonical([*used, (0, opened), (0, [envelope(4, call), CloseSession(key, bytes(16), _SIGNED)])])
+        yield canonical([*used, (0, OPENED), (0, [envelope(4, call), CloseSession(key, bytes(16), _SIGNED)])])
     for _ in range(4):
         relayed = list(transactions(random, 25))
         yield canonical(
             [
-                (0, opened[:1]),
+                (0, OPENED[:1]),
                 *(
                     (FROM_SNAPSHOT * (index % 10 == 0), [envelope(2 * index + 1, each, each)])
                     for index, each in enumerate(relayed)
                 ),
             ]
         )
+    revoke = RevokeGrant(key, bytes(16), _GRANT, _SIGNED, _SIGNED)
+    yield canonical(
+        [
+            (0, OPENED[:1]),
+            (0, [envelope(1, call)]),
+            (LATER, [revoke, *OPENED]),
+            (LATER | FROM_SNAPSHOT, [*OPENED, revoke]),
+        ]
+    )
     change = change_of(GENESIS)
     ready = QuorumCertificate.of(ready_statement(1, change.digest()), dict.fromkeys(range(5), _SIGNED), 5)
     request = request_of(GENESIS, change)
@@ -156,7 +183,7 @@ def scripts() -> Iterator[bytes]:
         0, change.digest(), replace(request.authorization, statement=cancel_statement(change.digest()))
     )
     for command in (CommitChange(0, change, ready), cancel, evidence_of(GENESIS, 4)):
-        yield canonical([(CONTROL, [ProposeChange(0, request)]), (CONTROL, [command]), (FROM_SNAPSHOT, opened)])
+        yield canonical([(CONTROL, [ProposeChange(0, request)]), (CONTROL, [command]), (FROM_SNAPSHOT, OPENED)])
 
 
 def mutated(script: bytes, random: Random) -> bytes:

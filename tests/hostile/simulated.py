@@ -24,6 +24,7 @@ from bftkit.app.execution.user_code import near_fixed_depth
 from bftkit.app.typed.machine import interface_of
 from bftkit.app.typed.replay import KeyedCall
 from bftkit.batteries.store import Store
+from bftkit.core.authority import Grant
 from bftkit.core.batch import BatchBody, BatchHeader, decode_header
 from bftkit.core.ids import DECODE_ERRORS, SIGNATURE_BYTES, canonical
 from bftkit.core.statement import SignedMessage, Statement
@@ -51,6 +52,7 @@ from bftkit.replication.signer.messages import SignAnswer, SignRequest
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.checks.tagged_machine import TaggedMachine, tagged
 from bftkit.testing.faults.profile import Profile
+from bftkit.testing.sim.authorities import HOSTILE, authority_key
 from bftkit.testing.sim.signing import SignatureRegistry
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
@@ -246,13 +248,15 @@ class Attack:
             contents = decode_control(message.blob) if message.ref.control else requests.decode_batch(message.blob)
             self.corpus.add((decode_header(message.header), contents))
 
-    def _own(self, move: Move, holder: bytes) -> Any:
+    def _own(self, move: Move) -> Any:
         """Return the message of a move. For age 0 it begins as a valid one that only the attacker can sign."""
         settings, nonce = self.member.replica.settings, bytes([move.pick % 4]) * 16
         genuine: Any = None
         match move.kind if move.age == 0 else None:
             case requests.OpenSession:
-                genuine = requests.OpenSession(self.key, nonce, SIGNED, holder)
+                genuine = requests.OpenSession(self.key, nonce, SIGNED, self._endorsement())
+            case requests.RevokeGrant:
+                genuine = requests.RevokeGrant(self.key, nonce, self._endorsement().grant, SIGNED, SIGNED)
             case requests.CloseSession:
                 genuine = requests.CloseSession(self.key, nonce, SIGNED)
             case requests.ReadRequest:
@@ -264,6 +268,14 @@ class Attack:
                 evidence = Evidence(settings.own, vote, SIGNED, replace(vote, content=nonce * 2), SIGNED)
                 genuine = ReportEvidence(settings.epoch, settings.membership.public_key(settings.own), evidence)
         return move.message(self.corpus, genuine)
+
+    def _endorsement(self) -> requests.Endorsement:
+        """Return one of a few grants of the attacker's own authority, which expire within two seconds."""
+        issuer, time_ms = authority_key(self.world.signatures, HOSTILE).public_key, self.victims[0].executor.time_ms
+        self.world.signatures.hostile.add(issuer)
+        name, expires_ms = self.random.choice("ab"), (time_ms // 1_000 + 2) * 1_000
+        grant = Grant(HOSTILE, issuer, "client", name, self.key, expires_ms, signature=SIGNED)
+        return requests.Endorsement(grant, time_ms, SIGNED)
 
     def _command(self) -> bytes:
         call = self.member.workload.make_command(self.random)
@@ -298,11 +310,11 @@ class Attack:
         host.run_when_resumed(host.turn)
 
     def _client_to_member(self, move: Move) -> None:
-        message, node = self._own(move, b"hostile"), self._victim(move)
+        message, node = self._own(move), self._victim(move)
         self._request(move.route, message, node, node.member.requests)
 
     def _client_to_observer(self, move: Move) -> None:
-        self._request(move.route, self._own(move, requests.OBSERVERS_HOLDER), self.source, self.source.machine.requests)
+        self._request(move.route, self._own(move), self.source, self.source.machine.requests)
 
     def _gossip(self, route: str, message: Any, host: Any, server: Any) -> None:
         if self._connections.get(server) not in server.visitors:
@@ -315,11 +327,11 @@ class Attack:
         host.run_when_resumed(host.turn)
 
     def _observer_to_member(self, move: Move) -> None:
-        message, node = self._own(move, requests.OBSERVERS_HOLDER), self._victim(move)
+        message, node = self._own(move), self._victim(move)
         self._gossip(move.route, message, node, node.member.observers)
 
     def _observer_to_source(self, move: Move) -> None:
-        self._gossip(move.route, self._own(move, requests.OBSERVERS_HOLDER), self.source, self.source.machine.observers)
+        self._gossip(move.route, self._own(move), self.source, self.source.machine.observers)
 
     def _source_to_observer(self, move: Move) -> None:
         if self.observer.machine.sources.faults:  # it avoids the attacker now, until it restarts
@@ -389,11 +401,11 @@ class Attack:
         if not self._may_lie:
             return
         is_header = move.kind is BatchHeader
-        message = self._own(move._replace(kind=requests.SignedCommands, edits=()) if is_header else move, b"any name")
+        message = self._own(move._replace(kind=requests.SignedCommands, edits=()) if is_header else move)
         is_control, is_read = isinstance(message, AnyControl), isinstance(message, requests.ReadRequest)
         entries, replica = [message], self._victim(move).replica
         if not is_control and move.pick % 2:  # requests that repeat or contradict each other
-            entries += [self._own(move._replace(kind=type(message), edits=()), b""), message]
+            entries += [self._own(move._replace(kind=type(message), edits=())), message]
         count = sum(each.count if isinstance(each, requests.SignedCommands) else 1 for each in entries) % 2**64
         number = replica.commits.used.low[self.member.index] + 1
         header = BatchHeader(replica.settings.epoch, self.member.index, count, is_control, number, SIGNED, is_read)

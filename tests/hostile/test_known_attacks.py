@@ -9,16 +9,15 @@ from msgspec.structs import replace
 
 from bftkit import BftkitError, Client, Node, encode_call
 from bftkit.admin.testnet import NewCluster, write_testnet
-from bftkit.app.execution.requests import LAST_SEQUENCE, OpenSession, SignedCommands
+from bftkit.app.execution.requests import LAST_SEQUENCE, SignedCommands
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.store import Store
 from bftkit.client.admin_messages import TryChange
 from bftkit.core.ids import canonical
 from bftkit.protocol.reconfig.change import Change
 from tests.hostile.application import Target
-from tests.hostile.executor import execute
+from tests.hostile.executor import OPENED, execute
 from tests.ports import base_port
-from tests.replication.replica.parts import KEYS
 
 
 async def number_commands_from_the_last_sequence(client: Client) -> None:
@@ -58,14 +57,13 @@ def test_all_members_go_on_and_restart(tmp_path, engine):
 
 @pytest.mark.parametrize(("first", "executed"), [(LAST_SEQUENCE, 1), (LAST_SEQUENCE + 1, 0), (2**64 - 1, 0)])
 def test_the_state_survives_the_last_sequences_in_a_batch_that_no_member_has_checked(first, executed):
-    opened = [OpenSession(KEYS[0].public_key, bytes([number]) * 16, b"") for number in range(3)]
     commands = msgspec.Raw(canonical([encode_call(Target.note, "key", "x" * 100)] * 100))
-    script = [(0, opened[:1]), (0, [SignedCommands((1, 0), first, 100, first - 1, commands, b"")])]
+    script = [(0, OPENED[:1]), (0, [SignedCommands((1, 0), first, 100, first - 1, commands, b"")])]
     assert execute(canonical(script)).applied == executed
-    assert execute(canonical([*script, (0, opened)])).sessions.tombstone((1, 0))
+    assert execute(canonical([*script, (0, OPENED)])).sessions.tombstone((1, 0))
 
 
 def test_a_negative_count_does_not_hide_commands_from_the_cost_of_a_batch():
     commands = msgspec.Raw(canonical([b""] * 100))
     hidden = [SignedCommands((1, 0), 1, count, 0, commands, b"") for count in (100, -99)]
-    assert not execute(canonical([(0, [OpenSession(KEYS[0].public_key, bytes(16), b"")]), (0, hidden)])).applied
+    assert not execute(canonical([(0, OPENED[:1]), (0, hidden)])).applied

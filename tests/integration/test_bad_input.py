@@ -23,9 +23,10 @@ from bftkit.app.execution.requests import (
     SessionOpened,
     SignedCommands,
     envelope_statement,
-    open_session_statement,
+    sign_opening,
 )
 from bftkit.client.config import client_parts
+from bftkit.client.opening import SessionHolder
 from bftkit.core.batch import BatchHeader, BatchRef
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint, CheckpointCertificate
@@ -405,7 +406,8 @@ async def test_an_oversized_command_past_the_clients_own_check(tmp_path: Path) -
 class RawClient:
     """A client that signs and sends whatever it is told to, to n0 alone."""
 
-    def __init__(self, connection: FramedConnection, key: SigningKey, domain: bytes) -> None:
+    def __init__(self, connection: FramedConnection, key: SigningKey, domain: bytes, holder: SessionHolder) -> None:
+        self._holder = holder
         self.connection = connection
         self._key = key
         self._domain = domain
@@ -427,12 +429,12 @@ class RawClient:
         members = {member.name: bytes.fromhex(member.public_key) for member in net.genesis.members}
         address = next(member.client_address for member in net.genesis.members if member.name == "n0")
         connection = await connect_client(address, lambda: identity, members, expected_name="n0", credentials=files)
-        return cls(connection, key, client_parts(net.directory)["domain"])
+        parts = client_parts(net.directory)
+        return cls(connection, key, parts["domain"], parts["settings"].holder)
 
     async def open_session(self) -> tuple[int, int]:
-        public_key, nonce = self._key.public_key, bytes(range(16))
-        signature = self._key.sign(open_session_statement(self._domain, public_key, nonce, b"client"))
-        opened = await self.ask(OpenSession(public_key, nonce, signature, b"client"))
+        holder, nonce = self._holder, bytes(range(16))
+        opened = await self.ask(sign_opening(self._domain, self._key, nonce, holder.credentials(), holder.wall_ms()))
         assert isinstance(opened, SessionOpened)
         return opened.session
 

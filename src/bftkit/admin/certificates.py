@@ -24,6 +24,7 @@ from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_chain, 
 from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.loader import NODE_FILE, load_genesis
 from bftkit.host.config.observer_file import is_observer, load_observer_file
+from bftkit.host.config.revoked_file import read_revoked
 from bftkit.host.network.credentials import (
     AUTHORITY_KEY_FILE,
     CERTIFICATE_DAYS,
@@ -31,7 +32,6 @@ from bftkit.host.network.credentials import (
     CERTIFICATE_KEY_FILE,
     CertificateAuthority,
     Credentials,
-    certificate_file_digest,
     certificate_owner,
     is_reader_certificate,
     issue,
@@ -106,7 +106,7 @@ def renew(
     activate_next_key(cluster, directory, newest_configs(cluster, epochs))
     issuer = valid_authority(directory)
     owners = _without_revoked(
-        _chosen(_owners(cluster, epochs, issuer.name), names, role, cluster), names, newest_configs(cluster, epochs)
+        _chosen(_owners(cluster, epochs, issuer.name), names, role, cluster), names, read_revoked(directory)
     )
     issued = [
         (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, directory)))
@@ -205,16 +205,15 @@ def valid_authority(directory: Path) -> CertificateAuthority:
     return read_authority(directory)
 
 
-def _without_revoked(owners: list[_Owner], names: Sequence[str], configs: Sequence[EpochConfig]) -> list[_Owner]:
+def _without_revoked(owners: list[_Owner], names: Sequence[str], revoked: frozenset[bytes]) -> list[_Owner]:
     """Filter out owners with a revoked certificate, because renewal would restore their access.
 
     Nothing is filtered if the operator selected owners explicitly with `names`.
     """
-    revoked = {each.certificate for config in configs for each in config.revoked}
 
     def is_revoked(owner: _Owner) -> bool:
         files = owner.files
-        return files is not None and files[1].is_file() and certificate_file_digest(files[1]) in revoked
+        return files is not None and files[1].is_file() and read_grant(files[1]).digest() in revoked
 
     return owners if names or not revoked else [owner for owner in owners if not is_revoked(owner)]
 

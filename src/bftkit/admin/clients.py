@@ -1,52 +1,63 @@
 """Issue, list and revoke client credentials."""
 
 import shutil
-from collections.abc import Sequence
-from datetime import datetime
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import datetime, timedelta
 from pathlib import Path
+from typing import Annotated, Any, NamedTuple, TypeVar
 
+import anyio
 import msgspec
 
-from bftkit.admin.certificates import newest_configs, require_issuer, running_epochs, valid_authority
+from bftkit.admin.certificates import require_issuer, valid_authority
+from bftkit.admin.each_group import all_results, groups_in, through_machine
+from bftkit.admin.organizations.next_key import PREVIOUS_KEY_FILE
 from bftkit.admin.testnet import AUTHORITY_DIR, CLIENTS_DIR, ISSUED_DIR, record_issued, write_client
-from bftkit.client.config import OPERATOR_TLS_DIR, SIGNING_KEY_FILE, find_client_file, read_client_file
-from bftkit.client.reconfigure import AlreadyDone
-from bftkit.core.epoch import EpochConfig, Revocation
-from bftkit.errors import ConfigurationError, Rejected
+from bftkit.app.execution.blocks import UNIX_EPOCH
+from bftkit.app.execution.grants import MAX_REVOCATIONS, Revocation
+from bftkit.client.admin import read_answer
+from bftkit.client.admin_messages import GetRevocations
+from bftkit.client.admin_queries import RETRY_S
+from bftkit.client.client import Client
+from bftkit.client.config import OPERATOR_TLS_DIR, SIGNING_KEY_FILE, client_parts, find_client_file, read_client_file
+from bftkit.client.internals import ClientInternals
+from bftkit.core.authority import Authorities, Grant
+from bftkit.core.batch import MAX_TIME_MS
+from bftkit.errors import ConfigurationError, NotReady, Rejected
 from bftkit.host.config.chain_file import CHAIN_FILE
 from bftkit.host.config.groups import group_dirs
+from bftkit.host.config.revoked_file import add_revoked, read_revoked
 from bftkit.host.network.credentials import (
     CERTIFICATE_DAYS,
     CERTIFICATE_FILE,
-    certificate_expiry,
-    certificate_file_digest,
-    certificate_owner,
-    is_reader_certificate,
     issue,
+    read_grant,
     read_signing_key,
 )
 from bftkit.protocol.wire.auth import SigningKey
+
+T = TypeVar("T")
+
+_REVOCATIONS: Any = Annotated[list[Revocation], msgspec.Meta(max_length=MAX_REVOCATIONS)]
 
 
 class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate issued to a client or an operator."""
 
+    authority: str
     name: str
     role: str
     certificate: str
-    """SHA-256 of the certificate's signed part, in hex."""
-    expires_at: datetime | None
-    """The expiry time, or None if the certificate is known only from its revocation."""
+    """The digest of the certificate's grant, in hex."""
+    expires_at: datetime
     is_reader: bool = False
     """Whether the certificate lets a client read blocks and proofs.
 
     Operators always have this right.
     """
-    revoked_in: int | None = None
-    """The epoch in which the certificate was revoked, or None if any group still accepts the certificate.
-
-    In a sharded cluster, this is the highest revocation epoch across the groups.
-    """
+    is_revoked: bool = False
+    """Whether all groups refuse the certificate, because it was revoked or its issuer's key was removed."""
     accepted_by: list[int] | msgspec.UnsetType = msgspec.UNSET
     """The groups that still accept a partially revoked certificate."""
 
@@ -67,7 +78,6 @@ def add_client(
     authority: Path | None = None,
     out: Path | None = None,
     days: int = CERTIFICATE_DAYS,
-    address: str = "",
     is_reader: bool = False,
     key: SigningKey | None = None,
 ) -> AddedClient:
@@ -83,10 +93,9 @@ def add_client(
     file = read_client_file(model)
     credentials = issue(valid_authority(authority), "client", name, valid_days=days, is_reader=is_reader)
     require_issuer(credentials.grant, model.parent / file.genesis, authority)
-    if _issued(authority, name):
-        known = list_clients(authority, newest_configs(cluster, running_epochs(cluster, address)))
-        if any(each.name == name and each.revoked_in is None for each in known):
-            raise ConfigurationError(f"{name} already has a certificate: choose another name, or use `certs renew`")
+    revoked = read_revoked(authority)
+    if any(grant.digest() not in revoked for grant in _issued(authority, name)):
+        raise ConfigurationError(f"{name} already has a certificate: choose another name, or use `certs renew`")
     directory = out or cluster / CLIENTS_DIR / name
     if directory.exists():
         raise ConfigurationError(f"{directory} already exists: move it or choose another directory with --out")
@@ -98,93 +107,176 @@ def add_client(
             if (model.parent / place / CHAIN_FILE).is_file():
                 (directory / place).mkdir(exist_ok=True)
                 shutil.copyfile(model.parent / place / CHAIN_FILE, directory / place / CHAIN_FILE)
+        add_revoked(directory, read_revoked(model.parent))
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
         shutil.rmtree(directory, ignore_errors=True)  # an unrecorded certificate could not be revoked by name
         raise ConfigurationError(f"cannot write the client directory {directory}: {error}") from error
     return AddedClient(
-        **msgspec.structs.asdict(_described(directory / "keys" / CERTIFICATE_FILE)),
+        **msgspec.structs.asdict(_described(credentials.grant)),
         directory=str(directory),
         public_key=read_signing_key(directory / "keys" / SIGNING_KEY_FILE).public_key.hex(),
     )
 
 
-def list_clients(authority: Path, configs: Sequence[EpochConfig]) -> list[IssuedCertificate]:
-    """Return the certificates recorded in the CA directory, and those revoked in `configs`."""
-    known = {each.certificate: each for each in _issued(authority)}
-    epochs: dict[str, dict[int, int]] = {}
-    for config in configs:
-        for revoked in config.revoked:
-            digest = revoked.certificate.hex()
-            unknown = IssuedCertificate(name=revoked.name, role="client", certificate=digest, expires_at=None)
-            known.setdefault(digest, unknown)
-            epochs.setdefault(digest, {})[config.group] = revoked.epoch
-    for digest, by_group in epochs.items():
-        if others := [config.group for config in configs if config.group not in by_group]:
-            known[digest] = msgspec.structs.replace(known[digest], accepted_by=others)
-        else:
-            known[digest] = msgspec.structs.replace(known[digest], revoked_in=max(by_group.values()))
-    return sorted(known.values(), key=lambda each: (each.name, str(each.expires_at)))
-
-
-def certificates_of(name: str, authority: Path, files: Sequence[Path] = ()) -> list[IssuedCertificate]:
-    """Return the certificates in `files`, or all recorded certificates of the client if `files` is empty.
+async def list_clients(
+    cluster: Path, *, authority: Path | None = None, address: str = "", group: int | None = None, timeout: float = 10.0
+) -> list[IssuedCertificate]:
+    """Return the certificates recorded in the authority's directory, and those that any authority has revoked.
 
     Raises:
-        ConfigurationError: A file belongs to another owner, or no certificate is on record.
+        NotReady: A group does not answer within `timeout` seconds.
     """
-    certificates = [*map(_described, files)] or _issued(authority, name)
-    for file, each in zip(files, certificates, strict=False):
+    authority = authority or cluster / AUTHORITY_DIR
+
+    async def fetch(group: _Group) -> tuple[Authorities, dict[bytes, Grant]]:
+        issuers = [key for each in group.authorities for key in each.keys]
+        found = [await _revoked_by(issuer, group, timeout) for issuer in issuers]
+        return group.authorities, {grant.digest(): grant for grants in found for grant in grants}
+
+    groups, wanted = await _in_groups(cluster, address, group, timeout, fetch), read_revoked(authority)
+    grants = {grant.digest(): grant for grant in _issued(authority)}
+    for _, revoked in groups.values():
+        grants |= revoked
+    listed = []
+    for digest, grant in grants.items():
+        accepting = [
+            number
+            for number, (authorities, revoked) in groups.items()
+            if digest not in revoked and (not authorities or grant.has_issuer_in(authorities))
+        ]
+        each = msgspec.structs.replace(_described(grant), is_revoked=not accepting)
+        is_partial = accepting and (digest in wanted or len(accepting) < len(groups))
+        listed.append(msgspec.structs.replace(each, accepted_by=accepting) if is_partial else each)
+    return sorted(listed, key=lambda each: (each.authority, each.name, each.expires_at))
+
+
+async def revoke_client(
+    cluster: Path,
+    name: str,
+    *,
+    files: Sequence[Path] = (),
+    authority: Path | None = None,
+    address: str = "",
+    group: int | None = None,
+    timeout: float = 10.0,
+) -> list[IssuedCertificate]:
+    """Revoke all recorded certificates of a client, an observer or an operator, or only those in `files`.
+
+    A group that is down does not delay the others. Repeating the call is safe.
+
+    Raises:
+        ConfigurationError: The cluster has no TLS, or a certificate or the key that issued it is missing.
+        Rejected: The certificate is the one in use, or the issuer's key has too many revocations.
+        NotReady: A group does not answer within `timeout` seconds.
+    """
+    authority, model = authority or cluster / AUTHORITY_DIR, find_client_file(cluster)
+    grants, own = _grants_of(name, authority, files), valid_authority(authority)
+    _require_revocable(cluster, own.name, grants)
+    keys = {key.public_key: key for key in (own.key, *map(read_signing_key, authority.glob(PREVIOUS_KEY_FILE)))}
+    # First, so that `certs renew` cannot restore the access if a group is unreachable.
+    add_revoked(authority, [grant.digest() for grant in grants])
+    add_revoked(model.parent, [grant.digest() for grant in grants if grant.role == "observer"])
+
+    async def revoke(group: _Group) -> None:
+        accepted = [grant for grant in grants if grant.has_issuer_in(group.authorities)]
+        for grant in sorted(accepted, key=lambda grant: grant.issuer not in keys):
+            if grant.issuer not in keys:
+                raise ConfigurationError(
+                    f"missing issuer key: {authority} lacks the key {grant.issuer.hex()[:16]}, which issued a "
+                    f"certificate of {name}; remove that key from the cluster with `bftkit org rotate`"
+                )
+            await ClientInternals(group.client).revoke(grant, keys[grant.issuer], timeout)
+
+    await _in_groups(cluster, address, group, timeout, revoke)
+    return [msgspec.structs.replace(_described(grant), is_revoked=True) for grant in grants]
+
+
+class _Group(NamedTuple):
+    """A connection to one group, with the group's authorities and height when the connection was opened."""
+
+    client: Client
+    authorities: Authorities
+    height: int
+
+
+async def _in_groups(
+    cluster: Path, address: str, only: int | None, timeout: float, work: Callable[[_Group], Awaitable[T]]
+) -> dict[int, T]:
+    async def run(group: int | None, address: str) -> T:
+        parts = client_parts(cluster, address, as_operator=True, group=group)
+        settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)
+        async with Client(**{**parts, "settings": settings}) as client:
+            height = await client.admin.barrier(timeout=timeout)
+            config = ClientInternals(client).config or settings.genesis.config
+            return await work(_Group(client, config.authorities, height))
+
+    if only is not None or not (groups := groups_in(cluster)):
+        return {only or 0: await run(only, address)}
+    return all_results(await through_machine(address, groups, run))
+
+
+async def _revoked_by(issuer: bytes, group: _Group, timeout: float) -> list[Grant]:
+    """Return the grants that one key had revoked at the group's height, as reported by f + 1 members."""
+    admin, problem = group.client.admin, "too few members agree"
+    with anyio.move_on_after(timeout):
+        while True:
+            reports = Counter[frozenset[Grant]]()
+            for answer in (await admin.ask(GetRevocations(issuer), timeout=timeout, by_all=False)).values():
+                revocations, reason = read_answer(answer, _REVOCATIONS)
+                if revocations is None:
+                    problem = reason
+                elif answer.height >= group.height:
+                    reports[frozenset(each.grant for each in revocations if each.height <= group.height)] += 1
+            for grants, count in reports.items():
+                if count >= admin.equal_answers_needed:
+                    return list(grants)
+            await anyio.sleep(RETRY_S)
+    raise NotReady(f"cannot list the revocations: {problem}")
+
+
+def _grants_of(name: str, authority: Path, files: Sequence[Path]) -> list[Grant]:
+    grants = [*map(read_grant, files)] or _issued(authority, name)
+    for file, each in zip(files, grants, strict=False):
         if each.name != name or each.role == "node":
             raise ConfigurationError(
                 f"certificate mismatch: {file} is for the {each.role} {each.name}, not for the client {name}; check "
                 "the name and --certificate"
             )
-    if not certificates:
+    if not grants:
         raise ConfigurationError(
             f"no certificate for {name} found in {authority}: check the name with `bftkit clients list`, or pass "
             "--authority or --certificate"
         )
-    return certificates
+    return grants
 
 
-def require_other_certificate(cluster: Path, revoked: Sequence[IssuedCertificate]) -> None:
-    """Raise Rejected if `revoked` includes the certificate that the operator connects with."""
-    own = cluster / OPERATOR_TLS_DIR / CERTIFICATE_FILE
-    if own.is_file() and (used := _described(own)) in revoked:
+def _require_revocable(cluster: Path, authority: str, grants: Sequence[Grant]) -> None:
+    model = find_client_file(cluster)
+    if (file := read_client_file(model)).insecure:
+        raise ConfigurationError("cannot revoke a certificate: a cluster without TLS admits every client")
+    for grant in grants:
+        if grant.authority != authority:
+            raise ConfigurationError(f"cannot revoke {grant.holder}: {authority} can revoke only its own certificates")
+    keys = cluster / OPERATOR_TLS_DIR if (cluster / OPERATOR_TLS_DIR).is_dir() else model.parent / file.keys
+    if (used := read_grant(keys / CERTIFICATE_FILE)) in grants:
         raise Rejected(
-            f"cannot revoke the certificate in use: this would lock the operators out; keep a copy of {own}, run "
+            f"cannot revoke the certificate in use: keep a copy of {keys / CERTIFICATE_FILE}, run "
             f"`bftkit certs renew {used.name}`, and revoke the copy with --certificate"
         )
 
 
-def with_revoked(config: EpochConfig, certificates: Sequence[IssuedCertificate]) -> EpochConfig:
-    """Return the next configuration with `certificates` revoked.
-
-    Raises:
-        AlreadyDone: All of the certificates are already revoked.
-    """
-    known, epoch = {each.certificate.hex() for each in config.revoked}, config.epoch + 1
-    names = {each.certificate: each.name for each in certificates if each.certificate not in known}
-    if not names:
-        raise AlreadyDone(f"the certificate of {certificates[0].name} is already revoked")
-    revoked = (*config.revoked, *(Revocation(name, bytes.fromhex(digest), epoch) for digest, name in names.items()))
-    # No fallback is needed: the current engine proves that it works by committing this change.
-    return msgspec.structs.replace(config, epoch=epoch, revoked=revoked, fallback=None)
-
-
-def _issued(authority: Path, name: str | None = None) -> list[IssuedCertificate]:
+def _issued(authority: Path, name: str | None = None) -> list[Grant]:
     files = sorted((authority / ISSUED_DIR).glob("*/*.pem"))
-    return [_described(file) for file in files if name in (None, file.parent.name)]
+    return [read_grant(file) for file in files if name in (None, file.parent.name)]
 
 
-def _described(file: Path) -> IssuedCertificate:
-    role, name = certificate_owner(file)
-    digest = certificate_file_digest(file).hex()
+def _described(grant: Grant) -> IssuedCertificate:
     return IssuedCertificate(
-        name=name,
-        role=role,
-        certificate=digest,
-        expires_at=certificate_expiry(file),
-        is_reader=is_reader_certificate(file),
+        authority=grant.authority,
+        name=grant.name,
+        role=grant.role,
+        certificate=grant.digest().hex(),
+        expires_at=UNIX_EPOCH + timedelta(milliseconds=min(grant.expires_ms, MAX_TIME_MS)),
+        is_reader=grant.is_reader,
     )

@@ -196,10 +196,6 @@ def _differences(old: EpochConfig, new: EpochConfig) -> Iterator[str]:
             continue
         if field.name == "options":
             yield from _options(old, new)
-        elif field.name == "revoked":
-            for verb, these, others in (("revokes", after, before), ("accepts again", before, after)):
-                changed = [each for each in these if each not in others]
-                yield from (f"{verb} the certificate {each.certificate.hex()} of {each.name}" for each in changed)
         elif field.name == "members":
             yield from _members(old.members, new.members)
         elif field.name == "learners":

@@ -16,6 +16,7 @@ from bftkit.core.bounds import (
     Number,
     OptionalDigest,
     Payload,
+    PublicKey,
     Signature,
     Text,
     clipped,
@@ -151,6 +152,12 @@ class IsChangeClosed(_Operation, frozen=True, tag=10):
     digest: Digest
 
 
+class GetRevocations(_Operation, frozen=True, tag=24):
+    """A request for the unexpired revocations by one key of an authority."""
+
+    issuer: PublicKey
+
+
 class GetSnapshot(_Operation, frozen=True, tag=11):
     """An operator's request for the node's `SnapshotList` or for one snapshot chunk."""
 
@@ -247,6 +254,7 @@ NodeOperation = (
     | SubmitChange
     | TryChange
     | IsChangeClosed
+    | GetRevocations
     | GetSnapshot
     | GetBodies
     | OfferEpochs

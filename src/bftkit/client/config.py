@@ -9,6 +9,7 @@
     client/keys/certificate.pem, certificate.key     for TLS
 """
 
+import logging
 import tomllib
 from collections.abc import Sequence
 from functools import partial
@@ -19,27 +20,32 @@ import anyio
 import msgspec
 from anyio.lowlevel import RunVar
 
-from bftkit.app.execution.requests import OBSERVERS_HOLDER, client_domain
+from bftkit.app.execution.blocks import milliseconds_of
+from bftkit.app.execution.requests import client_domain
 from bftkit.client.connector import ClientSink, ObserverConnector, RemoteConnector
 from bftkit.client.introduction import introduce
+from bftkit.client.opening import SessionHolder
 from bftkit.client.retry_policy import SessionPolicy
+from bftkit.core.authority import Grant
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.limits import excess
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, Rejected
+from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.addresses import address_hints, next_port, peer_problem
 from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.host.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.host.config.groups import GroupGenesis, group_address, group_dir, group_genesis
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.loader import GenesisConfig, first_genesis, load_genesis
+from bftkit.host.config.revoked_file import read_revoked
 from bftkit.host.config.schema import address_rule, optional_address_rule
 from bftkit.host.network.addresses.book import AddressBook, Hints
 from bftkit.host.network.addresses.search import MemberSearch
 from bftkit.host.network.authenticator import Authenticator
 from bftkit.host.network.connection import FramedConnection
-from bftkit.host.network.credentials import CredentialFiles, read_credentials, read_signing_key
+from bftkit.host.network.credentials import CredentialFiles, read_credentials, read_holder, read_signing_key
 from bftkit.host.network.dialer import dial as dial_address
 from bftkit.host.storage.plain_file import reading_files
 from bftkit.plugins import load_engines
@@ -58,11 +64,8 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     names: tuple[str, ...] = ()
     """Member names by index, used in error messages."""
-    holder: bytes = b""
-    """The name in this client's certificate.
-
-    The client's sessions count against that name's quota.
-    """
+    holder: SessionHolder | None = None
+    """The grant with which the client opens sessions, or None in a group without authorities."""
     policy: SessionPolicy = SessionPolicy()
     sessions: int = 1
     """Number of sessions that the client opens.
@@ -269,6 +272,7 @@ def client_parts(
         # The authenticator fills in a new nonce for each handshake.
         nonce=b"",
         genesis=first.cluster_digest(),
+        revoked=read_revoked(path.parent),
     ).in_epoch(config)
     hints = (chain.addresses if chain else {}, address_hints(genesis))
     book = AddressBook(first.cluster_digest(), peers=peers, hints=hints, for_clients=True)
@@ -284,7 +288,7 @@ def client_parts(
         "connector": RemoteConnector(members, dial, book, config.learners, introduction),
         "settings": ClientSettings(
             names=tuple(member.name for member in members),
-            holder=identity.name.encode(),
+            holder=None if credentials is None else holder_in(credentials, SystemClock()),
             limits=first.config.limits,
             genesis=first,
             links=links,
@@ -292,6 +296,25 @@ def client_parts(
             group=first.config.group if first.groups else None,
         ),
     }
+
+
+def holder_in(files: CredentialFiles, clock: Clock) -> SessionHolder:
+    """Return the holder of a certificate, whose files are read again for each session because they may be renewed.
+
+    Raises:
+        ConfigurationError: The files are unreadable or invalid.
+    """
+    latest = read_holder(files)
+
+    def credentials() -> tuple[Grant, SigningKey]:
+        nonlocal latest
+        try:
+            latest = read_holder(files)
+        except ConfigurationError as error:  # a renewal replaces the two files one after the other
+            logging.getLogger("bftkit.client").info("opening a session with the previous certificate: %s", error)
+        return latest
+
+    return SessionHolder(credentials, lambda: milliseconds_of(clock.wall_time()))
 
 
 def _ports_of(address: str, hints: Sequence[Hints], *, is_sharded: bool) -> list[str]:
@@ -383,12 +406,11 @@ def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
     """
     if (problem := address_rule(observer.rpartition("@")[2])) is not None:
         raise ConfigurationError(f"invalid observer address {observer!r}: {problem}")
-    first, links = parts["connector"].dial, parts["settings"].links
-    identity = msgspec.structs.replace(first.identity, revoked=links[-1].config.revoked if links else ())
-    dial = _ObserverDialer(first.book, identity, first.credentials, parts["settings"].group, observer)
+    first = parts["connector"].dial
+    dial = _ObserverDialer(first.book, first.identity, first.credentials, parts["settings"].group, observer)
     return parts | {
         "connector": ObserverConnector(observer, first, first.book, dial),
-        "settings": msgspec.structs.replace(parts["settings"], names=(observer,), holder=OBSERVERS_HOLDER),
+        "settings": msgspec.structs.replace(parts["settings"], names=(observer,)),
     }
 
 

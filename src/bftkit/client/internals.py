@@ -10,7 +10,9 @@ from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.client import Client
 from bftkit.client.following.feed import Feed
 from bftkit.client.schema_check import SchemaCheck
+from bftkit.core.authority import Grant
 from bftkit.core.epoch import EpochConfig
+from bftkit.core.statement import PrivateKey
 
 
 class ClientInternals:
@@ -44,6 +46,10 @@ class ClientInternals:
             NotReady: The client is not open.
         """
         return self._client._feed()
+
+    async def revoke(self, grant: Grant, issuer: PrivateKey, timeout: float) -> None:
+        """Revoke a grant with the key that issued it (see `ClientReads.revoke`)."""
+        await self._client._runtime.revoke(grant, issuer, timeout)
 
     async def prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         """Return verified evidence for an encoded row key.

@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterable, Sequence
 import anyio
 import msgspec
 
-from bftkit.app.execution.requests import Busy, ReadReply, ReadRequest, Reason, read_statement
+from bftkit.app.execution.requests import Busy, ReadReply, ReadRequest, Reason, read_statement, sign_revocation
 from bftkit.client.replies import value_of
 from bftkit.client.reply_quorum import DISPUTED, has_refusal_quorum, is_disputed
 from bftkit.client.retry_policy import AvoidedReplicas, pause_after_refusals_ms
 from bftkit.client.session import RequestInFlight, RequestSender, Transmit
+from bftkit.core.authority import Grant
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
@@ -94,6 +95,14 @@ class OrderedReads(RequestSender[OrderedRead]):
         read = OrderedRead(nonce, done, data=data, retry_ms=RETRY_MS + 2 * took_ms)
         self._open[nonce] = read
         return read, self._send(read, self._next_contact(read), now)
+
+    def start_revocation(
+        self, nonce: bytes, grant: Grant, issuer: PrivateKey, done: Callable[[], None], now: int
+    ) -> tuple[OrderedRead, list[Transmit]]:
+        """Sign a revocation, which is idempotent and is therefore sent and answered like a read."""
+        data = canonical(sign_revocation(self._domain, self._key, nonce, grant, issuer))
+        request = self._open[nonce] = OrderedRead(nonce, done, data=data, retry_ms=RETRY_MS)
+        return request, self._send(request, self._next_contact(request), now)
 
     def drop(self, read: OrderedRead) -> None:
         """Stop retransmitting a read that is answered or no longer awaited."""
@@ -194,15 +203,37 @@ class ClientReads:
 
         `took_s` is the duration of the previous attempt at this query.
         """
-        reason = "query timed out: too few replicas answered"
+
+        def start(nonce: bytes, done: Callable[[], None]) -> tuple[OrderedRead, list[Transmit]]:
+            return self.ordered.start(nonce, request, done, self._clock.now_ms(), int(1000 * took_s))
+
+        return await self._order("query", start, timeout)
+
+    async def revoke(self, grant: Grant, issuer: PrivateKey, timeout: float) -> None:
+        """Revoke a grant with the key that issued it, within `timeout` seconds.
+
+        Raises:
+            Rejected: The group refuses the revocation.
+            NotReady: The group did not confirm the revocation in time.
+        """
+
+        def start(nonce: bytes, done: Callable[[], None]) -> tuple[OrderedRead, list[Transmit]]:
+            return self.ordered.start_revocation(nonce, grant, issuer, done, self._clock.now_ms())
+
+        await self._order("revocation", start, timeout)
+
+    async def _order(
+        self,
+        what: str,
+        start: Callable[[bytes, Callable[[], None]], tuple[OrderedRead, list[Transmit]]],
+        timeout: float,
+    ) -> QueryResult:
+        reason = f"{what} timed out: too few replicas answered"
         with anyio.move_on_after(timeout):
             while not self._closed:
                 concluded = anyio.Event()
                 # Each attempt needs a fresh nonce, or replicas would treat it as a duplicate.
-                nonce = self._new_nonce()
-                read, sends = self.ordered.start(
-                    nonce, request, concluded.set, self._clock.now_ms(), int(1000 * took_s)
-                )
+                read, sends = start(self._new_nonce(), concluded.set)
                 try:
                     self._send(sends)
                     await concluded.wait()
@@ -210,7 +241,7 @@ class ClientReads:
                     # A read that timed out or was cancelled must not be retransmitted.
                     self.ordered.drop(read)
                     if read.refusal:
-                        reason = f"query timed out: {read.refusal}"
+                        reason = f"{what} timed out: {read.refusal}"
                     if len(set(read.heights.values())) == 1 and is_disputed(read.replies, self.ordered.quorum):
                         reason = DISPUTED
                 match read.outcome:

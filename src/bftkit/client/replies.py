@@ -16,6 +16,7 @@ from bftkit.app.execution.requests import (
     SessionClosed,
     SessionId,
     SessionOpened,
+    SessionRefused,
     decode_result,
 )
 from bftkit.core.bounds import Number
@@ -36,9 +37,9 @@ class ReplyHead(ReplyMessage, frozen=True, tag=1):
     results: msgspec.Raw
 
 
-AnyReplyHead = SessionOpened | SessionClosed | ReplyHead | Deferred | Refusal | Busy | ReadReply
+AnyReplyHead = SessionOpened | SessionRefused | SessionClosed | ReplyHead | Deferred | Refusal | Busy | ReadReply
 
-SessionReply = SessionOpened | SessionClosed | ReplyHead | Deferred | Refusal | Busy
+SessionReply = SessionOpened | SessionRefused | SessionClosed | ReplyHead | Deferred | Refusal | Busy
 """Any reply type that is addressed to a client session."""
 
 _decode_head = msgspec.msgpack.Decoder(AnyReplyHead).decode

@@ -41,9 +41,11 @@ from bftkit.client.proofs import ClientProofs
 from bftkit.client.replies import ReplyHead, answer_in, decode_reply
 from bftkit.client.session import Transmit
 from bftkit.client.session_pool import SessionPool
+from bftkit.core.authority import Grant
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import NotReady, Rejected
 from bftkit.host.clock import SystemClock
 from bftkit.host.embedding.home import Home
@@ -289,7 +291,7 @@ class ClientRuntime:
     async def end_sessions(self) -> None:
         """Ask the replicas to close the sessions, and wait briefly as long as a quorum is connected.
 
-        A session that is left open is evicted once the session table is full.
+        A session that is left open is evicted once its holder exceeds its budget.
         """
         if self._sessions and self._sessions_ended is None:
             self._sessions_ended = anyio.Event()
@@ -312,6 +314,10 @@ class ClientRuntime:
             return await self._read(request, timeout, stale_ok)
         finally:
             self._memory.release(size)
+
+    async def revoke(self, grant: Grant, issuer: PrivateKey, timeout: float) -> None:
+        """Revoke a grant with the key that issued it (see `ClientReads.revoke`)."""
+        await self._reads.revoke(grant, issuer, timeout)
 
     async def prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         """Fetch the evidence for a row (see `Client.prove`)."""

@@ -21,7 +21,6 @@ from bftkit.app.execution.requests import (
     Busy,
     CloseSession,
     Deferred,
-    OpenSession,
     Reason,
     Refusal,
     RefusalCode,
@@ -29,13 +28,14 @@ from bftkit.app.execution.requests import (
     SessionClosed,
     SessionId,
     SessionOpened,
+    SessionRefused,
     SignedCommands,
     close_session_statement,
     envelope_statement,
-    open_session_statement,
 )
 from bftkit.app.typed.replay import TOO_EARLY
 from bftkit.client import retry_policy
+from bftkit.client.opening import OpeningRequest, SessionHolder
 from bftkit.client.receipt import CommandId
 from bftkit.client.replies import ReplyHead, SessionReply, results_of
 from bftkit.client.reply_quorum import has_refusal_quorum, has_reply_quorum, refusal_reason, reply_digest
@@ -291,13 +291,13 @@ class ClientSession(RequestSender[CommandRun]):
         policy: SessionPolicy | None = None,
         *,
         contact: int = 0,
-        holder: bytes = b"",
+        holder: SessionHolder | None = None,
         avoided: AvoidedReplicas | None = None,
     ) -> None:
         """Create a session, which opens as soon as a replica is connected.
 
-        `contact` is the replica to try first. `holder` is passed to `OpenSession`. All sessions of a client share
-        `avoided`.
+        `contact` is the replica to try first. `holder` is None in a group without authorities. All sessions of a client
+        share `avoided`.
         """
         super().__init__(quorum, contact, avoided)
         self.id: SessionId = NO_SESSION
@@ -341,9 +341,8 @@ class ClientSession(RequestSender[CommandRun]):
         self._losses = 0
         """Number of evictions since a command run was last executed."""
         self._confirmed_until = 0
-        signature = key.sign(open_session_statement(domain, key.public_key, nonce, holder))
-        self._open_request = canonical(OpenSession(key.public_key, nonce, signature, holder))
-        self._request(self._open_request, 0)
+        self._open_request = OpeningRequest(key, domain, nonce, holder)
+        self._request(self._open_request.encoded(), 0)
 
     # -- opening and closing ----------------------------------------------------------------------
 
@@ -365,10 +364,12 @@ class ClientSession(RequestSender[CommandRun]):
         The replicas return the current session id, or a new one after an eviction.
         """
         losses, self._losses = self._losses, self._losses + self.is_evicted
+        if self.is_evicted:
+            self._open_request.discard()
         if not (losses and self.is_evicted):
-            return self._request_now(self._open_request, now)
+            return self._request_now(self._open_request.encoded(), now)
         share = sha256(self.nonce + canonical(self.id)).digest()[0] / 256
-        self._request(self._open_request, now + retry_policy.reopening_pause_ms(self._policy, losses, share))
+        self._request(self._open_request.encoded(), now + retry_policy.reopening_pause_ms(self._policy, losses, share))
         return []
 
     def _on_opened(self, session: SessionId, now: int) -> list[Transmit]:
@@ -377,6 +378,28 @@ class ClientSession(RequestSender[CommandRun]):
         self._unknown_session_at.clear()
         moving, self._moving = sorted(self._moving, key=lambda run: run.first), []
         return [send for run in moving for send in self._start(run, now)] + self.flush(now)
+
+    def _on_not_opened(
+        self, replica: int, reply: SessionRefused, payload: bytes | memoryview, now: int
+    ) -> list[Transmit]:
+        """Sign a stale request again, or report a refused grant to the waiting callers and retry later."""
+        is_awaited = not (self.is_open or self._is_closing) and reply.signed_ms == self._open_request.signed_ms
+        if not (is_awaited and self._accepts(self._opening, replica, payload)):
+            return []
+        self.refusal, pause_ms = reply.reason, self._policy.longest_retry_ms
+        if reply.fresh_ms is not None and reply.fresh_ms > reply.signed_ms:
+            self._open_request.discard(reply.fresh_ms)
+            return self._request_now(self._open_request.encoded(), now)
+        self._request(self._open_request.encoded(), now + pause_ms)
+        self.congested_until = now + pause_ms
+        self._fail_unsigned(NotAccepted(reply.reason, pause_ms), now)
+        return []
+
+    def _fail_unsigned(self, outcome: NotAccepted, now: int) -> None:
+        unsigned, self._moving, self._queue = self._moving + self._queue, [], []
+        for waiting in unsigned:
+            self._runs[waiting.first] = waiting
+            self._finish(waiting, outcome, now)
 
     def close(self, now: int) -> list[Transmit]:
         """Ask the replicas to remove the session.
@@ -558,6 +581,8 @@ class ClientSession(RequestSender[CommandRun]):
             each for run in due if len(run.sent_to) == 1 and not self._is_queued(run, now) for each in run.sent_to
         )
         self.replicas.avoid(silent, now, is_opening=not self.is_open)
+        if due and not (self.is_open or self._is_closing):
+            self._opening.data = self._open_request.encoded()  # the certificate may have been renewed
         for run in due:
             run.refusals.clear()  # Replicas that refused the run may accept it now.
             if not run.sent_to:
@@ -604,6 +629,8 @@ class ClientSession(RequestSender[CommandRun]):
             case SessionOpened():
                 if not (self.is_open or self._is_closing) and self._accepts(self._opening, replica, payload):
                     return self._on_opened(reply.session, now)
+            case SessionRefused():
+                return self._on_not_opened(replica, reply, payload, now)
             case SessionClosed():
                 if self._is_closing and self._accepts(self._opening, replica, payload):
                     self.is_closed = True
@@ -748,10 +775,7 @@ class ClientSession(RequestSender[CommandRun]):
             return self._finish(run, outcome, now) if self._is_unaccepted(run) else []
         if self.id != NO_SESSION:
             # The session was only being confirmed, so report the refusal to waiting callers immediately.
-            unsigned, self._moving, self._queue = self._moving + self._queue, [], []
-            for waiting in unsigned:
-                self._runs[waiting.first] = waiting
-                self._finish(waiting, outcome, now)
+            self._fail_unsigned(outcome, now)
         return []
 
     def _is_unaccepted(self, run: CommandRun) -> bool:

@@ -3,7 +3,7 @@
 import secrets
 from collections.abc import Callable
 
-from bftkit.app.execution.requests import NONCE_BYTES, Busy, SessionClosed, SessionId, SessionOpened
+from bftkit.app.execution.requests import NONCE_BYTES, Busy, SessionClosed, SessionId, SessionOpened, SessionRefused
 from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
@@ -219,7 +219,7 @@ class SessionPool:
 
     def on_reply(self, replica: int, reply: SessionReply, payload: bytes | memoryview, now: int) -> list[Transmit]:
         """Dispatch a decoded reply and its encoded `payload` to the session that it belongs to."""
-        if isinstance(reply, SessionOpened | SessionClosed):
+        if isinstance(reply, SessionOpened | SessionRefused | SessionClosed):
             receivers = [session for session in self._sessions if session.nonce == reply.nonce]
         elif (known := self._open.get(reply.session) or self._earlier.get(reply.session)) is not None:
             sends = known.on_reply(replica, reply, payload, now)

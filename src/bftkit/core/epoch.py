@@ -17,9 +17,6 @@ from bftkit.core.quorum import FaultModel, Quorum
 MAX_SESSION_WINDOW = 1 << 24
 """Maximum allowed value of `Limits.session_window`."""
 
-MAX_REVOCATIONS = 4_096
-"""Maximum number of revoked certificates in a configuration."""
-
 GroupDigests = Annotated[tuple[Digest, ...], Meta(max_length=MAX_GROUPS)]
 """One digest for each group of a sharded cluster."""
 
@@ -36,8 +33,6 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum length of a batch's blob."""
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1 << 20)] = 128
     """Number of log positions between consecutive checkpoints (K in PBFT §4.3)."""
-    max_sessions: Annotated[int, Meta(ge=1, le=10_000_000)] = 10_000
-    """Maximum number of open client sessions. At the limit, a new session evicts another (see `EvictionOrder`)."""
     authority_bytes: Annotated[int, Meta(ge=1, le=1 << 38)] = 536_870_912
     """Budget in bytes for the sessions, unacknowledged results and idempotency keys of each authority's clients."""
     session_window: Annotated[int, Meta(ge=1, le=MAX_SESSION_WINDOW)] = 65_536
@@ -81,20 +76,6 @@ class Fallback(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     """How long members wait for a decision before they abandon the epoch, in milliseconds."""
 
 
-class Revocation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A revoked client certificate."""
-
-    name: Name
-    """The name in the certificate.
-
-    Sessions held under this name are evicted when `epoch` begins.
-    """
-    certificate: Digest
-    """SHA-256 of the signed part of the certificate."""
-    epoch: Number
-    """The first epoch in which the certificate is rejected."""
-
-
 class Governed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The permission for the application to change the members and the engine."""
 
@@ -129,8 +110,6 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Name of the application that every replica must run, or an empty string to allow any application."""
     application_version: Number = 1
     """The active application version, which a replica must support to participate in the epoch."""
-    revoked: Annotated[tuple[Revocation, ...], Meta(max_length=MAX_REVOCATIONS)] = ()
-    """The revoked client certificates, including those revoked in earlier epochs."""
     governed: Governed | msgspec.UnsetType = msgspec.UNSET
     """The application's permission to reconfigure the group, if granted.
 
@@ -155,25 +134,6 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def quorum(self) -> Quorum:
         """The epoch's quorum thresholds."""
         return Quorum.of(self.fault_model, len(self.members))
-
-    def newly_revoked(self) -> list[bytes]:
-        """List the clients whose sessions end when this epoch begins.
-
-        Returns:
-            The names in the newly revoked certificates, encoded as UTF-8.
-        """
-        return self.revoked_after(self.epoch - 1)
-
-    def revoked_after(self, epoch: int) -> list[bytes]:
-        """List the clients whose certificates were revoked after a given epoch.
-
-        Args:
-            epoch: The last epoch to exclude.
-
-        Returns:
-            The names in those certificates, encoded as UTF-8.
-        """
-        return [each.name.encode() for each in self.revoked if each.epoch > epoch]
 
     def membership(self) -> Membership:
         """Assign indices to the members and learners.

@@ -22,6 +22,7 @@ from bftkit.app.execution.requests import Reason
 from bftkit.app.execution.state_machine import DurableStateMachine, StateMachine, application_name
 from bftkit.app.typed.machine import typed_machine_in
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminRequest, AdminResponse, AnyQuery
+from bftkit.client.config import holder_in
 from bftkit.client.reconfigure import milliseconds
 from bftkit.client.status.node_status import NodeStatus
 from bftkit.client.tracing import find_spans
@@ -46,6 +47,7 @@ from bftkit.node.frontend.gossip_frames import GossipFrames, gossip_performers
 from bftkit.node.frontend.local_client import MemberClient
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
+from bftkit.node.frontend.revocation_watch import RevocationWatch
 from bftkit.node.health.monitor import HealthMonitor
 from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.store import BlockStore
@@ -392,8 +394,9 @@ class NodeRuntime(NodeTasks):
             self.member.requests, driver.wake, self, self._start_task, self.traces
         )
         group = parts.first_genesis.config.group if parts.first_genesis.groups else None
+        holder = None if parts.certificate is None else holder_in(parts.certificate.files, clock)
         self.local: MemberClient = MemberClient(
-            replica, self.clients, self.reads, self.member.health.activity, spans, group
+            replica, self.clients, self.reads, self.member.health.activity, spans, group, holder
         )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
         """The callback that receives frames from peers."""
@@ -427,6 +430,9 @@ class NodeRuntime(NodeTasks):
             self.changes.follow(settings)
         self._announce(AVAILABILITY, CATCHING_UP)
         self.audit.begin()
+        self._revocations = RevocationWatch(
+            executor, lambda: replica.commits.lacks_state, self._refuse_revoked, self.audit.revoked
+        )
         if self.damage:
             self._events.publish(DiskDamaged(self.damage))
 
@@ -466,6 +472,7 @@ class NodeRuntime(NodeTasks):
         blocks, watches = self._view.blocks, self._view.watches
         for run in (
             self.audit.run,
+            self._revocations.run,
             loop.save_states,
             loop.schedule_upkeep,
             self.reads.run,
@@ -624,6 +631,10 @@ class NodeRuntime(NodeTasks):
         if self._parts.port is not None:
             self._parts.port.announce(AdminResponse(subject, refusal=Reason.unavailable(problem) if problem else None))
 
+    def _refuse_revoked(self, revoked: frozenset[bytes]) -> None:
+        if self._parts.port is not None:
+            self._parts.port.use_revoked(revoked)
+
     def _on_epoch(self, output: EnterEpoch) -> None:
         """Switch all components to a new epoch and notify clients."""
         settings = output.settings
@@ -631,13 +642,13 @@ class NodeRuntime(NodeTasks):
         self.audit.entered(settings.epoch)
         self.changes.enter(output)
         if self._parts.port is not None:
-            self._parts.port.close_revoked()
             self._parts.port.close_untrusted()
             self._parts.port.broadcast(epoch_notification(self.changes, self.apply_loop.executor.height))
 
     def _on_applied(self, result: ApplyResult) -> None:
         """Pass the results of executed batches to clients and the replica."""
         self.audit.executed(result)
+        self._revocations.on_applied()
         self._view.blocks.on_applied()
         self._view.watches.on_applied()
         if self.traces is not None:

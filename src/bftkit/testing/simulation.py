@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.user_code import near_fixed_depth
 from bftkit.app.typed.machine import Application, command_maker_of
 from bftkit.client.ordered_reads import LONGEST_RETRY_MS
@@ -30,7 +31,7 @@ from bftkit.testing.sim.wall_clock import BEGINNING_MS, SKEW_MS, STEP_MS
 from bftkit.testing.sim.workload import Commands, Queries, Workload, small_numbers
 from bftkit.testing.sim.world import World
 
-WIDE_LIMITS = Limits(max_command_bytes=4_096, max_batch_bytes=32_768, max_sessions=64)
+WIDE_LIMITS = Limits(max_command_bytes=4_096, max_batch_bytes=32_768, authority_bytes=bytes_for_sessions(64))
 """Default limits for `simulate`, which allow larger commands than the built-in workload needs."""
 
 RUN_STACK_DEPTH = 32

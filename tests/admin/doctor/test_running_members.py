@@ -16,7 +16,7 @@ from tests.cli.node_statuses import replica, silent
 NAMES = ("n0", "n1", "n2", "n3")
 DISK = DiskUse(free_bytes=1 << 40, used_bytes=0, state_bytes=0)
 OWN = own_versions()
-REFUSAL = {"n3": MissingLink("the settings of epoch 0 differ (limits.max_sessions)", refused=True)}
+REFUSAL = {"n3": MissingLink("the settings of epoch 0 differ (limits.authority_bytes)", refused=True)}
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +62,7 @@ def site_of(net, changes: dict[str, dict | None]) -> Site:
         ("versions", {"n1": {"versions": replace(OWN, release="99")}}, "WARN", "n1: bftkit 99"),
         ("versions", {"n1": {"versions": replace(OWN, protocol=99, oldest_protocol=98)}}, "FAIL", "98 to 99"),
         ("settings", {"n1": {"max_log_bytes": 1 << 25}}, "WARN", "n1: 32 MiB"),
-        ("settings", {"n0": {"unconnected": REFUSAL}}, "FAIL", "max_sessions"),
+        ("settings", {"n0": {"unconnected": REFUSAL}}, "FAIL", "authority_bytes"),
         ("agreed-time", {name: {"time_ahead_ms": 60_000} for name in NAMES}, "FAIL", "is 60 s ahead"),
         ("clock-skew", {"n1": {"time_ms": 10**6 + 5_100}}, "WARN", "n1: its clock is 5 s ahead"),
         ("clock-skew", {name: {"time_ms": 2 * 10**6} for name in NAMES}, "FAIL", "this machine: its clock is 1,000 s"),
@@ -114,7 +114,7 @@ def test_members_that_only_the_client_cannot_dial_can_vote(net):
     expect("members", site, "FAIL", "n3: no answer")
 
 
-@pytest.mark.parametrize(("key", "is_kept"), [("limits.max_sessions", True), ("node.skip", False)])
+@pytest.mark.parametrize(("key", "is_kept"), [("limits.authority_bytes", True), ("node.skip", False)])
 def test_a_restart_is_advised_only_for_settings_that_it_changes(net, key, is_kept):
     link = MissingLink(f"the settings of epoch 0 differ ({key}: n3 has 1, n0 has 2)", refused=True)
     site = site_of(net, {"n0": {"unconnected": {"n3": link}}})

@@ -153,12 +153,13 @@ async def test_changes_go_through_the_groups_in_turn_and_skip_those_that_are_don
     assert "not a member of any group" in (await net("cluster leader-share n9 2", 1))["error"]
     await net("clients add guest")
     await net("clients revoke guest --group 2")
-    assert (await net("clients revoke guest"))["skipped"] == [2]
+    await net("clients revoke guest")
+    assert [each["name"] for each in (await net("clients list"))["clients"] if each["is_revoked"]] == ["guest"]
     assert [each["cancelled"] for each in (await net("engine cancel"))["groups"]] == [False] * 3
 
     history = await net(f"engine history --export {tmp_path}/chain.json")
-    assert [each["epoch"] for each in history["groups"]] == [5, 4, 4]
-    assert [len(each) for each in (await ShardedOperator(net.where).history()).values()] == [6, 5, 5]
+    assert [each["epoch"] for each in history["groups"]] == [4, 3, 3]
+    assert [len(each) for each in (await ShardedOperator(net.where).history()).values()] == [5, 4, 4]
     await net.count()
     shutil.copy(tmp_path / "chain.group-0.json", net.where / "client/group-1/chain.json")
     assert "to group 0, not group 1" in (await net("engine history --group 1", 2))["error"]
@@ -261,12 +262,13 @@ async def test_a_group_that_is_down_holds_up_no_move_and_no_revocation(net: Mach
     await net.create("--replicas 3 --replication 1 --groups 3 --engine raft")
     await net.stop("n0")
     await net("clients add guest")
-    assert (await net("clients revoke guest", 1))["error"].startswith("group 0: ")
+    assert "group 0" in str(await net("clients revoke guest", 3))
     with pytest.raises(NotReady, match=r"skipped unreachable groups \(group 0"):
         await ShardedOperator(net.where).move(add=NewMachine("n2"), remove="n1", timeout=PATIENCE_S)
     await net.start("n0")
     await net.nodes["n0"].ready()
-    assert [(each.names(), len(each.revoked)) for each in await net.configs()] == [(("n0",), 0)] + [(("n2",), 1)] * 2
+    assert [each.names() for each in await net.configs()] == [("n0",), ("n2",), ("n2",)]
+    assert [each["accepted_by"] for each in (await net("clients list"))["clients"] if each["name"] == "guest"] == [[0]]
     await net("cluster add n1 --group 1")
     await net("cluster rebalance --replication 3")
     assert await net.loads() == {"n0": 3, "n1": 3, "n2": 3}

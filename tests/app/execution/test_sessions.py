@@ -10,11 +10,13 @@ import pytest
 from hypothesis import given, strategies as st
 
 from bftkit.app.execution import sessions as session_rules
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.requests import Deferred, Refusal, Reply
 from bftkit.app.execution.sessions import Session, SessionTable
+from bftkit.core.authority import Authority
 from bftkit.core.epoch import Limits
 
-LIMITS = Limits(max_sessions=3, session_window=8, session_reply_bytes=64)
+LIMITS = Limits(authority_bytes=bytes_for_sessions(3), session_window=8, session_reply_bytes=64)
 
 
 def table(**limits) -> SessionTable:
@@ -214,26 +216,14 @@ def test_when_all_were_used_at_this_height_the_lowest_id_goes():
 
 
 def test_a_client_that_opens_many_sessions_closes_only_its_own():
-    sessions = table(max_sessions=100)
-    others = [sessions.open(b"k", bytes([index]), 1, index, b"%d" % index) for index in range(50)]
+    sessions = table(authority_bytes=bytes_for_sessions(100))
+    others = [sessions.open(b"k", bytes([index]), 1, index, f"a/{index}") for index in range(50)]
     for height in range(2, 1_000):
-        sessions.open(b"%d" % height, b"n", height, 0, b"greedy")
+        sessions.open(b"%d" % height, b"n", height, 0, "a/greedy")
     for index in range(20):
-        others.append(sessions.open(b"new", bytes([index]), 1_000, index, b"new %d" % index))
-    assert len(sessions) == 100
+        others.append(sessions.open(b"new", bytes([index]), 1_000, index, f"a/new {index}"))
+    assert len(sessions) == 70 + (200 - 70) // 2
     assert all(sessions.get(session.id) is session for session in others)
-
-
-def test_two_sessions_of_one_holder_outlive_unused_ones():
-    sessions = table(max_sessions=100)
-    for index in range(100):
-        sessions.open(b"gone %d" % index, b"n", 1, index, b"gone %d" % index)
-    pair = [sessions.open(b"shared", nonce, 2, index, b"shared") for index, nonce in enumerate((b"a", b"b"))]
-    for height in range(3, 300):
-        for session in pair:
-            run(sessions, session, height, (b"",), acknowledged=height - 1, height=height)
-        sessions.open(b"client %d" % height, b"n", height, 0, b"%d" % height)
-        assert all(sessions.get(session.id) is session for session in pair)
 
 
 USES = st.lists(st.tuples(st.integers(0, 11), st.integers(0, 2), st.integers(0, 5)), max_size=90)
@@ -242,7 +232,7 @@ USES = st.lists(st.tuples(st.integers(0, 11), st.integers(0, 2), st.integers(0, 
 @pytest.mark.full
 @given(USES, st.sets(st.integers(0, 90)))
 def test_eviction_is_that_of_the_plain_rule_wherever_a_replica_restarted(uses, restarts):
-    sessions, steady = table(max_sessions=6), table(max_sessions=6)
+    sessions, steady = table(authority_bytes=bytes_for_sessions(2)), table(authority_bytes=bytes_for_sessions(2))
     model: dict[int, list] = {}
     height = 1
     for step, (nonce, advance, stays) in enumerate(uses):
@@ -253,17 +243,19 @@ def test_eviction_is_that_of_the_plain_rule_wherever_a_replica_restarted(uses, r
             elif nonce in model:
                 run(each, each.get(model[nonce][1]), step + 1, (b"",), acknowledged=step, height=height)
             else:
-                each.open(b"k", bytes([nonce]), height, step, bytes([nonce % 4]))
+                each.open(b"k", bytes([nonce]), height, step, f"{nonce % 2}/{nonce % 6}")
         if stays:
             model[nonce] = [height, model[nonce][1] if nonce in model else (height, step)]
         else:
             model.pop(nonce, None)
-        if len(model) > 6:
-            counts = Counter(known % 4 for known in model)
-            del model[min(model, key=lambda known: (-max(2, counts[known % 4]), model[known]))]
+        while own := [known for known in model if known % 2 == nonce % 2]:
+            counts = Counter(known % 6 for known in own)
+            if max(counts.values()) <= 4 - len(own):
+                break
+            del model[min(own, key=lambda known: (-counts[known % 6], model[known]))]
         assert sorted(session.id for session in sessions) == sorted(entry[1] for entry in model.values())
         if step in restarts:
-            sessions, dump = table(max_sessions=6), sessions.dump()
+            sessions, dump = table(authority_bytes=bytes_for_sessions(2)), sessions.dump()
             sessions.load(dump)
         assert (sessions.root(), sessions.last_height) == (steady.root(), steady.last_height)
 
@@ -283,15 +275,15 @@ def test_closed_sessions_leave_nothing_but_the_last_height():
     again.load_each([row])
     assert (again.root(), again.last_height, len(again)) == (sessions.root(), 299, 0)
     assert len(sessions.dump()) < 30
-    assert not (sessions._by_key or sessions._eviction._all or sessions._forgetting._all)
+    assert not (sessions._by_key or sessions._eviction._authorities or sessions._forgetting._authorities)
 
 
 def test_a_holder_cannot_push_out_the_tombstones_of_others(monkeypatch):
-    monkeypatch.setattr("bftkit.app.execution.sessions.MIN_TOMBSTONES", 8)
-    sessions = table(max_sessions=1)
-    idle = sessions.open(b"k", b"n", 1, 0, b"idle")
+    monkeypatch.setattr("bftkit.app.execution.sessions.TOMBSTONE_BYTES", 1 << 16)
+    sessions = table(authority_bytes=bytes_for_sessions(1))
+    idle = sessions.open(b"k", b"n", 1, 0, "a/idle")
     for height in range(2, 100):
-        sessions.open(b"%d" % height, b"n", height, 0, b"greedy")
+        sessions.open(b"%d" % height, b"n", height, 0, "a/greedy")
     assert sessions.tombstone(idle.id) is not None
     assert len(sessions._tombstones) == 8
 
@@ -431,7 +423,7 @@ def test_the_stored_rows_depend_on_the_sessions_alone(steps):
         if step == "close":
             sessions.close(b"k", b"n")
         elif step == "evict":
-            sessions.evict_all([b""], height)
+            sessions.use_authorities((Authority("", (bytes(32),)),), height)
         elif step == "restore":
             sessions.load(snapshots[len(snapshots) // 2])
         rows = {key: row for key, row in (rows | sessions.take_changed()).items() if row is not None}

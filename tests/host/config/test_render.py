@@ -116,7 +116,7 @@ def test_types_in_words(annotation, words):
 
 def test_the_limits_of_the_file_are_the_limits_of_the_replica():
     assert LimitsSection().limits() == Limits()
-    assert LimitsSection(max_sessions=5).limits() == Limits(max_sessions=5)
+    assert LimitsSection(authority_bytes=5).limits() == Limits(authority_bytes=5)
 
 
 def changed(**sections):

@@ -8,7 +8,6 @@ from anyio.streams.stapled import StapledObjectStream
 
 from bftkit.core.authority import Authority, Grant
 from bftkit.core.channel import PROPOSALS
-from bftkit.core.epoch import Revocation
 from bftkit.errors import HandshakeRefused
 from bftkit.host.network.authenticator import Authenticator
 from bftkit.host.network.connection import STALLED_WRITE_MS, FramedConnection, NetworkTuning
@@ -20,7 +19,6 @@ from tests.host.network import test_entrances
 from tests.host.network.stalled_peer import StalledPeer
 from tests.mutants.library.wire import shake_hands
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails
-from tests.replication.member import test_requests
 from tests.virtual_time import run_in_virtual_time
 
 
@@ -156,23 +154,13 @@ def _look_at_ever_new_addresses() -> str | None:
 def _look_at_a_revoked_client() -> str | None:
     """A member refuses the hello of a revoked client."""
     keys = [SigningKey(bytes([seed]) * 32) for seed in (1, 2)]
-    revoked = (Revocation("web", b"c" * 32, 1),)
-    own = LocalIdentity(
-        cluster="c",
-        role="peer",
-        name="n0",
-        key=keys[0],
-        nonce=bytes(32),
-        revoked=revoked,
-        authorities=(Authority("acme", (bytes(32),)),),
-    )
+    grant = Grant("main", b"i" * 32, "client", "web", keys[1].public_key, 2**50)
+    trust = {"revoked": frozenset({grant.digest()}), "authorities": (Authority("main", (grant.issuer,)),)}
+    own = LocalIdentity(cluster="c", role="peer", name="n0", key=keys[0], nonce=bytes(32), **trust)
     other = LocalIdentity(
         cluster="c", role="client", name="web", key=keys[1], nonce=bytes(32), certificate_digest=b"c" * 32
     )
-    channel, roles = (
-        ChannelIdentity(Grant("acme", bytes(32), "client", "web", bytes(32), 1), b"c" * 32),
-        frozenset({"client"}),
-    )
+    channel, roles = ChannelIdentity(grant, b"c" * 32), frozenset({"client"})
     member = Handshake(own, initiator=False, members={}, channel=channel, accepted_roles=roles)
     (hello,) = Handshake(other, initiator=True, members={}, channel=None).start()
     member.receive(FrameDecoder(HANDSHAKE_FRAMES).feed(hello)[0])
@@ -182,17 +170,10 @@ def _look_at_a_revoked_client() -> str | None:
 MUTANTS = (
     Mutant(
         "handshake: a revoked certificate is accepted",
-        "A client goes on after the operators have revoked its certificate.",
+        "A client goes on after its authority has revoked its certificate.",
         "bftkit.protocol.wire.handshake:revocation_problem",
         doing_nothing,
         (DirectCheck(_look_at_a_revoked_client),),
-    ),
-    Mutant(
-        "member: waiting requests of a revoked client are submitted",
-        "A revoked client fills its queue, and the member serves that while the connection closes.",
-        "bftkit.replication.member.requests:Requests.drop_revoked",
-        doing_nothing,
-        fails(test_requests.test_waiting_requests_of_a_revoked_client_are_not_submitted_in_the_next_epoch, True),
     ),
     Mutant(
         "handshake: a refused claim keeps its entrance",

@@ -65,8 +65,8 @@ MUTANTS = (
     ),
     _mutant(
         "revocations are ignored",
-        "An observer refuses the certificates that its newest epoch has revoked.",
-        "node.observing.parts:ObserverParts.enter",
+        "An observer refuses the certificates that are revoked in its state.",
+        "node.observing.parts:ObserverParts.use_revoked",
         doing_nothing,
         tests.test_rights_and_revocations_hold_at_observers,
     ),

@@ -239,13 +239,6 @@ MUTANTS = (
         fails(test_mempool.test_requests_that_are_too_large_or_too_many_are_refused),
     ),
     Mutant(
-        "replica: requests of a revoked client go on",
-        "A request that a member has accepted before a revocation opens a session after it.",
-        "bftkit.replication.replica.batching.mempool:Mempool.drop_revoked",
-        lambda original: lambda self: [],
-        fails(test_mempool.test_the_requests_of_clients_that_were_revoked_since_the_previous_epoch_are_dropped),
-    ),
-    Mutant(
         "replica: requests leave silently",
         "A request that has to make room for another client's is forgotten, and its client waits in vain.",
         "bftkit.replication.replica.batching.mempool:Mempool._forget_request",

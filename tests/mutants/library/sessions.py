@@ -24,7 +24,6 @@ from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, POWER_CUTS, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, answering, doing_nothing, fails, rewriting
 from tests.protocol.wire import test_pieces
-from tests.replication.member import test_requests
 
 TIGHT = msgspec.structs.replace(REPEATING, session_reply_bytes=10)
 
@@ -203,7 +202,7 @@ def _fails(test: Callable[..., None], *arguments: Any) -> DirectCheck:
 
 
 def _an_idle_caller_needs_no_tombstone() -> None:
-    with patch("bftkit.app.execution.sessions.MIN_TOMBSTONES", 1):
+    with patch("bftkit.app.execution.sessions.TOMBSTONE_BYTES", 1 << 20):
         test_eviction.check_an_idle_caller(test_eviction.crowded(), 5)
 
 
@@ -224,15 +223,7 @@ def _never_confirming(original: Any) -> Any:
 
 
 def _in_the_name_of_the_key(original: Any) -> Any:
-    return lambda self, key, nonce, height, index, holder=b"": original(self, key, nonce, height, index, key)
-
-
-def _taking_any_holder(original: Any) -> Any:
-    def problem(self: Any, client: Any, request: Any) -> Any:
-        client.holder = getattr(request, "holder", client.holder)
-        return original(self, client, request)
-
-    return problem
+    return lambda self, key, nonce, height, index, holder="": original(self, key, nonce, height, index, f"a/{key}")
 
 
 _EVICTING = msgspec.structs.replace(REPEATING, max_sessions=2, loss=0.2)
@@ -281,13 +272,6 @@ MUTANTS = (
         (_fails(test_sessions.test_a_client_that_opens_many_sessions_closes_only_its_own),),
     ),
     Mutant(
-        "sessions: a client chooses its holder",
-        "A client opens sessions in the shares of others.",
-        "bftkit.replication.member.requests:ClientRequests._problem",
-        _taking_any_holder,
-        (_fails(test_requests.test_a_session_counts_for_the_certificate_of_the_connection),),
-    ),
-    Mutant(
         "sessions: everything is admitted",
         "A repeated request is executed once more.",
         "bftkit.app.execution.sessions:SessionTable.admit",
@@ -332,7 +316,7 @@ MUTANTS = (
     Mutant(
         "sessions: none is ever closed",
         "There may be more sessions than the limits of the group allow.",
-        "bftkit.app.execution.sessions:SessionTable._evict",
+        "bftkit.app.execution.sessions:SessionTable.enforce_budgets",
         doing_nothing,
         (Schedules(profile=msgspec.structs.replace(REPEATING, max_sessions=2)),),
     ),

@@ -10,18 +10,16 @@ from msgspec.structs import replace
 
 from bftkit import Client, Node, ObserverNode, Rejected, Replicated, Table, caller, command, emit, query
 from bftkit.admin.certificates import renew
-from bftkit.admin.clients import add_client, certificates_of, with_revoked
+from bftkit.admin.clients import add_client, revoke_client
 from bftkit.admin.config_check import check_cluster_files
 from bftkit.admin.observers import new_observer
-from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.config import cluster_of
-from bftkit.client.reconfigure import ChangeConditions
 from bftkit.core.limits import ENVELOPE_BYTES, HIGHEST
 from bftkit.errors import ConfigurationError, NotReady, StateDiverged
 from bftkit.host.config.loader import LimitsSection
 from bftkit.host.network.dialer import dial
-from bftkit.node.events import CertificateRenewed, EngineChanged, PeerRefused
+from bftkit.node.events import CertificateRenewed, PeerRefused
 from bftkit.node.observing.parts import ObserverParts
 from bftkit.plugins import load_engines
 from bftkit.protocol.wire.auth import SigningKey
@@ -97,9 +95,7 @@ async def first_event(events, kind, words=""):
 
 
 async def revoke(net, name):
-    async with Operator.open(net) as operator:
-        revoked = partial(with_revoked, certificates=certificates_of(name, net / "authority"))
-        await operator.change(revoked, ChangeConditions(), timeout=PATIENCE_S)
+    await revoke_client(net, name, timeout=PATIENCE_S)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +125,7 @@ async def test_a_client_at_the_end_of_a_chain_writes_reads_follows_and_proves(tm
             tasks.start_soon(shows, client, "sky", "red")
             assert await other.call(Notes.put, "sky", "red") == other.public_key
         status = await first.status()
-        assert (status.sources, status.served, status.epoch) == (("n0",), ("o2",), 0)
+        assert (status.sources, status.served, status.epoch) == (("main/n0",), ("main/o2",), 0)
         assert {each.role for each in nodes[0].runtime._parts.port.connections} == {"observer"}
 
 
@@ -200,19 +196,19 @@ async def test_rights_and_revocations_hold_at_observers(tmp_path):
             ):
                 with pytest.raises(Rejected, match="may not read blocks and proofs"):
                     await ask()
-            events = first.events()
             await revoke(tmp_path, "shop")
-            await first_event(events, EngineChanged)
-            with pytest.raises(NotReady, match="revoked the certificate of 'shop'"):
-                await Client.open(shop, observer=first.address, sessions=0)
             with pytest.raises(NotReady, match="revoked the certificate of 'shop'"):
                 await shows(client, "sky", "never")
+            with pytest.raises(NotReady, match="revoked the certificate of 'shop'"):
+                await Client.open(shop, observer=first.address, sessions=0)
         events = last.events()
         await revoke(tmp_path, "o2")
         await first_event(events, PeerRefused, "revoked the certificate of 'o2'")
         events = first.events()
         await revoke(tmp_path, "o1")
         await first_event(events, PeerRefused, "revoked the certificate of 'o1'")
+        with pytest.raises(NotReady, match="revoked the certificate of 'o1'"):
+            await Client.open(tmp_path, observer=first.address, sessions=0)
 
 
 async def test_a_client_trusts_only_the_observer_that_it_has_named(tmp_path):
@@ -250,7 +246,7 @@ async def test_a_running_observer_takes_a_renewed_certificate(tmp_path):
         events = first.events()
         assert [each.role for each in renew(tmp_path, ["o1"])] == ["observer"]
         await first_event(events, CertificateRenewed)
-        assert len(certificates_of("o1", tmp_path / "authority")) == 2
+        assert len([*tmp_path.glob("authority/issued/o1/*.pem")]) == 2
 
 
 async def test_an_observer_with_another_program_stops_until_its_data_is_deleted(tmp_path):

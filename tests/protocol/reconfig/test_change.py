@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from bftkit.core.authority import Authority
 from bftkit.core.certificate import QuorumCertificate
-from bftkit.core.epoch import Limits, Operators, Revocation
+from bftkit.core.epoch import Limits, Operators
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
 from bftkit.protocol.reconfig.change import (
@@ -136,9 +136,10 @@ def test_a_group_without_operators_cannot_be_changed():
 
 
 def test_a_change_whose_transition_fits_into_no_message_is_refused():
-    revoked = tuple(Revocation(f"client-{number}", bytes(32), 1) for number in range(1_500))
-    assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked[:900]))) is None
-    assert "limit is 49,152" in str(change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, revoked=revoked))))
+    assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, options=bytes(40_000)))) is None
+    assert "limit is 49,152" in str(
+        change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, options=bytes(50_000))))
+    )
 
 
 ACME, BOLT = Authority("acme", (b"a" * 32,), (KEY,)), Authority("bolt", (b"b" * 32,))

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import (
     AnyReply,
@@ -258,7 +259,9 @@ class Group:
         **options: Any,
     ) -> None:
         """`verify` gets a member and a job of its workers; without it, the workers never answer."""
-        limits = msgspec.structs.replace(LIMITS, checkpoint_interval=500, max_sessions=64, max_batch_bytes=65_536)
+        limits = msgspec.structs.replace(
+            LIMITS, checkpoint_interval=500, authority_bytes=bytes_for_sessions(64), max_batch_bytes=65_536
+        )
         genesis = genesis or genesis_of(size, limits, load_engine(engine))
         self.members = [
             Driven(settings_with(engine, own, genesis=genesis), executor=executor_of(application(), genesis), **options)

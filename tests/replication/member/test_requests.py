@@ -13,17 +13,14 @@ from bftkit.app.execution.requests import (
     SESSION_NOT_OPEN_YET,
     UNKNOWN_SESSION,
     Busy,
-    OpenSession,
     ReadReply,
     ReadRequest,
     Reason,
     Reply,
     SessionOpened,
-    open_session_statement,
     request_key,
 )
 from bftkit.app.execution.sessions import TAG_BYTES
-from bftkit.core.epoch import Revocation
 from bftkit.core.ids import canonical
 from bftkit.errors import Rejected
 from bftkit.protocol.wire.framing import FrameType
@@ -31,12 +28,10 @@ from bftkit.replication.member import requests as requests_module
 from bftkit.replication.member.effects import Applied, BatchAnswers, Disconnect, PauseClient, Respond
 from bftkit.replication.member.requests import PER_CLIENT, PER_TURN
 from bftkit.replication.replica.inputs import Submission, Submitted
-from bftkit.replication.replica.outputs import EnterEpoch, Refuse
+from bftkit.replication.replica.outputs import Refuse
 from tests.decoding import OUT_OF_BOUNDS, decoding_problem
 from tests.node.parts import executor_with, frames_of
-from tests.replication.member.parts import Driven, Group, Line, command, only
-from tests.replication.member.test_ingress import CHANGE, GOVERNED
-from tests.replication.replica.epochs.changes import link_from
+from tests.replication.member.parts import Driven, Group, command, only
 from tests.replication.replica.parts import CLIENT, KEYS, LIMITS, Note, envelope, open_session, read_request
 
 SESSION = (1, 0)
@@ -199,14 +194,6 @@ def test_an_overloaded_node_refuses_requests_without_verification():
     assert (busy.reason, busy.retry_after_ms, busy.first) == (OVERLOADED, 250, 1)
     assert asked == [(b"web", request_key(each), len(canonical(each))) for each in (forged, good)]
     assert [submission.client for submission in rig.submitted] == [b"web"]
-
-
-def test_a_session_counts_for_the_certificate_of_the_connection():
-    rig, key, nonce = Rig(), CLIENT.public_key, bytes(16)
-    signature = CLIENT.sign(open_session_statement(rig.requests.domain, key, nonce, b"victim"))
-    refusals = rig.take(OpenSession(key, nonce, signature, b"victim"), OpenSession(key, nonce, signature))
-    assert ["session holder" in busy.reason.text for busy in refusals] == [True, False]
-    assert rig.submitted == []
 
 
 @pytest.mark.parametrize(("height", "reason"), [(9, UNKNOWN_SESSION), (10, SESSION_NOT_OPEN_YET)])
@@ -408,19 +395,3 @@ def test_short_requests_cannot_make_a_member_encode_a_long_result_without_end(mo
     for _ in range(2):
         driven.turn(Applied([BatchAnswers([answer])] * 100, []))
     assert list(map(len, line.writes)) == [3, 3]
-
-
-@pytest.mark.parametrize("is_durable", [False, True])
-def test_waiting_requests_of_a_revoked_client_are_not_submitted_in_the_next_epoch(is_durable):
-    rig, web = Rig(), Line(holder=b"web")
-    rig.requests.connect(web)
-    genesis = rig.settings.genesis
-    config = msgspec.structs.replace(genesis.config, epoch=1, revoked=(Revocation("web", b"c" * 32, 1),))
-    after = rig.settings.after(msgspec.structs.replace(genesis, config=config), rig.settings.spec)
-    rig.send(web, read_request())
-    rig.send(rig.line, open_session())
-    if is_durable:
-        rig.member._enter_epoch(EnterEpoch(after, link_from(GOVERNED, CHANGE)))
-    rig.member.replica.context.enter_epoch(after)
-    rig.turn()
-    assert [submission.client for submission in rig.submitted] == [b""]

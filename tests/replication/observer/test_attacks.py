@@ -5,6 +5,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
+from bftkit.app.execution.requests import OpenSession
 from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.replication.member.gossip.messages import CommitRun, Have, PassOn, Reached, SlotState, Supply
@@ -15,7 +16,6 @@ from bftkit.replication.replica.sync.serving import MAX_COMMITS_BYTES
 from tests.replication.member.parts import Line
 from tests.replication.observer.parts import expect_every_block, run, started
 from tests.replication.observer.test_chain import BYZANTINE, chain_of
-from tests.replication.observer.test_relay import OPENING
 
 BOAST = Have(Reached(position=10**9), SlotState.TAKEN, 0)
 
@@ -97,7 +97,7 @@ def test_a_flood_of_one_observer_leaves_room_for_the_requests_of_another():
 
     def is_passed(name: bytes) -> bool:
         machine.context.effects.clear()
-        request = canonical(replace(OPENING, nonce=next(numbers).to_bytes(16)))
+        request = canonical(OpenSession(bytes(32), next(numbers).to_bytes(16), b""))
         machine.requests.on_passed(Line(holder=name), PassOn((request,)))
         return bool(machine.context.effects)
 

@@ -3,15 +3,23 @@
 import msgspec
 from msgspec.structs import replace
 
-from bftkit.app.execution.requests import OBSERVERS_HOLDER, Busy, OpenSession, SignedCommands, request_statement
+from bftkit.app.execution.requests import Busy, OpenSession, SignedCommands, request_statement, sign_opening
 from bftkit.core.ids import canonical
 from bftkit.testing.checks.tagged_machine import tagged
+from bftkit.testing.sim.authorities import make_holder
+from bftkit.testing.sim.signing import SimulatedKey
 from tests.replication.member.parts import Line
 from tests.replication.observer.parts import run, started
 from tests.replication.observer.simulated.faulty import make_faulty
 
 KEY = Line().public_key
-OPENING = OpenSession(KEY, bytes(16), b"", OBSERVERS_HOLDER)
+NONCE = bytes(16)
+
+
+def opening(overlay) -> OpenSession:
+    signatures, domain = overlay.world.signatures, overlay.world.nodes[0].executor.domain
+    holder = make_holder(signatures, "north", "web")
+    return sign_opening(domain, SimulatedKey(signatures, KEY), NONCE, holder.credentials(), holder.wall_ms())
 
 
 def signed(overlay, request) -> bytes:
@@ -22,7 +30,7 @@ def signed(overlay, request) -> bytes:
 def call(overlay, observer, data: bytes, attempts: int = 1):
     """Return the first reply to a request, which is repeated each second."""
     line = Line()
-    overlay.world.checkers.asks_for_session(OPENING.nonce)
+    overlay.world.checkers.asks_for_session(NONCE)
     observer.machine.requests.connect(line)
     for _ in range(attempts):
         if not line.writes:
@@ -38,7 +46,7 @@ def test_a_command_passes_a_chain_and_is_executed_once():
     overlay = started("pbft", clients=0)
     *_, last = [overlay.add(seed, discovers=False) for seed in ("n00", "o00", "o01")]
     run(overlay, 1_000)
-    session = call(overlay, last, signed(overlay, OPENING)).session
+    session = call(overlay, last, canonical(opening(overlay))).session
     command = SignedCommands(session, 1, 1, 0, msgspec.Raw(canonical([tagged(1, b"5")])), bytes(64))
     assert isinstance(call(overlay, last, canonical(command)), Busy)
     overlay.world.checkers.submitted(tagged(1, b"5"))
@@ -50,7 +58,9 @@ def test_a_member_orders_nothing_that_an_observer_has_forged():
     overlay = started("raft", clients=0)
     observer = overlay.add("n00")
     run(overlay, 1_500)
-    observer.machine.requests.pass_on([canonical(OPENING), signed(overlay, replace(OPENING, holder=b"another"))])
+    request = opening(overlay)
+    unendorsed = replace(request, endorsement=replace(request.endorsement, signature=bytes(64)))
+    observer.machine.requests.pass_on([canonical(replace(request, signature=bytes(64))), canonical(unendorsed)])
     run(overlay, 1_000)
     assert (overlay.world.nodes[0].member.requests.refusals.total(), overlay.blocks) == (2, {})
 
@@ -62,4 +72,4 @@ def test_a_repeated_request_gets_around_observers_that_drop_it():
     run(overlay, 500)
     observer = overlay.add("o00")
     run(overlay, 5_000)
-    assert call(overlay, observer, signed(overlay, OPENING), attempts=6).nonce == OPENING.nonce
+    assert call(overlay, observer, canonical(opening(overlay)), attempts=6).nonce == NONCE

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.executor import Answer, Executor
 from bftkit.app.execution.requests import (
     OpenSession,
@@ -158,7 +159,7 @@ LIMITS = Limits(
     max_command_bytes=64,
     max_batch_bytes=4096,
     checkpoint_interval=4,
-    max_sessions=4,
+    authority_bytes=bytes_for_sessions(4),
     session_window=16,
     session_reply_bytes=256,
     clock_ms=0,

@@ -15,6 +15,7 @@ from bftkit.app.execution.requests import (
     Refusal,
     Reply,
     SessionOpened,
+    SessionRefused,
     SignedCommands,
 )
 from bftkit.client.replies import decode_reply
@@ -33,8 +34,8 @@ BUSY = Profile(clients=3, envelopes=12, think_ms=20, reads=0.5)
 @pytest.mark.parametrize(
     ("message", "kinds"),
     [
-        (OpenSession(KEY, NONCE, b""), {SessionOpened, Busy}),
-        (SessionOpened(NONCE, SESSION), {SessionOpened, Busy}),
+        (OpenSession(KEY, NONCE, b""), {SessionOpened, SessionRefused, Busy}),
+        (SessionOpened(NONCE, SESSION), {SessionOpened, SessionRefused, Busy}),
         (ReadRequest(KEY, NONCE, b"q", b""), {ReadReply, Busy}),
         (ReadReply(NONCE, 9, b"a"), {ReadReply, Busy}),
         (SignedCommands(SESSION, 3, 2, 0, msgspec.Raw(b"\x90"), b""), {Reply, Deferred, Refusal, Busy}),

@@ -7,6 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry, CommitProof
@@ -107,7 +108,7 @@ def take_requests(node) -> None:
 
 def open_sessions(node) -> None:
     sessions = node.executor.sessions
-    sessions._limits = LIMITS
+    sessions.use_limits(LIMITS)
     for number in range(3):
         sessions.open(b"k", b"%d" % number, 500, number)
 
@@ -193,7 +194,7 @@ def hold_outputs(node) -> None:
         (hold_undecided, "20 undecided batches of n1, but the bound is 16"),
         (make_batches, "3 own batches in flight, but the bound is 2"),
         (take_requests, "10000 bytes of requests waiting"),
-        (open_sessions, "sessions, but the bound is 2"),
+        (open_sessions, "sessions of a holder, but the bound is 2"),
         (execute_far_ahead, "6 sequences in a session's window, but the bound is 5"),
         (keep_results, "kept results of a session, but the bound is 5"),
         (keep_long_results, "10000 bytes of a session's results, but the bound is"),
@@ -268,7 +269,7 @@ def test_bounds_are_small_in_a_share_of_the_schedules():
 def test_small_bounds_are_those_of_the_group():
     world = World(1, SMALL, engine=PBFT)
     limits, tuning = world.settings.limits, world.settings.tuning
-    assert (limits.max_sessions, limits.session_window, limits.session_reply_bytes) == (2, 5, 40)
+    assert (limits.authority_bytes, limits.session_window, limits.session_reply_bytes) == (bytes_for_sessions(2), 5, 40)
     assert (limits.open_batches, tuning.collect_bytes) == (2, longest(limits))
     usual = World(1, Profile(), engine=PBFT)
     assert usual.settings.limits == msgspec.structs.replace(LIMITS, checkpoint_interval=8)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.executor import state_root_of
 from bftkit.app.execution.requests import (
     ReadReply,
@@ -183,7 +184,7 @@ def test_replies_to_one_request_are_equal():
     with pytest.raises(Violation, match="reply mismatch"):
         checkers.answered(2, Reply(SESSION, 1, 1, 5, (b"y",)))
     checkers.answered(0, SessionOpened(b"n", SESSION))
-    with pytest.raises(Violation, match="reply mismatch"):
+    with pytest.raises(Violation, match="foreign eviction"):
         checkers.answered(1, SessionOpened(b"n", (2, 0)))
     with pytest.raises(Violation, match="no client has requested"):
         checkers.answered(0, SessionOpened(b"another", SESSION))
@@ -194,7 +195,7 @@ def test_replies_to_one_request_are_equal():
 
 def test_a_session_is_opened_anew_only_where_others_may_have_taken_its_place():
     checkers = Checkers(settings=settings())
-    most = checkers._settings.limits.max_sessions
+    most = checkers._settings.limits.authority_bytes // bytes_for_sessions(1) + 1
     for number in range(most):
         checkers.asks_for_session(b"%d" % number)
         checkers.answered(0, SessionOpened(b"%d" % number, (number, 0)))
@@ -203,7 +204,7 @@ def test_a_session_is_opened_anew_only_where_others_may_have_taken_its_place():
     few = Checkers(settings=settings())
     few.asks_for_session(b"0")
     few.answered(0, SessionOpened(b"0", (0, 0)))
-    with pytest.raises(Violation, match="another member answered"):
+    with pytest.raises(Violation, match="foreign eviction"):
         few.answered(1, again)
 
 

@@ -104,7 +104,7 @@ def test_a_request_with_an_invalid_signature_is_refused_and_never_ordered():
     (client,) = world.clients
     refusals, height = [], world.checkers.commits
     world.watchers.replies.append(lambda _, key, reply: refusals.append(reply))
-    world.links.request(0, 0, canonical(OpenSession(client.public_key, bytes(16), bytes(64), client.holder)))
+    world.links.request(0, 0, canonical(OpenSession(client.public_key, bytes(16), bytes(64))))
     run(world, 500)
     assert [type(one) for one in refusals] == [Busy]
     assert refusals[0].reason.text == "the signature is not valid"

@@ -11,6 +11,9 @@ from bftkit.host.storage.plain_file import writing_private_file
 NEXT_KEY_FILE = "next.key"
 """Name of the file in the authority's directory that holds a key which issues no certificates yet."""
 
+PREVIOUS_KEY_FILE = "previous.key"
+"""Name of the file that holds the replaced key, which can revoke its certificates until the groups drop it."""
+
 
 def activate_next_key(cluster: Path, directory: Path, configs: Sequence[EpochConfig]) -> None:
     """Replace the key in an authority's directory with its next key, if every group of the cluster lists that key."""
@@ -19,6 +22,9 @@ def activate_next_key(cluster: Path, directory: Path, configs: Sequence[EpochCon
     key = read_signing_key(path).public_key
     accepted = sum(any(key in each.keys for each in config.authorities) for config in configs)
     if accepted and accepted >= len(groups_in(cluster)):
+        if read_signing_key(directory / AUTHORITY_KEY_FILE).public_key != key:
+            with writing_private_file(directory / PREVIOUS_KEY_FILE) as file:
+                file.write((directory / AUTHORITY_KEY_FILE).read_bytes())
         with writing_private_file(directory / AUTHORITY_KEY_FILE) as file:
             file.write(path.read_bytes())
         path.unlink()

@@ -11,6 +11,12 @@ from typing import NamedTuple
 
 from bftkit.core.epoch import Limits
 
+SESSION_BYTES = 16 * 1024
+"""Minimum number of bytes charged for a session, which covers a few unacknowledged results."""
+
+MIN_REMAINS_BYTES = 1 << 20
+"""Minimum size of the parts for tombstones and for replay windows, since a small budget causes more evictions."""
+
 
 class Budget(NamedTuple):
     """The parts of one authority's budget, in bytes."""
@@ -28,14 +34,18 @@ class Budget(NamedTuple):
     def of(cls, limits: Limits) -> "Budget":
         """Divide `Limits.authority_bytes`."""
         total = limits.authority_bytes
-        # A small budget causes more evictions, so what remains of evicted sessions must not shrink with it.
-        remains = max(total // 64, 1 << 20)
+        remains = max(total // 64, MIN_REMAINS_BYTES)
         return cls(total // 2, total // 2 - total // 32, remains, remains)
 
 
 def is_within(capacity: int, authority_bytes: int, holder_bytes: int) -> bool:
     """Return whether a holder is within its budget, given the bytes that it and its whole authority use."""
     return holder_bytes <= capacity - authority_bytes
+
+
+def bytes_for_sessions(count: int) -> int:
+    """Return the `Limits.authority_bytes` at which an authority's only holder can keep `count` idle sessions."""
+    return 4 * count * SESSION_BYTES
 
 
 def authority_of(holder: str) -> str:

@@ -1,105 +1,141 @@
-"""The eviction policy for a full session table.
+"""The eviction policy for the parts of a budget whose entries can be dropped, such as sessions.
 
-Fair shares apply per holder (the name in a client certificate) rather than per key, because keys are free to create.
+Usage is counted per holder rather than per key, because keys are free to create. Holders are also free to create for
+their authority, so each authority has a separate order.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterator
 from heapq import heappop, heappush, heapreplace
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
-from bftkit.app.execution.requests import SessionId
-
-SHARES = 16
-"""Number of fair shares into which the session table is divided.
-
-A share is at least two sessions.
-"""
+from bftkit.app.execution.budget import authority_of, is_within
 
 
 class Evictable(Protocol):
-    """The session attributes that determine the eviction order."""
+    """The attributes that determine the eviction order."""
 
-    id: SessionId
-    holder: bytes
-    last_height: int
-    """Height at which the session was last used, which never decreases."""
+    @property
+    def id(self) -> Any:
+        """A unique, sortable identifier."""
 
+    @property
+    def holder(self) -> str:
+        """The full name of the holder whose budget is charged."""
 
-S = TypeVar("S", bound=Evictable)
-
-_Heap = list[tuple[int, SessionId]]
-"""A min-heap of sessions by last use.
-
-Entries may have a stale height or refer to a removed session.
-"""
+    @property
+    def last_height(self) -> int:
+        """Height at which the entry was last used, which never decreases."""
 
 
-class EvictionOrder(Generic[S]):
-    """Chooses which session to evict.
+E = TypeVar("E", bound=Evictable)
 
-    If any holders exceed their share, the holder with the most sessions loses its least recently used session.
-    Otherwise the least recently used session overall is evicted. A holder can therefore use spare capacity, but cannot
-    crowd out smaller holders.
+_Rank = tuple[int, tuple[Any, ...], str]
+"""A holder's negated usage, the height and id of its least recently used entry, and its name."""
 
-    The order is derived from the sessions, so snapshots do not store it. Each call takes amortized O(log n) time.
+
+class _HolderUsage(Generic[E]):
+    """One holder's entries."""
+
+    def __init__(self) -> None:
+        self.entries: dict[Any, tuple[E, int]] = {}
+        """Each entry and the bytes charged for it, by id."""
+        self.used = 0
+        self.by_age: list[tuple[int, Any]] = []
+        """A min-heap whose items may have a stale height or refer to a removed entry."""
+
+    def least_recent(self) -> E:
+        # A stale item sorts too early, never too late, so the first up-to-date item is the true minimum.
+        while True:
+            last_height, entry_id = self.by_age[0]
+            if entry_id not in self.entries:
+                heappop(self.by_age)
+            elif (entry := self.entries[entry_id][0]).last_height == last_height:
+                return entry
+            else:
+                heapreplace(self.by_age, (entry.last_height, entry_id))
+
+
+class _AuthorityUsage(Generic[E]):
+    """One authority's holders."""
+
+    def __init__(self) -> None:
+        self.holders: dict[str, _HolderUsage[E]] = {}
+        self.used = 0
+        self.ranks: dict[str, _Rank] = {}
+        """The valid item in `_by_size` for each holder, which may sort too early."""
+        self._by_size: list[_Rank] = []
+
+    def set_rank(self, rank: _Rank) -> None:
+        self.ranks[rank[2]] = rank
+        heappush(self._by_size, rank)
+        if len(self._by_size) > 2 * len(self.ranks):
+            self._by_size = sorted(self.ranks.values())
+
+    def largest(self) -> _HolderUsage[E]:
+        while True:
+            rank = self._by_size[0]
+            if self.ranks.get(name := rank[2]) is not rank:
+                heappop(self._by_size)
+                continue
+            holder = self.holders[name]
+            oldest = holder.least_recent()
+            if rank == (current := (-holder.used, (oldest.last_height, oldest.id), name)):
+                return holder
+            self.set_rank(current)
+
+
+class EvictionOrder(Generic[E]):
+    """Counts the bytes of each holder and authority, and chooses the entries to evict.
+
+    While an authority's largest holder exceeds its budget, that holder loses its least recently used entry. Among
+    holders of equal size, the holder with the least recently used entry is chosen. An authority keeps its last entry,
+    so that a budget below the size of one result does not make the group unusable.
+
+    The order is derived from the entries, so snapshots do not store it. Each step takes amortized O(log n) time.
     """
 
-    def __init__(self, capacity: int, sessions: Iterable[S] = ()) -> None:
-        self._share = max(2, capacity // SHARES)
-        self._build(sessions)
+    def __init__(self) -> None:
+        self._authorities: dict[str, _AuthorityUsage[E]] = {}
 
-    def _build(self, sessions: Iterable[S]) -> None:
-        self._sessions: dict[SessionId, S] = {}
-        self._all: _Heap = []
-        self._by_holder: dict[bytes, _Heap] = {}
-        self._counts: dict[bytes, int] = {}
-        self._large: dict[bytes, int] = {}
-        """Session counts of the holders that exceed their share."""
-        self._removed = 0
-        for session in sessions:
-            self.add(session)
+    def charge(self, entry: E, size: int) -> None:
+        """Add an entry of `size` bytes, or change the size of an existing entry."""
+        authority = self._authorities.setdefault(authority_of(entry.holder), _AuthorityUsage())
+        holder = authority.holders.setdefault(entry.holder, _HolderUsage())
+        _, before = holder.entries.get(entry.id, (entry, 0))
+        if not before:
+            heappush(holder.by_age, (entry.last_height, entry.id))
+        holder.entries[entry.id] = entry, size
+        holder.used += size - before
+        authority.used += size - before
+        authority.set_rank((-holder.used, (), entry.holder))
 
-    def add(self, session: S) -> None:
-        """Add a session to the eviction order."""
-        self._sessions[session.id] = session
-        for heap in (self._all, self._by_holder.setdefault(session.holder, [])):
-            heappush(heap, (session.last_height, session.id))
-        self._count(session.holder, 1)
+    def remove(self, entry: E) -> None:
+        """Remove an entry and release its bytes."""
+        authority = self._authorities[authority_of(entry.holder)]
+        holder = authority.holders[entry.holder]
+        _, size = holder.entries.pop(entry.id)
+        holder.used -= size
+        authority.used -= size
+        if len(holder.by_age) > 2 * len(holder.entries):
+            holder.by_age = sorted((each.last_height, each.id) for each, _ in holder.entries.values())
+        if not holder.entries:
+            del authority.holders[entry.holder], authority.ranks[entry.holder]
+        if not authority.holders:
+            del self._authorities[authority_of(entry.holder)]
 
-    def remove(self, session: S) -> None:
-        """Remove a session from the eviction order."""
-        del self._sessions[session.id]
-        self._count(session.holder, -1)
-        self._removed += 1
-        if self._removed > len(self._sessions):  # bounds the number of stale heap entries
-            self._build(self._sessions.values())
+    def entries_of(self, holder: str) -> list[E]:
+        """Return a holder's entries, in no particular order."""
+        authority = self._authorities.get(authority_of(holder))
+        usage = None if authority is None else authority.holders.get(holder)
+        return [] if usage is None else [entry for entry, _ in usage.entries.values()]
 
-    def _count(self, holder: bytes, more: int) -> None:
-        count = self._counts[holder] = self._counts.get(holder, 0) + more
-        if count > self._share:
-            self._large[holder] = count
-        else:
-            self._large.pop(holder, None)
+    def excess(self, grown: str, capacity: int) -> Iterator[E]:
+        """Yield the entries to evict after the holder `grown` was charged, given its authority's capacity in bytes.
 
-    def first(self) -> S:
-        """Return the session to evict next.
-
-        The table must not be empty.
+        The caller must remove each entry before it requests the next.
         """
-        if not self._large:
-            return self._least_recent(self._all)
-        most = max(self._large.values())
-        largest = [self._by_holder[holder] for holder, count in self._large.items() if count == most]
-        return min(map(self._least_recent, largest), key=lambda session: (session.last_height, session.id))
-
-    def _least_recent(self, heap: _Heap) -> S:
-        # A stale entry sorts too early, never too late, so the first up-to-date entry is the true minimum.
-        while True:
-            last_height, session_id = heap[0]
-            session = self._sessions.get(session_id)
-            if session is None:
-                heappop(heap)
-            elif session.last_height == last_height:
-                return session
-            else:
-                heapreplace(heap, (session.last_height, session_id))
+        while (authority := self._authorities.get(authority_of(grown))) is not None:
+            holder = authority.largest()
+            if is_within(capacity, authority.used, holder.used) or len(authority.holders) == len(holder.entries) == 1:
+                return
+            yield holder.least_recent()

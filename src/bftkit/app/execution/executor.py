@@ -17,6 +17,7 @@ import msgspec
 from bftkit.app.execution.blocks import BlockHeader, BlockKeeper, BlockSummary, LastBlock, after_block, block_body
 from bftkit.app.execution.external_state import DurableState
 from bftkit.app.execution.governing import GovernedBlock, GroupView
+from bftkit.app.execution.grants import SessionGrant, issuer_problem
 from bftkit.app.execution.library_rows import LibraryRows, progress_row
 from bftkit.app.execution.ordered_queries import OrderedQueries
 from bftkit.app.execution.requests import (
@@ -24,13 +25,16 @@ from bftkit.app.execution.requests import (
     AnyRequest,
     CloseSession,
     OpenSession,
+    ReadReply,
     ReadRequest,
     Reason,
     Refusal,
     Result,
+    RevokeGrant,
     SessionClosed,
     SessionId,
     SessionOpened,
+    SessionRefused,
     SignedCommands,
     client_domain,
     decode_batch,
@@ -50,6 +54,7 @@ from bftkit.app.execution.state_machine import (
     supported_version,
 )
 from bftkit.app.execution.user_code import ClientRun, CommandRunner, ReportFailure, call
+from bftkit.core.authority import Authorities
 from bftkit.core.batch import BatchRef, CommittedBatch
 from bftkit.core.epoch import EpochConfig, Genesis, Limits, fallback_config
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
@@ -120,8 +125,8 @@ class _CurrentBatch(msgspec.Struct):
 class Executor:
     """The replicated state: the application, the client sessions, and pending reconfigurations.
 
-    The node calls one method at a time. Other threads may only use `height`, `is_unverified`, `sessions.owner_of`
-    and `claims_in`.
+    The node calls one method at a time. Other threads may only use `height`, `is_unverified`, `sessions.owner_of`,
+    `grant_problem` and `claims_in`.
     """
 
     def __init__(
@@ -160,6 +165,8 @@ class Executor:
         self._history = history
         self.domain: bytes = client_domain(first or genesis)
         """Domain separator that binds client signatures to this cluster and group."""
+        self.cluster: str = self._first_config.cluster
+        """The name of the cluster, to which grants are bound."""
         self._verify = verify
         self.invalid_height: int = 0
         """Height of the last batch that was malformed or had an invalid signature.
@@ -214,6 +221,11 @@ class Executor:
         return self.changes.state.limits or self._first_limits
 
     @property
+    def authorities(self) -> Authorities:
+        """The authorities whose grants are valid in the next batch, as determined by the log."""
+        return self.changes.state.authorities or self._first_config.authorities
+
+    @property
     def time_ms(self) -> int:
         """The agreed time in Unix milliseconds, which is the latest timestamp of any executed batch."""
         return self.last_block.header.time_ms
@@ -257,7 +269,13 @@ class Executor:
         # engine alone.
         if epoch > self.changes.state.epoch:
             names = self.changes.state.names or self._first_names
-            state = ChangeState(epoch, application_version=self.application_version, limits=self.limits, group=names)
+            state = ChangeState(
+                epoch,
+                application_version=self.application_version,
+                limits=self.limits,
+                group=names,
+                authorities=self.authorities,
+            )
             if (config := self._governed_config()) is not None:
                 waiting = self.changes.state.governance.requests
                 state = msgspec.structs.replace(state, group=Governance(names, fallback_config(config), waiting))
@@ -283,9 +301,11 @@ class Executor:
         if self._first_config.is_governed or isinstance(command, ReportEvidence):
             governed = GovernedBlock(self._first_config, self.changes.state, height, command)
         answers = self._execute(ref, blob, height, None if governed is None else governed.view, is_verified=is_verified)
-        pending = self.changes.state.open
+        before = self.changes.state
+        pending = before.open
         if self.changes.take(height, command) and pending is not None:
-            self.sessions.evict_all(pending.change.config.newly_revoked(), height)
+            if self.authorities != (before.authorities or self._first_config.authorities):
+                self.sessions.use_authorities(self.authorities, height)
             if pending.change.schema and (schema := schema_of(self.application)) is not None:
                 with in_shard(self.shard):
                     schema.upgrade(unpack_schema(pending.change.schema))
@@ -311,7 +331,7 @@ class Executor:
         Raises:
             DECODE_ERRORS: The batch is malformed.
         """
-        return request_claims(decode_batch(blob), self.domain, self.sessions.owner_of)
+        return request_claims(decode_batch(blob), self.domain, self.cluster, self.sessions.owner_of)
 
     def read(self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool = False) -> list[Answer] | None:
         """Answer a batch of reads from the current state.
@@ -338,7 +358,9 @@ class Executor:
         requests = open_batch(blob, ref.count, reads=ref.reads)
         # Verify all signatures before running any command. Signatures for unknown sessions cannot be verified.
         claims = (
-            () if is_verified else request_claims([one for one, _ in requests], self.domain, self.sessions.owner_of)
+            ()
+            if is_verified
+            else request_claims([one for one, _ in requests], self.domain, self.cluster, self.sessions.owner_of)
         )
         return None if (ref.count and not requests) or not all(starmap(self._verify, claims)) else requests
 
@@ -352,10 +374,12 @@ class Executor:
         requests = [] if is_empty else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
             self.invalid_height, requests = height, []
+        if ref.time_ms > self.last_block.header.time_ms:
+            self.sessions.expire(ref.time_ms, height)
         # One slot per request keeps the replies in request order, although they are produced at different times.
         answers: list[Answer | None] = [None] * len(requests)
         accepted: list[tuple[int, _Accepted]] = []
-        openings: list[tuple[int, OpenSession | CloseSession]] = []
+        openings: list[tuple[int, OpenSession | CloseSession | RevokeGrant]] = []
         batch = _CurrentBatch(height)
         for index, (request, commands) in enumerate(requests):
             if isinstance(request, SignedCommands):
@@ -364,24 +388,49 @@ class Executor:
                     accepted.append((index, outcome))
                 else:
                     answers[index] = outcome
-            elif isinstance(request, OpenSession | CloseSession):
+            elif not isinstance(request, ReadRequest):
                 openings.append((index, request))
         self._apply(ref, height, accepted, answers, group)
         # After the commands: a tombstone must cover them, and no envelope may run in a session that this batch opens,
         # because its signature could not be verified.
+        self.sessions.enforce_budgets(height)
         for index, opening in openings:
-            answers[index] = self._open_or_close(opening, height, index)
+            if (reply := self._change_sessions(opening, height, index)) is not None:
+                answers[index] = Answer(opening.public_key, reply, opening.nonce[-TAG_BYTES:])
         return [answer for answer in answers if answer is not None]
 
-    def _open_or_close(self, request: OpenSession | CloseSession, height: int, index: int) -> Answer | None:
-        key, nonce = request.public_key, request.nonce
+    def grant_problem(self, request: OpenSession | RevokeGrant) -> Reason | None:
+        """Return why the current state refuses the grant in a request, without verifying any signature."""
+        if isinstance(request, RevokeGrant):
+            return issuer_problem(request.grant, self.authorities)
+        grant = None if request.endorsement is None else request.endorsement.grant
+        return self.sessions.grants.problem(grant, self.authorities, self.time_ms)
+
+    def _change_sessions(
+        self, request: OpenSession | CloseSession | RevokeGrant, height: int, index: int
+    ) -> AnyReply | None:
         if isinstance(request, CloseSession):
-            self.sessions.close(key, nonce)
-            return Answer(key, SessionClosed(nonce), nonce[-TAG_BYTES:])
-        if public_key_problem(key) is not None:
-            return None
-        session = self.sessions.open(key, nonce, height, index, request.holder)
-        return Answer(key, SessionOpened(nonce, session.id), nonce[-TAG_BYTES:])
+            self.sessions.close(request.public_key, request.nonce)
+            return SessionClosed(request.nonce)
+        if isinstance(request, RevokeGrant):
+            problem = self.grant_problem(request)
+            if problem is None and request.grant.expires_ms > self.time_ms:
+                problem = self.sessions.revoke(request.grant, height)
+            # Without a height, so that the replies to all copies of the request match.
+            return ReadReply(request.nonce, 0, b"", problem and Reason.invalid(problem.text))
+        return None if public_key_problem(request.public_key) else self._open_session(request, height, index)
+
+    def _open_session(self, request: OpenSession, height: int, index: int) -> SessionOpened | SessionRefused:
+        sessions, key, nonce, endorsement = self.sessions, request.public_key, request.nonce, request.endorsement
+        if (problem := self.grant_problem(request)) is not None:
+            return SessionRefused(nonce, endorsement.signed_ms if endorsement else 0, problem)
+        if endorsement is None or not self.authorities:
+            return SessionOpened(nonce, sessions.open(key, nonce, height, index).id)
+        grant = SessionGrant.of(endorsement, key, nonce)
+        if sessions.find(key, nonce) is None and (fresh_ms := sessions.grants.fresh_ms(grant, self.time_ms)):
+            stale = Reason.unavailable("the request to open a session was already used, or is too old")
+            return SessionRefused(nonce, endorsement.signed_ms, stale, fresh_ms)
+        return SessionOpened(nonce, sessions.open(key, nonce, height, index, endorsement.grant.holder, grant).id)
 
     def _refuse_evicted(self, envelope: SignedCommands) -> Answer | None:
         """Refuse an envelope from an evicted session.
@@ -453,17 +502,19 @@ class Executor:
         results: list[Result] = []
         executed: list[bytes] = []
         clients: list[tuple[bytes, int]] = []
+        holders: list[str] = []
 
         def runs() -> Iterator[ClientRun]:
             for index, entry in accepted:
                 session, envelope, start = entry.session, entry.envelope, len(results)
-                yield session.public_key, "", entry.commands, sessions.room(session, envelope.first)
+                yield session.public_key, session.holder, entry.commands, sessions.room(session, envelope.first)
                 own = tuple(results[start:])
                 reply = sessions.finish(session, envelope.first, envelope.count, envelope.acknowledged, height, own)
                 answers[index] = Answer(session.public_key, reply, session.nonce[-TAG_BYTES:])
                 if own:
                     executed.extend(entry.commands[: len(own)])
                     clients.append((session.public_key, len(own)))
+                    holders.append(session.holder)
 
         self.runner.run_within(header, version, self._limits, runs(), results, group)
         self.applied += len(results)
@@ -478,6 +529,7 @@ class Executor:
             last.hash,
             origin,
             group,
+            tuple(holders),
         )
         body = block_body(batch, results, self.runner.hook_failures, self.runner.emitted)
         summary = BlockSummary(header, sha256(body).digest(), len(body))

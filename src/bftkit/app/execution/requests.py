@@ -16,18 +16,16 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from bftkit.core.batch import MAX_ENVELOPE_COMMANDS
+from bftkit.core.authority import Grant
+from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, TimeMs
 from bftkit.core.bounds import MAX_RESULT_BYTES, Number, Payload, PublicKey, Signature, Text, clipped
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, canonical
 from bftkit.core.limits import excess
-from bftkit.core.statement import SignedBytes
+from bftkit.core.statement import PrivateKey, SignedBytes
 
 NONCE_BYTES = 16
 """Length of the nonces in client requests."""
-
-MAX_HOLDER_BYTES = 256
-"""Maximum length of a session holder's name."""
 
 LAST_SEQUENCE = LARGEST_NUMBER // 2
 """Highest sequence number at which an envelope may start.
@@ -36,18 +34,20 @@ The limit ensures that all sequence numbers in the envelope fit in a `Number`.
 """
 
 Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
-Holder = Annotated[bytes, Meta(max_length=MAX_HOLDER_BYTES)]
 Commands = Annotated[list[Payload], Meta(max_length=MAX_ENVELOPE_COMMANDS)]
 
 SessionId = tuple[Number, Number]
 """A session id, consisting of the height and batch index of the request that opened the session."""
 
-OBSERVERS_HOLDER = b"(observers)"
-"""The holder of all sessions opened through observers.
 
-A member cannot see the certificates of these clients, and an observer must not consume another holder's share. No
-certificate has this name.
-"""
+class Endorsement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+    """A holder's permission to open one session at the expense of its budget."""
+
+    grant: Grant
+    signed_ms: TimeMs
+    """The client's wall clock, by which replicas recognize a replayed request."""
+    signature: Signature = b""
+    """The signature of the grant's key over `endorsement_statement`."""
 
 
 class ClientRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -66,11 +66,8 @@ class OpenSession(ClientRequest, frozen=True, tag=0):
     nonce: Nonce
     """16 random bytes that distinguish sessions with the same key."""
     signature: Signature
-    holder: Holder = b""
-    """The name in the client's certificate, against whose quota the session is counted.
-
-    The receiving member verifies this name against the connection.
-    """
+    endorsement: Endorsement | None = None
+    """Identifies the holder; None in a group without authorities."""
 
 
 class CloseSession(ClientRequest, frozen=True, tag=3):
@@ -117,7 +114,23 @@ class ReadRequest(ClientRequest, frozen=True, tag=2):
     signature: Signature
 
 
-AnyRequest = OpenSession | SignedCommands | ReadRequest | CloseSession
+class RevokeGrant(ClientRequest, frozen=True, tag=4):
+    """An authority's request to revoke one of its grants, which any client may deliver.
+
+    The request is idempotent. Replicas answer with an empty `ReadReply`.
+    """
+
+    public_key: PublicKey
+    """Ed25519 key of the client that receives the answer."""
+    nonce: Nonce
+    grant: Grant
+    signature: Signature
+    """The signature of the client, so that no other party can cause a reply to it."""
+    issuer_signature: Signature
+    """The signature of the grant's issuer over `revocation_statement`."""
+
+
+AnyRequest = OpenSession | SignedCommands | ReadRequest | CloseSession | RevokeGrant
 """The union of all request types that a batch can contain."""
 
 
@@ -165,6 +178,8 @@ class RefusalCode(IntEnum):
 
     The same check may have passed earlier.
     """
+    NOT_ADMITTED = 18
+    """The grant has expired or is revoked, or its issuer is not a current key of its authority."""
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -228,6 +243,17 @@ class SessionOpened(ReplyMessage, frozen=True, tag=0):
 
     nonce: Nonce
     session: SessionId
+
+
+class SessionRefused(ReplyMessage, frozen=True, tag=8):
+    """The reply to an `OpenSession` request that was ordered, but opened no session."""
+
+    nonce: Nonce
+    signed_ms: TimeMs
+    """The request's timestamp, which lets the client ignore replies to an older request."""
+    reason: Reason
+    fresh_ms: TimeMs | None = None
+    """The timestamp with which to sign the request again, or None if the grant was refused."""
 
 
 class SessionClosed(ReplyMessage, frozen=True, tag=5):
@@ -347,7 +373,7 @@ def missing_session_problem(session: SessionId, executed: int) -> Reason:
     return UNKNOWN_SESSION if session[0] <= executed else SESSION_NOT_OPEN_YET
 
 
-AnyReply = SessionOpened | SessionClosed | Reply | Deferred | Refusal | Busy | ReadReply
+AnyReply = SessionOpened | SessionRefused | SessionClosed | Reply | Deferred | Refusal | Busy | ReadReply
 """The union of all reply types."""
 
 _result: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
@@ -381,10 +407,26 @@ def client_domain(first: Genesis) -> bytes:
     return sha256(b"bftkit/client\x00" + first.cluster_digest()).digest()
 
 
-def open_session_statement(domain: bytes, public_key: bytes, nonce: bytes, holder: bytes = b"") -> bytes:
-    """Return the bytes that a client signs to open a session."""
+def open_session_statement(
+    domain: bytes, public_key: bytes, nonce: bytes, endorsement: Endorsement | None = None
+) -> bytes:
+    """Return the bytes that a client signs to open a session.
+
+    They cover the grant, so that another holder cannot take the session into its own budget and then evict it.
+    """
+    endorsed = None if endorsement is None else (endorsement.grant.digest(), endorsement.signed_ms)
     # Each kind of request has its own label, so the signature of one is never valid for another kind.
-    return b"bftkit/open\x00" + domain + canonical((public_key, nonce, holder))
+    return b"bftkit/open\x00" + domain + canonical((public_key, nonce, endorsed))
+
+
+def endorsement_statement(opening: bytes) -> bytes:
+    """Return the bytes that a holder signs, given the `open_session_statement`."""
+    return b"bftkit/endorse\x00" + opening
+
+
+def revocation_statement(domain: bytes, grant: Grant) -> bytes:
+    """Return the bytes that an issuer signs to revoke a grant."""
+    return b"bftkit/revoke\x00" + domain + grant.digest()
 
 
 def close_session_statement(domain: bytes, public_key: bytes, nonce: bytes) -> bytes:
@@ -412,16 +454,18 @@ def request_statement(domain: bytes, request: AnyRequest) -> bytes:
         commands = memoryview(request.commands)
         return envelope_statement(domain, request.session, request.first, request.count, request.acknowledged, commands)
     if isinstance(request, OpenSession):
-        return open_session_statement(domain, request.public_key, request.nonce, request.holder)
+        return open_session_statement(domain, request.public_key, request.nonce, request.endorsement)
+    if isinstance(request, RevokeGrant):
+        return b"bftkit/deliver\x00" + domain + canonical((request.public_key, request.nonce, request.grant.digest()))
     if isinstance(request, CloseSession):
         return close_session_statement(domain, request.public_key, request.nonce)
     return read_statement(domain, request.public_key, request.nonce, request.request)
 
 
 def request_claims(
-    requests: Iterable[AnyRequest], domain: bytes, owner_of: Callable[[SessionId], bytes | None]
+    requests: Iterable[AnyRequest], domain: bytes, cluster: str, owner_of: Callable[[SessionId], bytes | None]
 ) -> Iterator[SignedBytes]:
-    """Yield the (public key, statement, signature) to verify for each request, in order.
+    """Yield the (public key, statement, signature) triples to verify for the requests, in order.
 
     Envelopes of unknown sessions are skipped: their signer is unknown, and replicas refuse them anyway.
     """
@@ -429,6 +473,39 @@ def request_claims(
         signer = owner_of(request.session) if isinstance(request, SignedCommands) else request.public_key
         if signer is not None:
             yield signer, request_statement(domain, request), request.signature
+        if type(request) is not SignedCommands:
+            yield from authority_claims(request, domain, cluster)
+
+
+def authority_claims(request: AnyRequest, domain: bytes, cluster: str) -> tuple[SignedBytes, ...]:
+    """Return the signatures that link a request to an issuer, which are verified in addition to the client's.
+
+    They do not depend on the state, so a correct member's batch stays valid if the grant is revoked in the meantime.
+    """
+    if isinstance(request, RevokeGrant):
+        return ((request.grant.issuer, revocation_statement(domain, request.grant), request.issuer_signature),)
+    if isinstance(request, OpenSession) and (endorsement := request.endorsement) is not None:
+        grant, statement = endorsement.grant, endorsement_statement(request_statement(domain, request))
+        return grant.claim(cluster), (grant.public_key, statement, endorsement.signature)
+    return ()
+
+
+def sign_opening(
+    domain: bytes, key: PrivateKey, nonce: bytes, holder: tuple[Grant, PrivateKey] | None, signed_ms: int
+) -> OpenSession:
+    """Build the request that opens a session for `key`, given the holder's grant and private key."""
+    if holder is None:
+        return OpenSession(key.public_key, nonce, key.sign(open_session_statement(domain, key.public_key, nonce)))
+    grant, holder_key = holder
+    statement = open_session_statement(domain, key.public_key, nonce, Endorsement(grant, signed_ms))
+    endorsement = Endorsement(grant, signed_ms, holder_key.sign(endorsement_statement(statement)))
+    return OpenSession(key.public_key, nonce, key.sign(statement), endorsement)
+
+
+def sign_revocation(domain: bytes, key: PrivateKey, nonce: bytes, grant: Grant, issuer: PrivateKey) -> RevokeGrant:
+    """Build the request with which the client that has `key` delivers a revocation."""
+    request = RevokeGrant(key.public_key, nonce, grant, b"", issuer.sign(revocation_statement(domain, grant)))
+    return msgspec.structs.replace(request, signature=key.sign(request_statement(domain, request)))
 
 
 def request_key(request: AnyRequest) -> bytes:
@@ -437,7 +514,9 @@ def request_key(request: AnyRequest) -> bytes:
         # The commands are not part of the key: of two envelopes with the same sequences only one can execute. But one
         # that acknowledges more may execute where the other is deferred.
         return canonical((request.session, request.first, request.count, request.acknowledged))
-    kind = b"o" if isinstance(request, OpenSession) else b"c" if isinstance(request, CloseSession) else b"r"
+    if isinstance(request, OpenSession):
+        return b"o" + request.public_key + request.nonce + (request.signature if request.endorsement else b"")
+    kind = b"v" if isinstance(request, RevokeGrant) else b"c" if isinstance(request, CloseSession) else b"r"
     return kind + request.public_key + request.nonce
 
 

@@ -7,27 +7,30 @@ were executed and stores their results for a repeated request.
 Results are kept until the client acknowledges them. When the result budget is exhausted, commands are deferred before
 they run, and the client sends them again (decision 0069).
 
-The table is part of the replicated state, so every rule here depends on the log alone. Memory is bounded by the number
-of sessions, by a window of sequences in each session, and by a budget for stored results.
+The table is part of the replicated state, so every rule here depends on the log alone. Memory is bounded by a window of
+sequences in each session, and by the budgets of holders and authorities (see `bftkit.app.execution.budget`).
 
 A closed session is deleted entirely. An evicted session leaves a *tombstone*, which proves that its later sequences
 never ran, so that the client may send those commands in another session (decision 0070).
 """
 
 from bisect import insort
-from collections.abc import Container, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from hashlib import sha256
-from typing import Annotated, Literal
+from heapq import heappop, heappush
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
+from bftkit.app.execution.budget import SESSION_BYTES, Budget, authority_of
 from bftkit.app.execution.eviction import EvictionOrder
+from bftkit.app.execution.grants import GrantKey, GrantTable, Holder, ReplayWindow, Revocation, SessionGrant
 from bftkit.app.execution.requests import (
     EVICTED,
     NONCE_BYTES,
     Deferred,
-    Holder,
     Reason,
     Refusal,
     RefusalCode,
@@ -36,6 +39,7 @@ from bftkit.app.execution.requests import (
     Results,
     SessionId,
 )
+from bftkit.core.authority import Authorities, Grant
 from bftkit.core.bounds import Number
 from bftkit.core.epoch import MAX_SESSION_WINDOW, Limits
 from bftkit.core.ids import PUBLIC_KEY_BYTES, canonical
@@ -48,11 +52,11 @@ It is used only to route replies.
 """
 
 
-MIN_TOMBSTONES = 10_000
-"""Minimum tombstone capacity.
+TOMBSTONE_BYTES = 256
+"""Bytes charged for a tombstone."""
 
-The table keeps up to `max_sessions` tombstones if that is larger.
-"""
+KEPT_OVERHEAD_BYTES = 128
+"""Bytes charged to the holder for each unacknowledged envelope, in addition to its results."""
 
 _MARK: SessionId = (0, 0)
 """Id of the sentinel entry that preserves `SessionTable.last_height` when sessions are deleted."""
@@ -61,9 +65,9 @@ RESULT_OVERHEAD_BYTES = 8
 """Bytes charged per result in addition to its length, so that empty results also consume the budget."""
 
 BLOCK_RESULT_BYTES = 16 * 1024 * 1024
-"""Result budget of a block.
+"""Result budget of each authority in a block.
 
-Once it is used up, each remaining envelope runs only one command.
+Once it is used up, each remaining envelope of that authority runs only one command.
 
 Session budgets alone do not bound a block: a client can open many sessions and acknowledge results in advance.
 """
@@ -81,8 +85,8 @@ INLINE_ENVELOPES = 64
 This bounds the rows rewritten when a session crosses an inline limit.
 """
 
-RowKey = tuple[int, ...]
-"""A session id, followed by the first sequence number if the row holds an envelope's results."""
+RowKey = tuple[int, ...] | GrantKey
+"""A `GrantKey` or a session id, followed by the first sequence number if the row holds an envelope's results."""
 
 
 # These Structs are encoded in snapshots and hashed into the sessions root. Do not reorder their fields: the roots would
@@ -117,13 +121,15 @@ class Session(msgspec.Struct, array_like=True):
 
     Until the client acknowledges this number, envelopes execute strictly in order.
     """
-    holder: bytes = b""
-    """The certificate name of the client that opened the session."""
+    holder: str = ""
+    """The full name of the holder whose budget is charged, or empty in a group without authorities."""
     is_evicted: bool = False
     """Whether this entry is a tombstone.
 
     If so, no sequence number above `low` was executed, and `last_height` is the height of the eviction.
     """
+    grant: SessionGrant | None = None
+    """The grant on which the session depends, or None in a tombstone and in a group without authorities."""
     kept_order: list[int] = []
     """The keys of `kept` in ascending order (not persisted).
 
@@ -131,6 +137,19 @@ class Session(msgspec.Struct, array_like=True):
     """
     kept_digests: dict[int, bytes] = {}
     """Cached digests of the `separate` envelopes from the last root computation (not persisted)."""
+    charged: int = 0
+    """The `size` that was last charged to the holder (not persisted)."""
+    authority: str = ""
+    """The authority in `holder` (not persisted)."""
+
+    def __post_init__(self) -> None:
+        self.authority = authority_of(self.holder)
+
+    @property
+    def size(self) -> int:
+        """The number of bytes that the open session takes from its holder's budget."""
+        size = self.kept_bytes + KEPT_OVERHEAD_BYTES * len(self.kept) + self.executed.bit_length() // 8
+        return size if size > SESSION_BYTES else SESSION_BYTES
 
     @property
     def separate(self) -> dict[int, _Kept]:
@@ -141,7 +160,7 @@ class Session(msgspec.Struct, array_like=True):
         return self.kept if self.kept_bytes > INLINE_BYTES or len(self.kept) > INLINE_ENVELOPES else {}
 
 
-class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=0):
     """The serialized form of a session."""
 
     id: SessionId
@@ -155,20 +174,25 @@ class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True
     deferred: Number
     holder: Holder
     is_evicted: bool
+    grant: SessionGrant | None
 
 
-_MAX_ENTRIES = 2 * HIGHEST["max_sessions"] + 1  # sessions, tombstones and the mark
-_stored = msgspec.msgpack.Decoder(Annotated[list[_StoredSession], Meta(max_length=_MAX_ENTRIES)])
-_ResultsRow = Annotated[dict[Literal["results"], tuple[SessionId, Number, _Kept]], Meta(max_length=1)]
-"""The stored results of one envelope.
+class _ResultsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
+    """The stored results of one envelope."""
 
-The row is encoded as a map so that the decoder can distinguish it from a session row.
-"""
-_stored_row = msgspec.msgpack.Decoder(_StoredSession | _ResultsRow)
+    session: SessionId
+    first: Number
+    kept: _Kept
+
+
+_Row = _StoredSession | _ResultsRow | Revocation | ReplayWindow
+_MAX_ROWS = HIGHEST["authority_bytes"] // TOMBSTONE_BYTES
+_stored = msgspec.msgpack.Decoder(Annotated[list[_Row], Meta(max_length=_MAX_ROWS)])
+_stored_row = msgspec.msgpack.Decoder(_Row)
 
 
 class SessionTable:
-    """All open sessions of a group, and the tombstones of evicted ones."""
+    """All open sessions of a group, the tombstones of evicted ones, and the state of their grants."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -181,22 +205,26 @@ class SessionTable:
         self._changed: dict[SessionId, None] | None = None
         self._written: dict[SessionId, dict[int, _Kept]] = {}
         """The envelopes that currently have their own database row."""
-        self._block_room = BLOCK_RESULT_BYTES
-        self._eviction = EvictionOrder[Session](limits.max_sessions)
-        self._forgetting = EvictionOrder[Session](self._most_tombstones)
+        self._block_room = defaultdict[str, int](lambda: BLOCK_RESULT_BYTES)
+        """The remaining result budget of the current block, by authority."""
+        self._budget = Budget.of(limits)
+        self._eviction = EvictionOrder[Session]()
+        self._forgetting = EvictionOrder[Session]()
+        self._resized: list[str] = []
+        """The holders whose sessions changed size in the current block."""
+        self._by_expiry: list[tuple[int, SessionId]] = []
+        """A min-heap of sessions by the expiry of their grants, which may contain stale items."""
+        self._grant_digests: dict[GrantKey, bytes] = {}
+        self._changed_grants: dict[GrantKey, None] = {}
+        self.grants: GrantTable = GrantTable(self._touch_grant)
         self._mark: dict[SessionId, Session] = {}
         self.last_height: int = 0
         """The last height at which a session was opened, used or evicted."""
 
-    @property
-    def _most_tombstones(self) -> int:
-        return max(MIN_TOMBSTONES, self._limits.max_sessions)
-
     def use_limits(self, limits: Limits) -> None:
         """Apply the limits of a new epoch."""
         self._limits = limits
-        self._eviction = EvictionOrder(limits.max_sessions, self._sessions.values())
-        self._forgetting = EvictionOrder(self._most_tombstones, self._tombstones.values())
+        self._budget = Budget.of(limits)
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -221,34 +249,83 @@ class SessionTable:
         known = self._sessions.get(session) or self._tombstones.get(session)
         return None if known is None else known.public_key
 
-    def open(self, public_key: bytes, nonce: bytes, height: int, index: int, holder: bytes = b"") -> Session:
+    def find(self, public_key: bytes, nonce: bytes) -> Session | None:
+        """Return the open session with this key and nonce, or None."""
+        ids = self._by_key.get((public_key, nonce))
+        return self._sessions.get(next(reversed(ids))) if ids else None
+
+    def open(
+        self,
+        public_key: bytes,
+        nonce: bytes,
+        height: int,
+        index: int,
+        holder: str = "",
+        grant: SessionGrant | None = None,
+    ) -> Session:
         """Open a session, or return the open session with the same key and nonce.
 
         Must not be called while an envelope is executing. The session id is the request's height and index, so ids are
         never reused and an old session's envelope can never run in a new session.
+
+        An open session moves to the grant in its holder's newest request, so that it outlives a renewed certificate.
         """
         # A client repeats its request until it has an answer, so the request may be ordered more than once.
-        ids = self._by_key.setdefault((public_key, nonce), {})
-        if ids and (known := self._sessions.get(next(reversed(ids)))) is not None:
+        if (known := self.find(public_key, nonce)) is not None:
+            if grant and known.grant and known.holder == holder and grant.stamp > known.grant.stamp:
+                self._retire(known)
+                self._use_grant(known, grant)
             return known
         session = Session((height, index), public_key, nonce, height, holder=holder)
-        self._sessions[session.id], ids[session.id] = session, None
-        self._eviction.add(session)
+        self._sessions[session.id] = session
+        self._by_key.setdefault((public_key, nonce), {})[session.id] = None
         self.last_height = height
-        self._touch(session.id)
-        if len(self._sessions) > self._limits.max_sessions:
-            self._evict(self._eviction.first(), height)
+        self._use_grant(session, grant)
+        self._charge(session)
+        self.enforce_budgets(height)
         return session
+
+    def _use_grant(self, session: Session, grant: SessionGrant | None) -> None:
+        session.grant = grant
+        self._touch(session.id)
+        if grant is not None:
+            heappush(self._by_expiry, (grant.expires_ms, session.id))
+        if len(self._by_expiry) > 2 * len(self._sessions):
+            self._by_expiry = _expiries(self)
 
     def close(self, public_key: bytes, nonce: bytes) -> None:
         """Remove the session and all tombstones that have this key and nonce."""
         for session_id in list(self._by_key.get((public_key, nonce), ())):
-            self._remove(self._sessions.get(session_id) or self._tombstones[session_id])
+            session = self._sessions.get(session_id) or self._tombstones[session_id]
+            self._retire(session)
+            self._remove(session)
 
-    def evict_all(self, holders: Container[bytes], height: int) -> None:
-        """Evict all sessions that were opened under one of the certificate names in `holders`."""
-        for session_id in sorted(session.id for session in self if session.holder in holders):
-            self._evict(self._sessions[session_id], height)
+    def revoke(self, grant: Grant, height: int) -> Reason | None:
+        """Revoke a grant and evict its sessions, or return a refusal reason."""
+        changes, problem, digest = self.grants.changes, self.grants.revoke(grant, height), grant.digest()
+        if self.grants.changes != changes:
+            held = self._eviction.entries_of(grant.holder)
+            for session_id in sorted(each.id for each in held if each.grant and each.grant.digest == digest):
+                self._evict(self._sessions[session_id], height)
+        return problem
+
+    def expire(self, time_ms: int, height: int) -> None:
+        """Evict the sessions and drop the revocations of the grants that have expired at the agreed time."""
+        self.grants.expire(time_ms)
+        while self._by_expiry and self._by_expiry[0][0] <= time_ms:
+            expires_ms, session_id = heappop(self._by_expiry)
+            if (session := self.get(session_id)) and session.grant and session.grant.expires_ms == expires_ms:
+                self._evict(session, height)
+
+    def use_authorities(self, authorities: Authorities, height: int) -> None:
+        """Evict the sessions whose issuer is not in `authorities`, and delete the rows of removed authorities."""
+        keys = {authority.name: authority.keys for authority in authorities}
+        for session in sorted(self, key=lambda each: each.id):
+            if session.grant is None or session.grant.issuer not in keys.get(session.authority, ()):
+                self._evict(session, height)
+        for tombstone in [each for each in self._tombstones.values() if each.authority not in keys]:
+            self._remove(tombstone)
+        self.grants.use_authorities(authorities)
 
     def _evict(self, session: Session, height: int) -> None:
         """Replace a session with its tombstone."""
@@ -257,12 +334,18 @@ class SessionTable:
             session.id, session.public_key, session.nonce, height, highest, holder=session.holder, is_evicted=True
         )
         self._tombstones[session.id] = tombstone
-        self._forgetting.add(tombstone)
+        self._forgetting.charge(tombstone, TOMBSTONE_BYTES)
         self._eviction.remove(self._sessions.pop(session.id))
         self.last_height = height
         self._touch(session.id)
-        if len(self._tombstones) > self._most_tombstones:
-            self._remove(self._forgetting.first())
+        self._retire(session)
+        for oldest in self._forgetting.excess(session.holder, self._budget.tombstones):
+            self._remove(oldest)
+
+    def _retire(self, session: Session) -> None:
+        """Keep the request that opened a session from opening another."""
+        if session.grant is not None:
+            self.grants.retire(session.holder, session.grant, self.last_height, self._budget.windows)
 
     def _remove(self, session: Session) -> None:
         if session.is_evicted:
@@ -320,7 +403,7 @@ class SessionTable:
         # A client cannot have the results of commands that it is only sending now.
         self._acknowledge(session, min(acknowledged, first - 1))
         self.last_height = session.last_height = height
-        self._block_room = BLOCK_RESULT_BYTES
+        self._block_room[session.authority] = BLOCK_RESULT_BYTES
         self._touch(session.id)
 
     def room(self, session: Session, first: int) -> int:
@@ -329,8 +412,8 @@ class SessionTable:
         If the budget is 0, none of the envelope's commands may run.
         """
         room, before = self._limits.session_reply_bytes - session.kept_bytes, first - session.low - 1
-        if room > self._block_room and room > 0:
-            room = max(1, self._block_room)
+        if room > (block_room := self._block_room[session.authority]) and room > 0:
+            room = max(1, block_room)
         if before <= 0:
             # The client cannot acknowledge later results before it has this one, so one command runs in any case.
             return room if room > 0 else 1
@@ -350,12 +433,13 @@ class SessionTable:
         if done < count:
             session.deferred = max(session.deferred, first + count - 1)
             if not done:
+                self._charge(session)
                 return Deferred(session.id, first, count, acknowledged)
         # A later envelope of this batch may have acknowledged some of the sequences already.
         before, marks = first - session.low - 1, (1 << done) - 1
         session.executed |= marks << before if before >= 0 else marks >> -before
         size, budget = _size(results), self._limits.session_reply_bytes
-        self._block_room -= size
+        self._block_room[session.authority] -= size
         # `apply_batch` cannot be interrupted, so its results may fill several replies. Store each part under the
         # envelope that the client will use to resend the remaining commands.
         parts = [results] if size <= budget else _cut(results, budget)
@@ -367,7 +451,23 @@ class SessionTable:
                 insort(session.kept_order, first)
                 session.kept_bytes += size if part is results else _size(part)
             first, count = first + done, count - done
+        self._charge(session)
         return reply
+
+    def _charge(self, session: Session) -> None:
+        if (size := session.size) != session.charged:
+            session.charged = size
+            self._eviction.charge(session, size)
+            self._resized.append(session.holder)
+
+    def enforce_budgets(self, height: int) -> None:
+        """Evict sessions until all holders are within their budgets.
+
+        Call this after the commands of each block.
+        """
+        while self._resized:
+            for session in self._eviction.excess(self._resized.pop(), self._budget.sessions):
+                self._evict(session, height)
 
     def _acknowledge(self, session: Session, acknowledged: int) -> None:
         """Advance `low` and delete the acknowledged results.
@@ -393,9 +493,14 @@ class SessionTable:
         if self._changed is not None:
             self._changed[session] = None
 
+    def _touch_grant(self, key: GrantKey) -> None:
+        self._grant_digests.pop(key, None)
+        if self._changed is not None:
+            self._changed_grants[key] = None
+
     def watch(self) -> None:
         """Start tracking session changes for `take_changed`."""
-        self._changed = {}
+        self._changed, self._changed_grants = {}, {}
         self._written = {session.id: dict(session.separate) for session in self if session.separate}
 
     def take_changed(self) -> dict[RowKey, bytes | None]:
@@ -405,6 +510,9 @@ class SessionTable:
         """
         changed, self._changed = self._changed or {}, {}
         rows: dict[RowKey, bytes | None] = {}
+        while self._changed_grants:
+            key, _ = self._changed_grants.popitem()
+            rows[key] = self.grants.row(key)
         for id in changed:
             entry = self._sessions.get(id) or self._tombstones.get(id) or self._mark.get(id)
             separate, written = {} if entry is None else entry.separate, self._written.pop(id, {})
@@ -413,7 +521,7 @@ class SessionTable:
                 rows[*id, first] = None
             for first, kept in separate.items():
                 if written.get(first) is not kept:
-                    rows[*id, first] = canonical({"results": (id, first, kept)})
+                    rows[*id, first] = canonical(_ResultsRow(id, first, kept))
             if separate:
                 self._written[id] = dict(separate)
         return rows
@@ -434,12 +542,17 @@ class SessionTable:
             if digest is None:
                 digest = self._digests[session_id] = _digest(entries[session_id])
             state.update(digest)
+        for key in self.grants.row_keys():
+            if key not in self._grant_digests:
+                self._grant_digests[key] = sha256(self.grants.row(key) or b"").digest()
+            state.update(self._grant_digests[key])
         return state.digest()
 
     def dump(self) -> bytes:
         """Encode all sessions for a snapshot."""
         entries = self._entries()
-        return canonical([_store(entries[session_id]) for session_id in sorted(entries)])
+        grants = [msgspec.Raw(self.grants.row(key) or b"") for key in self.grants.row_keys()]
+        return canonical([*(_store(entries[session_id]) for session_id in sorted(entries)), *grants])
 
     def load(self, data: bytes | memoryview) -> None:
         """Replace all sessions with those in a snapshot.
@@ -447,7 +560,7 @@ class SessionTable:
         Raises:
             DECODE_ERRORS: `data` is malformed.
         """
-        self._load(_stored.decode(data))
+        self._load_rows(_stored.decode(data))
 
     def load_each(self, data: Iterable[bytes]) -> None:
         """Replace all sessions with rows produced by `take_changed`.
@@ -455,14 +568,19 @@ class SessionTable:
         Raises:
             DECODE_ERRORS: A row is malformed.
         """
-        rows = [_stored_row.decode(row) for row in data]
+        self._load_rows([_stored_row.decode(row) for row in data])
+
+    def _load_rows(self, rows: list[_Row]) -> None:
         stored = [row for row in rows if isinstance(row, _StoredSession)]
         by_id = {session.id: session for session in stored}
-        for id, first, kept in (item for row in rows if isinstance(row, dict) for item in row.values()):
+        for id, first, kept in ((row.session, row.first, row.kept) for row in rows if isinstance(row, _ResultsRow)):
             if id not in by_id:
                 raise msgspec.ValidationError(f"stored results refer to an unknown session with id {id}")
             by_id[id].kept.append((first, kept))
         self._load(stored)
+        self.grants.load(
+            (row for row in rows if isinstance(row, Revocation)), (row for row in rows if isinstance(row, ReplayWindow))
+        )
 
     def _load(self, stored: list[_StoredSession]) -> None:
         if not _are_distinct(stored):
@@ -483,6 +601,7 @@ class SessionTable:
                 entry.deferred,
                 entry.holder,
                 entry.is_evicted,
+                entry.grant,
                 sorted(dict(entry.kept)),
             )
             for entry in sorted(stored, key=lambda entry: entry.id)
@@ -494,9 +613,18 @@ class SessionTable:
             self._by_key.setdefault((entry.public_key, entry.nonce), {})[entry.id] = None
         sessions = {id: entry for id, entry in entries.items() if not entry.is_evicted}
         tombstones = {id: entry for id, entry in entries.items() if entry.is_evicted}
-        self._eviction = EvictionOrder(self._limits.max_sessions, sessions.values())
-        self._forgetting = EvictionOrder(self._most_tombstones, tombstones.values())
+        self._eviction, self._forgetting, self._resized = EvictionOrder(), EvictionOrder(), []
+        for session in sessions.values():
+            session.charged = session.size
+            self._eviction.charge(session, session.charged)
+        for tombstone in tombstones.values():
+            self._forgetting.charge(tombstone, TOMBSTONE_BYTES)
+        self._by_expiry = _expiries(sessions.values())
         self._tombstones, self._sessions = tombstones, sessions  # last, because other threads call `owner_of`
+
+
+def _expiries(sessions: Iterable[Session]) -> list[tuple[int, SessionId]]:
+    return sorted((session.grant.expires_ms, session.id) for session in sessions if session.grant is not None)
 
 
 def _are_distinct(stored: list[_StoredSession]) -> bool:
@@ -548,4 +676,5 @@ def _store(session: Session, *, with_results: bool = True) -> _StoredSession:
         session.deferred,
         session.holder,
         session.is_evicted,
+        session.grant,
     )

@@ -23,6 +23,7 @@ from bftkit.node.monitoring.histograms import LogLinearHistogram
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.tagged_machine import tagged
+from bftkit.testing.sim.authorities import HONEST, make_holder
 from bftkit.testing.sim.client import TICK_US, SimulatedClient
 from bftkit.testing.sim.signing import SimulatedKey
 
@@ -48,7 +49,8 @@ class Caller:
         self.holder: bytes = b"bench"
         self.public_key: bytes = world.signatures.public_key("bench")
         key, first = cast(SigningKey, SimulatedKey(world.signatures, self.public_key)), world.settings
-        settings = ClientSettings(holder=self.holder, sessions=sessions, policy=policy.fitting(first.limits))
+        holder = make_holder(world.signatures, HONEST[0], "bench")
+        settings = ClientSettings(holder=holder, sessions=sessions, policy=policy.fitting(first.limits))
         parts = (key, client_domain(first.genesis), first.membership.quorum, settings, Reachability(()))
         self.pool: SessionPool = _SeededPool(world, *parts, world.choices.random("nonces", self._number).randbytes)
         self.pool.avoided.unavailable = world.links.unavailable

@@ -1,7 +1,9 @@
 """`bftkit clients`: manage client keys and certificates."""
 
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import anyio
 import msgspec
@@ -9,15 +11,11 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, CommandGroup
-from bftkit.cli.options import authority_option, emit, json_option
-from bftkit.cli.reconfiguration import EpochChange, print_problems, reconfiguration_command
+from bftkit.cli.options import authority_option, emit, json_option, timeout_option
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from bftkit.admin.clients import IssuedCertificate
-    from bftkit.admin.operator import Operator
-    from bftkit.client.reconfigure import ChangeConditions
-    from bftkit.core.epoch import EpochConfig
 
 
 @click.group(cls=CommandGroup)
@@ -60,7 +58,6 @@ def add(
         authority=authority,
         out=out,
         days=days or CERTIFICATE_DAYS,
-        address=cluster.address,
         is_reader=reader,
         key=None if key is None else read_signing_key(key),
     )
@@ -91,14 +88,14 @@ def new_key(file: Path, as_json: bool) -> int:
 @clients.command("list")
 @cluster_option
 @authority_option
+@timeout_option
 @json_option
-def list_all(*, cluster: ClusterLocation, authority: Path | None, as_json: bool) -> int:
+def list_all(*, cluster: ClusterLocation, authority: Path | None, timeout: float, as_json: bool) -> int:
     """List the certificates of clients and operators, and ask the cluster which are revoked."""
     from bftkit.admin.clients import list_clients
-    from bftkit.admin.testnet import AUTHORITY_DIR
 
-    newest = [(chain.links[-1] if chain.links else chain.genesis).config for chain in anyio.run(cluster.chains)]
-    known = list_clients(authority or cluster.directory / AUTHORITY_DIR, newest)
+    ask = partial(list_clients, authority=authority, address=cluster.address, group=cluster.group, timeout=timeout)
+    known = anyio.run(ask, cluster.directory)
     text = "\n".join(map(_line, known)) or "no issued or revoked certificates found"
     emit({"clients": msgspec.to_builtins(known)}, text, as_json=as_json)
     return FINE
@@ -107,45 +104,17 @@ def list_all(*, cluster: ClusterLocation, authority: Path | None, as_json: bool)
 def _line(each: "IssuedCertificate") -> str:
     from bftkit.admin.each_group import named_groups
 
-    if each.accepted_by:
+    if each.expires_at <= datetime.now(UTC):
+        state = f"expired on {each.expires_at:%Y-%m-%d}"
+    elif each.accepted_by:
         state = f"partly revoked, and still accepted by {named_groups(each.accepted_by)}"
-    elif each.revoked_in:
-        state = f"revoked in epoch {each.revoked_in}"
+    elif each.is_revoked:
+        state = "revoked"
     else:
         state = f"valid until {each.expires_at:%Y-%m-%d}"
-    return f"{each.role} {each.name}: certificate {each.certificate[:16]}, {state}" + (
+    return f"{each.role} {each.authority}/{each.name}: certificate {each.certificate[:16]}, {state}" + (
         ", reader" if each.is_reader else ""
     )
-
-
-class _Revoking(EpochChange):
-    """A reconfiguration that revokes a client's certificates."""
-
-    keep_going = True
-
-    def __init__(self, name: str, authority: Path | None, files: tuple[Path, ...]) -> None:
-        # A member that is down must not keep a stolen certificate valid.
-        super().__init__(f"revocation of {name}", self._next_config, allow_missing=True)
-        self._name, self._authority, self._files = name, authority, files
-
-    def _certificates(self) -> list["IssuedCertificate"]:
-        from bftkit.admin.clients import certificates_of
-        from bftkit.admin.testnet import AUTHORITY_DIR
-
-        return certificates_of(self._name, self._authority or self.where / AUTHORITY_DIR, self._files)
-
-    def _next_config(self, config: "EpochConfig") -> "EpochConfig":
-        from bftkit.admin.clients import require_other_certificate, with_revoked
-
-        require_other_certificate(self.where, self._certificates())
-        return with_revoked(config, self._certificates())
-
-    async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
-        """Revoke the certificates, and record the revocation in the cluster directory for `certs renew`."""
-        report = await super().make(operator, conditions, timeout)
-        self.directory.update_if_possible(operator)
-        print_problems(self.directory)
-        return {"name": self._name, "certificates": [each.certificate for each in self._certificates()], **report}
 
 
 @clients.command()
@@ -158,10 +127,29 @@ class _Revoking(EpochChange):
     help="Revoke only the certificate in this file.",
 )
 @authority_option
-@reconfiguration_command
-def revoke(name: str, files: tuple[Path, ...], authority: Path | None) -> EpochChange:
-    """Revoke all certificates of the client NAME, and close its connections and sessions.
+@cluster_option
+@timeout_option
+@json_option
+def revoke(
+    *,
+    name: str,
+    files: tuple[Path, ...],
+    authority: Path | None,
+    cluster: ClusterLocation,
+    timeout: float,
+    as_json: bool,
+) -> int:
+    """Revoke all certificates of the client, observer or operator NAME, and close its connections and sessions.
 
-    The operators sign the revocation and the group commits it to the log. This works with up to f members down.
+    The authority signs the revocation, and each group commits it to its log. This works with up to f members down.
     """
-    return _Revoking(name, authority, files)
+    from bftkit.admin.clients import revoke_client
+
+    ask = partial(
+        revoke_client, files=files, authority=authority, address=cluster.address, group=cluster.group, timeout=timeout
+    )
+    with cluster.with_explain_hint():
+        revoked = anyio.run(ask, cluster.directory, name)
+    report = {"name": name, "certificates": [each.certificate for each in revoked], **cluster.in_json()}
+    emit(report, "\n".join(map(_line, revoked)), as_json=as_json)
+    return FINE

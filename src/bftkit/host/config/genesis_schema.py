@@ -127,15 +127,6 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_interval: Annotated[
         int, key("Number of log positions between checkpoints.", CLUSTER_CHANGE, ge=1, le=256)
     ] = _LIMITS.checkpoint_interval
-    max_sessions: Annotated[
-        int,
-        key(
-            "Maximum number of client sessions. Beyond this limit, the client with the most sessions loses one.",
-            CLUSTER_CHANGE,
-            ge=1,
-            le=HIGHEST["max_sessions"],
-        ),
-    ] = _LIMITS.max_sessions
     authority_bytes: Annotated[
         int,
         key(

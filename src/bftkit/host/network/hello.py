@@ -10,7 +10,7 @@ from bftkit.core.statement import PrivateKey
 from bftkit.protocol.wire.handshake import LocalIdentity
 from bftkit.protocol.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
-_EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "revoked", "governed", "first_turn"})
+_EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "governed", "first_turn"})
 """`EpochConfig` fields that a hello message carries separately or covers through the configuration digest."""
 
 
@@ -74,7 +74,6 @@ class HelloFactory:
             self._identity.in_epoch(config),
             key=key,
             config_digest=config.digest(),
-            revoked=config.revoked,
         )
         self._without_program = shown_settings({**self._lasting, **included})
         self._publish()

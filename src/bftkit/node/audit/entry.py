@@ -46,6 +46,8 @@ class AuditAction(Enum):
     """An operator started a backup by downloading a snapshot, which contains the entire state."""
     COMPACTION_STARTED = "snapshot.compact"
     """An operator started to erase the log, after which its commands can no longer be proved."""
+    CERTIFICATE_REVOKED = "certificate.revoked"
+    """An authority revoked the certificate of a client, an observer or an operator."""
     FILE_CHANGED = "file.changed"
     """A configuration file or a certificate has changed since the previous start."""
     ENGINE_REQUESTED = "engine.wished"
@@ -91,6 +93,7 @@ CONTROLS: dict[AuditAction, str] = {
     AuditAction.STOPPED: "A.8.15",
     AuditAction.SNAPSHOT_READ: "A.8.13",
     AuditAction.COMPACTION_STARTED: "A.8.10",
+    AuditAction.CERTIFICATE_REVOKED: "A.8.2",
     AuditAction.FILE_CHANGED: "A.8.9",
     AuditAction.ENGINE_REQUESTED: "A.8.9",
     AuditAction.CHANGE_SUBMITTED: "A.8.2",
@@ -119,7 +122,7 @@ def control_of(action: AuditAction) -> str:
 class Actor(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The party responsible for an action, identified by a key, certificate, system account or address."""
 
-    kind: Literal["operator", "member", "client", "admin", "user", "address", "node"]
+    kind: Literal["operator", "authority", "member", "client", "admin", "user", "address", "node"]
     name: str = ""
     """The actor's certificate name, member name, account name or address, depending on `kind`."""
     key: str = ""

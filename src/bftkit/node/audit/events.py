@@ -175,8 +175,6 @@ def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
         yield f"authority {authority.name}", {"keys": keys, "operators": operators}
     if config.first_turn is not msgspec.UNSET:
         yield "first turn of the leader schedule", config.first_turn
-    for each in config.revoked:
-        yield f"revoked certificate {each.certificate.hex()}", each.name
     yield "operators", {"keys": [key.hex() for key in config.operators.keys], "threshold": config.operators.threshold}
 
 

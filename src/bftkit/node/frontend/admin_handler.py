@@ -90,6 +90,14 @@ async def respond(number: int, reply: Reply, work: Awaitable[bytes | None], heig
         reply(admin_messages.AdminResponse(number, b"", height(), Reason.invalid(str(error))))
 
 
+def _revocations_by(node: NodeView, issuer: bytes) -> bytes:
+    executor = node.apply_loop.executor
+    revocations = executor.sessions.grants.revocations().values()
+    if executor.is_unverified or node.replica.commits.lacks_state:
+        raise NotReady(NO_STATE)
+    return msgspec.json.encode([each for each in revocations if each.grant.issuer == issuer])
+
+
 class AdminHandler:
     """Answers the admin requests that a node receives."""
 
@@ -196,6 +204,8 @@ class AdminHandler:
                 )
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
+            case admin_messages.GetRevocations():
+                return _revocations_by(node, operation.issuer)
             case admin_messages.GetChangedHeight():
                 raise Rejected("GetChangedHeight is not supported by members: send a barrier request instead")
             case admin_messages.GetSnapshot():

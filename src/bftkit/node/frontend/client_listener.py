@@ -13,6 +13,7 @@ from anyio.abc import TaskStatus
 
 from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse
+from bftkit.core.authority import Grant
 from bftkit.core.channel import CLIENTS
 from bftkit.core.fair_share import Usage
 from bftkit.host.clock import Clock
@@ -75,7 +76,7 @@ class ClientConnection:
         "_on_backlog",
         "address",
         "authority",
-        "certificate_digest",
+        "grant",
         "holder",
         "name",
         "peer",
@@ -99,18 +100,18 @@ class ClientConnection:
 
         Without TLS, the name is unverified.
         """
-        self.holder: bytes = self.name.encode()
-        """The client's name as bytes, which the member uses to identify the client."""
         self.authority: str = "" if connection.peer.grant is None else connection.peer.grant.authority
         """The authority that issued the client's certificate, or an empty string without TLS."""
-        self.certificate_digest: bytes = connection.peer.certificate_digest
-        """SHA-256 of the certificate's signed part, or empty on an insecure port."""
+        self.holder: bytes = connection.peer.holder.encode()
+        """The client's name including its authority, which the member uses to identify the client."""
+        self.grant: Grant | None = connection.peer.grant
+        """The grant in the certificate, or None on an insecure port."""
         self.sender_role: SenderRole = _SENDER_ROLES[self.role]
         """The role used for authorization.
 
         Without TLS, a client gets read-only access because its claimed role cannot be verified.
         """
-        if self.role == "client" and (connection.peer.is_reader or not self.certificate_digest):
+        if self.role == "client" and (connection.peer.is_reader or self.grant is None):
             self.sender_role = SenderRole.READER
         self.peer: PeerIdentity = connection.peer
         """The authenticated identity, including the grant."""
@@ -260,8 +261,14 @@ class ClientListener:
         self.connections: list[ClientConnection] = []
         """The open connections."""
         tuning = tuning or NetworkTuning(outbox_bytes=CLIENT_OUTBOX_BYTES)
+        self._revoked: frozenset[bytes] = frozenset()
         self._endpoint = Authenticator(
-            hello, members, credentials=credentials, accepted_roles=CLIENT_ROLES, tuning=tuning, clock=clock
+            lambda: msgspec.structs.replace(hello(), revoked=self._revoked),
+            members,
+            credentials=credentials,
+            accepted_roles=CLIENT_ROLES,
+            tuning=tuning,
+            clock=clock,
         )
         self._listener = Listener(listen_address, self._endpoint, self.refusals, reads_claims=True)
         self._addresses = addresses
@@ -339,11 +346,11 @@ class ClientListener:
         """Use renewed certificates for new connections."""
         self._endpoint.use_credentials(credentials)
 
-    def close_revoked(self) -> None:
-        """Close the connections whose certificates are revoked in the current epoch."""
-        local = self._endpoint.hello()
+    def use_revoked(self, revoked: frozenset[bytes]) -> None:
+        """Refuse the grants with these digests, and close their connections."""
+        added, self._revoked = revoked - self._revoked, revoked
         for client in self.connections:
-            if (problem := revocation_problem(local, client.name, client.certificate_digest)) is not None:
+            if problem := revocation_problem(added, client.grant):
                 client.close(problem, REVOKED)
 
     async def _serve(
@@ -354,8 +361,8 @@ class ClientListener:
         connection: FramedConnection,
     ) -> None:
         client = ClientConnection(connection, self._limit_unread)
-        # A new epoch may have begun during the handshake.
-        fault = revocation_problem(self._endpoint.hello(), client.name, client.certificate_digest)
+        # The grant may have become invalid during the handshake.
+        fault = revocation_problem(self._revoked, client.grant)
         if is_observer := client.role == "observer":
             handler, fault = (
                 (handler, "this node does not serve observers") if observers is None else (observers, fault)

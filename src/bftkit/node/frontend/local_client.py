@@ -18,6 +18,7 @@ from bftkit.client.config import ClientSettings
 from bftkit.client.connector import ClientSink
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.internals import ClientInternals
+from bftkit.client.opening import SessionHolder
 from bftkit.client.receipt import CommandId, HeightProofs, Receipt
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.epoch import Limits
@@ -54,7 +55,7 @@ class LocalClient:
     def __init__(
         self,
         name: str,
-        holder: bytes,
+        holder: SessionHolder | None,
         edge: ClientFrames,
         limits: Callable[[], Limits],
         group: int | None,
@@ -113,7 +114,8 @@ class LocalClient:
         """Start the client on first use and keep it running until cancelled."""
         await self._wanted.wait()
         key, holder, limits = self._key, self._holder, self._limits()
-        connector = self._connector = LocalConnector(key.public_key, self._edge, holder)
+        name = f"node {self._name}".encode()  # no certificate can have this name
+        connector = self._connector = LocalConnector(key.public_key, self._edge, name)
         client = Client(
             key,
             self._requests.domain,
@@ -169,9 +171,9 @@ class MemberClient(LocalClient):
         activity: Callable[[], Activity | None],
         spans: "Spans | None",
         group: int | None = None,
+        holder: SessionHolder | None = None,
     ) -> None:
         name = replica.settings.name
-        holder = f"node {name}".encode()  # no certificate can have this name
         super().__init__(name, holder, edge, lambda: replica.settings.limits, group)
         self.spans: Spans | None = spans
         """Records tracing spans for local calls, or None if tracing is disabled."""
@@ -187,7 +189,9 @@ class MemberClient(LocalClient):
         """
         self._require_work()
         if key.public_key not in self._clients_by_key:
-            client = MemberClient(self._replica, self._edge, self._reads, self._activity, self.spans, self._group)
+            client = MemberClient(
+                self._replica, self._edge, self._reads, self._activity, self.spans, self._group, self._holder
+            )
             client._key, client._proofs = key, self._proofs
             self._clients_by_key[key.public_key] = client
             start(client.run)

@@ -273,7 +273,6 @@ class _Standby:
         self._hello.enter(config, self._key)
         self._port.close_untrusted()
         self._addresses.change_members(keys_of(config.members + config.learners))
-        self._port.close_revoked()
 
     def connect(self, connection: ClientConnection) -> None:
         """Do nothing, because a standby keeps no per-connection state."""

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from bftkit.app.execution.executor import Executor
+from bftkit.app.execution.grants import Revocation
 from bftkit.client.status.node_status import AuditHead
 from bftkit.core.batch import decode_header
 from bftkit.core.checkpoint import Checkpoint
@@ -150,6 +151,16 @@ class AuditRecorder:
                 self._record_once(event, event.actors)
         self._executed = self._executor.height
 
+    def revoked(self, revocation: Revocation) -> None:
+        """Record a revocation, unless an earlier run has recorded its height."""
+        grant, height = revocation.grant, revocation.height
+        if height > self._recorded:
+            self._executed = max(self._executed, height)
+            by = Actor("authority", grant.authority, grant.issuer.hex())
+            details = {"height": height, "role": grant.role, "certificate": grant.digest().hex()}
+            event = Event(AuditAction.CERTIFICATE_REVOKED, grant.holder, (by,), details=details)
+            self._record_once(event, grant.digest(), grant.authority)
+
     def entered(self, epoch: int) -> None:
         """Record the start of each epoch up to `epoch` that is not yet in the audit log."""
         for link in self._replica.transitions[self._anchor.epoch : epoch]:
@@ -173,10 +184,14 @@ class AuditRecorder:
         by = Actor("user", account()) if asker is None else _actor_of(asker)
         if problem is not None:
             # Do not name the operators: the signatures may be forged.
-            self._record_once(Event(AuditAction.CHANGE_SUBMITTED, "change", (by,), "refused", problem), asker=asker)
+            self._record_once(
+                Event(AuditAction.CHANGE_SUBMITTED, "change", (by,), "refused", problem), authority=_authority_of(asker)
+            )
             return
         event = request_event(AuditAction.CHANGE_SUBMITTED, self._replica.settings.genesis.config, command)
-        self._record_once(event._replace(actors=(*event.actors, by), outcome="accepted"), asker=asker)
+        self._record_once(
+            event._replace(actors=(*event.actors, by), outcome="accepted"), authority=_authority_of(asker)
+        )
 
     def snapshot_read(self, height: int, operator: bytes, problem: str, asker: ClientConnection) -> None:
         """Record a snapshot download.
@@ -185,7 +200,9 @@ class AuditRecorder:
         """
         by = _actor_of(asker)
         if problem:
-            self._record_once(Event(AuditAction.SNAPSHOT_READ, self._name, (by,), "refused", problem), asker=asker)
+            self._record_once(
+                Event(AuditAction.SNAPSHOT_READ, self._name, (by,), "refused", problem), authority=_authority_of(asker)
+            )
             return
         actors = (Actor("operator", key=operator.hex()), by)
         event = Event(AuditAction.SNAPSHOT_READ, self._name, actors, "accepted", details={"height": height})
@@ -234,11 +251,9 @@ class AuditRecorder:
 
     # -- entries ----------------------------------------------------------------------------------
 
-    def _record_once(self, event: Event, about: Any = None, asker: ClientConnection | None = None) -> None:
+    def _record_once(self, event: Event, about: Any = None, authority: str = "") -> None:
         """Record a remotely triggered event, rate-limiting duplicates."""
-        throttle = self._throttles.setdefault(
-            (event.action, event.outcome, "" if asker is None else asker.authority), Throttle()
-        )
+        throttle = self._throttles.setdefault((event.action, event.outcome, authority), Throttle())
         if throttle.allows(about or (event.object, event.actors, event.reason), self._parts.clock.now_ms()):
             left_out, throttle.left_out = throttle.left_out, 0
             self._record(event._replace(details={**event.details, "left_out_before": left_out}))
@@ -278,3 +293,7 @@ def _actor_of(connection: ClientConnection) -> Actor:
     return Actor(
         "admin" if connection.role == "admin" else "client", connection.peer.holder, connection.public_key.hex()
     )
+
+
+def _authority_of(connection: ClientConnection | None) -> str:
+    return "" if connection is None else connection.authority

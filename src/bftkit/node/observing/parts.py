@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 
-from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
 from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.addresses import address_hints
@@ -96,10 +96,7 @@ class ObserverParts:
             )
         return files
 
-    def enter(self, config: EpochConfig) -> None:
-        """Apply a new epoch's certificate revocations.
-
-        Open connections that use a revoked certificate are closed, and new connections are refused.
-        """
-        self.identity = msgspec.structs.replace(self.identity, revoked=config.revoked)
-        self.port.close_revoked()
+    def use_revoked(self, revoked: frozenset[bytes]) -> None:
+        """Refuse the grants with these digests in all handshakes, and close their incoming connections."""
+        self.identity = msgspec.structs.replace(self.identity, revoked=revoked)
+        self.port.use_revoked(revoked)

@@ -13,9 +13,10 @@ import anyio
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.requests import OBSERVERS_HOLDER, Reason
+from bftkit.app.execution.requests import Reason
 from bftkit.app.execution.state_machine import StateMachine
 from bftkit.client.admin_messages import AVAILABILITY, NOTIFICATION, AdminRequest, AdminResponse
+from bftkit.client.config import holder_in
 from bftkit.errors import ApplicationError, ConfigurationError, StateDiverged
 from bftkit.host.config.chain_file import CHAIN_FILE
 from bftkit.host.config.node_schema import NodeSection
@@ -30,6 +31,7 @@ from bftkit.node.events import DiskDamaged, Started
 from bftkit.node.frontend.client_frames import ClientFrames, Reply
 from bftkit.node.frontend.gossip_frames import GossipFrames, gossip_performers
 from bftkit.node.frontend.local_client import LocalClient
+from bftkit.node.frontend.revocation_watch import RevocationWatch
 from bftkit.node.history.store import BlockStore
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.failure_log import FailureLog
@@ -131,15 +133,16 @@ class ObserverRuntime(NodeTasks):
         self.service: ObserverService = ObserverService(machine, loop, disk.bodies, history, driver.wake)
         self.clients: ClientFrames = ClientFrames(machine.requests, driver.wake, self.service, self._start_task, None)
         group = parts.first.config.group if parts.first.groups else None
+        holder = None if parts.certificate is None else holder_in(parts.certificate.files, clock)
         self.local: LocalClient = LocalClient(
-            self.name, OBSERVERS_HOLDER, self.clients, lambda: chain.newest.config.limits, group, self.why_not_ready
+            self.name, holder, self.clients, lambda: chain.newest.config.limits, group, self.why_not_ready
         )
         self._links = SourceLinks(parts, machine.sources, driver.wake, self._report_refusal)
         self._links.trust(chain.newest)
         driver.performers |= self.clients.performers() | gossip_performers(disk.bodies, self._report_fault)
         driver.performers[effects.RunChecks] = partial(self._start_task, driver.run_checks)
         driver.performers[DialSource] = partial(self._start_task, self._links.dial)
-        parts.enter(chain.newest.config)
+        self._revocations = RevocationWatch(executor, lambda: chain.commits.lacks_state, self._refuse_revoked)
         if damage := damage_found(disk.log, disk.state):
             self._events.publish(DiskDamaged(damage))
 
@@ -149,7 +152,7 @@ class ObserverRuntime(NodeTasks):
         The log is replayed before the port opens, so that no client or observer sees the state go backwards.
         """
         parts, loop, service, served = self.parts, self.apply_loop, self.service, self.machine.observers
-        for part in (self.driver, self.local, service.reads, service.blocks, service.watches):
+        for part in (self.driver, self._revocations, self.local, service.reads, service.blocks, service.watches):
             self._start_task(part.run)
         for run in (loop.save_states, loop.schedule_upkeep, service.blocks.waiting.run, service.watches.waiting.run):
             self._start_task(run)
@@ -231,7 +234,12 @@ class ObserverRuntime(NodeTasks):
         """Handle an admin request from the embedding program."""
         await self.service.take_admin(ask, reply)
 
+    def _refuse_revoked(self, revoked: frozenset[bytes]) -> None:
+        self.parts.use_revoked(revoked)
+        self._links.close_revoked()
+
     def _on_applied(self, result: ApplyResult) -> None:
+        self._revocations.on_applied()
         self.service.blocks.on_applied()
         self.service.watches.on_applied()
         self._events.committed(self.apply_loop.executor.height, result.applied)
@@ -249,8 +257,6 @@ class ObserverRuntime(NodeTasks):
             self._events.publish(event)
         if isinstance(report, reports.EpochReport):
             self._links.trust(chain.newest)
-            self.parts.enter(chain.newest.config)
-            self._links.close_revoked()
             self.parts.port.broadcast(
                 AdminResponse(NOTIFICATION, self.service.epochs_after(chain.newest.config.epoch - 1))
             )

@@ -143,7 +143,7 @@ class SourceLinks:
         self._open[link] = address
         self._frames.connect(link)
         self._close_untrusted()
-        self.close_revoked()  # a new epoch may have begun during the handshake
+        self.close_revoked()  # the grant may have been revoked during the handshake
         try:
             await connection.run(partial(self._frames.take_frames, link))
         finally:
@@ -156,8 +156,8 @@ class SourceLinks:
         Those observers must not receive any more client commands.
         """
         for link in self._open:
-            problem = revocation_problem(self._parts.identity, link.name, link.certificate_digest)
-            if problem is not None and link.role == "observer":
+            problem = revocation_problem(self._parts.identity.revoked, link.grant)
+            if problem is not None:
                 link.close(problem, REVOKED)
 
     async def _connect(self, address: str) -> FramedConnection:

@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple, Self
 import msgspec
 from msgspec import Meta
 
+from bftkit.core.authority import Authorities
 from bftkit.core.bounds import Digest, Number, PublicKey
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import CHECKPOINT_KIND, ROOT_KIND
@@ -244,6 +245,8 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
     Only the executor keeps `Governance` up to date.
     """
+    authorities: Authorities = ()
+    """The active authorities, or an empty tuple in the first epoch, where the genesis defines them."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -260,7 +263,13 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
         """Return the state at the start of an epoch."""
         limits, names = (config.limits, config.names()) if config.epoch else (None, ())
         group = Governance(names, config) if config.epoch and config.is_governed else names
-        return cls(config.epoch, application_version=config.application_version, limits=limits, group=group)
+        return cls(
+            config.epoch,
+            application_version=config.application_version,
+            limits=limits,
+            group=group,
+            authorities=config.in_order().authorities if config.epoch else (),
+        )
 
 
 class ChangeStateMachine:

@@ -26,7 +26,7 @@ import msgspec
 
 from bftkit.core.authority import Authority, CertificateRole, Grant
 from bftkit.core.bounds import Number
-from bftkit.core.epoch import EpochConfig, Revocation
+from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, RUN_SIGNATURE_BYTES, SIGNATURE_BYTES
 from bftkit.core.membership import Member
 from bftkit.core.public_key import public_key_problem
@@ -183,8 +183,8 @@ class LocalIdentity(msgspec.Struct, frozen=True):
 
     A handshake uses only `key`.
     """
-    revoked: tuple[Revocation, ...] = ()
-    """Revoked client and observer certificates, which this side refuses."""
+    revoked: frozenset[bytes] = frozenset()
+    """The digests of the revoked grants, which this side refuses."""
     authorities: tuple[Authority, ...] = ()
     """The authorities in `epoch`, whose grants this side accepts."""
     replicas: tuple[Member, ...] = ()
@@ -225,14 +225,13 @@ WRONG_KEY: Final = "public_key"
 """Refusal `key` used when a member presents a public key other than its registered one."""
 
 
-def revocation_problem(local: LocalIdentity, name: str, certificate_digest: bytes) -> str | None:
-    """Return a refusal reason if a client's certificate is revoked, or None otherwise.
+def revocation_problem(revoked: frozenset[bytes], grant: Grant | None) -> str | None:
+    """Return a refusal reason if a grant's digest is in `revoked`, or None otherwise.
 
-    On a connection without TLS, the claimed name is compared instead of the certificate.
+    A member's connections are exempt, because only a reconfiguration may remove a member.
     """
-    for each in local.revoked:
-        if each.certificate == certificate_digest or (not certificate_digest and each.name == name):
-            return f"the operators have revoked the certificate of {name!r} in epoch {each.epoch}"
+    if revoked and grant is not None and grant.role != "node" and grant.digest() in revoked:
+        return f"the authority {grant.authority} has revoked the certificate of {grant.name!r}"
     return None
 
 
@@ -449,9 +448,7 @@ class Handshake:
         if remote.role not in self._accepted_roles:
             raise HandshakeRefused(f"role {remote.role!r} is not accepted on this connection", OTHER_ROLE)
         self._check_channel(remote)
-        if remote.role not in _REPLICAS and (
-            problem := revocation_problem(local, remote.name, remote.certificate_digest)
-        ):
+        if self._channel is not None and (problem := revocation_problem(local.revoked, self._channel.grant)):
             raise HandshakeRefused(problem, REVOKED)
         if self._expected_name is not None and remote.name != self._expected_name:
             raise HandshakeRefused(

@@ -53,6 +53,8 @@ PERMISSIONS = (
         ("OpenSession", "SignedCommands", "ReadRequest", "CloseSession"),
         "the client's signature; an observer only forwards them",
     ),
+    Permission("list revocations", _READERS, ("GetRevocations",)),
+    Permission("deliver a revocation", _CLIENTS, ("RevokeGrant",), "the signature of the grant's issuer"),
     Permission(
         "query the application",
         _CLIENTS,

@@ -430,7 +430,6 @@ class MemberMachine:
 
     def _enter_epoch(self, output: outputs.EnterEpoch) -> None:
         context, before = self.context, self.context.settings.membership
-        self.requests.drop_revoked(output.settings.genesis.config)
         context.settings, context.codec = output.settings, self._world.codec_in(output.settings)
         for timer in context.timers:
             # The replica's own timers continue, because catching up does not end with the epoch.

@@ -9,6 +9,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import starmap
 from typing import Any
 
 import msgspec
@@ -16,7 +17,6 @@ import msgspec
 from bftkit.app.execution.checks import state_check_of
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import (
-    OBSERVERS_HOLDER,
     OVERLOADED,
     SESSION_NOT_OPEN_YET,
     AnyReply,
@@ -28,10 +28,13 @@ from bftkit.app.execution.requests import (
     ReadRequest,
     Reason,
     RefusalCode,
+    RevokeGrant,
     SessionClosed,
     SessionId,
     SessionOpened,
+    SessionRefused,
     SignedCommands,
+    authority_claims,
     decode_commands,
     decode_request,
     length_problem,
@@ -42,7 +45,7 @@ from bftkit.app.execution.requests import (
 )
 from bftkit.app.execution.user_code import failure_of, shown
 from bftkit.core.channel import CLIENTS
-from bftkit.core.epoch import EpochConfig, Limits
+from bftkit.core.epoch import Limits
 from bftkit.core.fair_share import Usage, fair_queue
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.pipeline import Ticket
@@ -181,12 +184,6 @@ class ClientRequests(ABC):
     """Request handling shared by members and observers.
 
     Valid requests become `Submitted` inputs.
-    """
-
-    _session_holder = b""
-    """The holder name required in all new sessions.
-
-    If empty, each client uses the name in its certificate.
     """
 
     def __init__(self, context: TurnContext, executor: Executor, verifier: Verifier, checks: Checks) -> None:
@@ -375,9 +372,9 @@ class ClientRequests(ABC):
         role = SenderRole.OBSERVER if client.is_observer else SenderRole.CLIENT
         if (asked := (role, type(request).__name__)) not in ALLOWED:
             return Reason.invalid(denial(*asked))
-        signer, holder = client.public_key, self._session_holder or client.holder
+        signer = client.public_key
         if client.is_observer:
-            owner_of, holder = self._executor.sessions.owner_of, OBSERVERS_HOLDER
+            owner_of = self._executor.sessions.owner_of
             signer = (owner_of(request.session) or b"") if isinstance(request, SignedCommands) else request.public_key
         if isinstance(request, SignedCommands):
             problem = self._envelope_problem(signer, request)
@@ -385,8 +382,6 @@ class ClientRequests(ABC):
                 return problem
         elif request.public_key != signer:
             return Reason.invalid("the request's key does not match the connection's key")
-        elif isinstance(request, OpenSession) and request.holder != holder:
-            return Reason.invalid("the session holder does not match the name in the client certificate")
         elif isinstance(request, ReadRequest):
             size, limits = len(request.request or b""), self._limits
             if size > limits.max_command_bytes:
@@ -395,7 +390,13 @@ class ClientRequests(ABC):
         statement = request_statement(self.domain, request)
         if not self._verifier.verify(signer, statement, request.signature):
             return Reason.invalid("the signature is not valid")
-        return None
+        return self._grant_problem(request) if isinstance(request, (OpenSession, RevokeGrant)) else None
+
+    def _grant_problem(self, request: OpenSession | RevokeGrant) -> Reason | None:
+        if problem := self._executor.grant_problem(request):
+            return problem
+        is_signed = all(starmap(self._verifier.verify, authority_claims(request, self.domain, self._executor.cluster)))
+        return None if is_signed else Reason.invalid("the signature of the grant's issuer or holder is not valid")
 
     def _envelope_problem(self, signer: bytes, envelope: SignedCommands) -> Reason | None:
         limits = self._limits
@@ -495,22 +496,9 @@ class Requests(ClientRequests):
             client.requests.extend(message.requests)
             self.waiting[client] = None
 
-    def drop_revoked(self, config: EpochConfig) -> None:
-        """Drop the queued requests of clients whose certificates an upcoming epoch revokes.
-
-        The driver closes their connections only after that epoch is durable, so their requests could otherwise slip
-        through. A valid client with the same name simply retries.
-        """
-        revoked = config.revoked_after(self._context.settings.epoch)
-        for client in self.waiting:
-            if client.holder in revoked:
-                client.requests.clear()
-
     def take(self) -> None:
         """Validate a bounded number of queued client requests, and submit the valid requests to the replica."""
-        context, waiting, pipeline = self._context, self.waiting, self._pipeline
-        if self._replica.settings.epoch != context.settings.epoch:
-            self.drop_revoked(self._replica.settings.genesis.config)
+        waiting, pipeline = self.waiting, self._pipeline
         if pipeline is not None and not self.closed and self.depth >= pipeline.min_items:
             for client in waiting:
                 client.ticket = client.ticket or pipeline.submit(self._items(client))
@@ -534,7 +522,9 @@ class Requests(ClientRequests):
             with suppress(*DECODE_ERRORS):  # `_check_some` reports the error
                 request = decode_request(data) if len(data) <= MAX_OFFLOADED_BYTES else None
                 if request is not None and not self._overload_ms(client, request_key(request), 0):
-                    for claim in request_claims((request,), self.domain, self._executor.sessions.owner_of):
+                    for claim in request_claims(
+                        (request,), self.domain, self._executor.cluster, self._executor.sessions.owner_of
+                    ):
                         yield claim[2][:4], CLIENTS, claim
 
     def answer(self, batches: Sequence[BatchAnswers]) -> None:
@@ -575,8 +565,8 @@ class RequestId(msgspec.Struct, frozen=True, gc=False):
 def request_id(message: AnyRequest | AnyReply) -> RequestId:
     """Extract the request identifier from a request or a reply."""
     match message:
-        case OpenSession() | SessionOpened() | CloseSession() | SessionClosed():
+        case OpenSession() | SessionOpened() | SessionRefused() | CloseSession() | SessionClosed():
             return RequestId()
-        case ReadRequest() | ReadReply():
+        case ReadRequest() | RevokeGrant() | ReadReply():
             return RequestId(nonce=message.nonce)
     return RequestId(message.session, message.first, count=message.count)

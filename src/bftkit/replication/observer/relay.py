@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from hashlib import sha256
 
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.requests import OBSERVERS_HOLDER, AnyRequest, ReadRequest, Reason, decode_request
+from bftkit.app.execution.requests import AnyRequest, ReadRequest, Reason, RevokeGrant, decode_request
 from bftkit.core.fair_share import Usage
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.replication.member.checks import Checks
@@ -38,8 +38,6 @@ MAX_ROUTES = 16_384
 
 class RelayedRequests(ClientRequests):
     """Serves an observer's clients, and forwards requests from downstream observers."""
-
-    _session_holder = OBSERVERS_HOLDER
 
     def __init__(
         self,
@@ -83,6 +81,8 @@ class RelayedRequests(ClientRequests):
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
         if isinstance(request, ReadRequest):
             return Reason.invalid("an observer cannot serve ordered reads; send this query to a member")
+        if isinstance(request, RevokeGrant):
+            return Reason.invalid("an observer does not forward revocations; send this request to a member")
         if problem := self._chain.why_unavailable() or (
             "" if self._sources.neighbours else "the observer cannot reach any member or other observer"
         ):

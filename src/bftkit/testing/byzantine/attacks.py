@@ -22,6 +22,7 @@ from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.testing.byzantine.fabricated import fabricated_messages
 from bftkit.testing.byzantine.message_kinds import proposed_batches
 from bftkit.testing.byzantine.mutation import with_value
+from bftkit.testing.byzantine.session_flood import SESSION_FLOOD, SessionFlood
 from bftkit.testing.byzantine.tampering import ByzantineMember, Outgoing, kind_of
 from bftkit.testing.sim.node import SimulatedNode
 
@@ -55,6 +56,7 @@ class Attacker:
         self.random = random
         self.names: tuple[str, ...] = tuple(names)
         self._flood = flood
+        self._sessions = SessionFlood(node, random) if SESSION_FLOOD in self.names else None
         settings = node.first
         self.member: ByzantineMember = ByzantineMember(
             settings.spec, node.index, len(settings.membership), random, node.batch_signer
@@ -80,6 +82,8 @@ class Attacker:
 
     def _act(self) -> None:
         node = self.node
+        if self._sessions is not None:
+            self._sessions.act()
         if backlog := next((BACKLOGS[name] for name in self.names if name in BACKLOGS), None):
             keep_backlog(node, *backlog)
         floods = [FLOODS[name] for name in self.names if name in FLOODS]
@@ -252,16 +256,16 @@ TACTICS: dict[str, tuple[str, Callable[[Attacker, ReplicaIndex, Any], Outgoing] 
 The exception is "favouring itself", which delays incoming batches.
 """
 
-ATTACKS = (*BACKLOGS, *FLOODS, *TACTICS)
+ATTACKS = (*BACKLOGS, SESSION_FLOOD, *FLOODS, *TACTICS)
 """The names of all attacks."""
 
 
 def draw_attacks(random: Random) -> tuple[str, ...]:
     """Return a random combination of attacks.
 
-    The combination always includes an attack from `BACKLOGS`, because some tactics need batches to work on.
+    The combination always includes an attack that fills the mempool, because some tactics need batches to work on.
     """
-    backlog = random.choice(("full batches", *BACKLOGS))
+    backlog = random.choice(("full batches", *BACKLOGS, SESSION_FLOOD))
     return (
         backlog,
         *random.sample(tuple(FLOODS), random.randrange(3)),

@@ -22,8 +22,10 @@ from bftkit.app.execution.requests import (
     SessionClosed,
     SessionId,
     SessionOpened,
+    SessionRefused,
     SignedCommands,
 )
+from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.ids import LARGEST_NUMBER
 
 FALSE_RESULT = b"invented"
@@ -50,11 +52,13 @@ FOR_EVER_MS = LARGEST_NUMBER - 1
 def false_replies(message: AnyRequest | AnyReply) -> tuple[AnyReply, ...]:
     """Return possible false replies, given either a request or the correct reply to it."""
     match message:
-        case OpenSession() | SessionOpened():
+        case OpenSession() | SessionOpened() | SessionRefused():
+            endorsement = message.endorsement if isinstance(message, OpenSession) else None
             return (
                 SessionOpened(message.nonce, (FALSE_HEIGHT, MISSING_SESSION)),
                 Busy((0, 0), 0, FALSE_REASON),
                 Busy((0, 0), 0, FALSE_REASON, FOR_EVER_MS),
+                SessionRefused(message.nonce, endorsement.signed_ms if endorsement else 0, FALSE_REASON, MAX_TIME_MS),
             )
         case CloseSession() | SessionClosed():
             return (SessionClosed(message.nonce), Busy((0, 0), 0, FALSE_REASON))

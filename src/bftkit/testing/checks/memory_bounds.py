@@ -8,6 +8,7 @@ emptied exceeds it within one run.
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
+from bftkit.app.execution.budget import SESSION_BYTES, Budget
 from bftkit.core.batch import BatchRef
 from bftkit.core.ids import ReplicaIndex
 from bftkit.host.storage.snapshots.store import SUFFIX
@@ -175,7 +176,11 @@ class Bounds:
     def _sessions(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         sessions, limits = node.executor.sessions, node.executor.limits
         at_once = PORTION if hasattr(node.executor.application, "apply_batch") else 1
-        yield "sessions", len(sessions), limits.max_sessions
+        capacity = Budget.of(limits).sessions // SESSION_BYTES
+        for count in Counter(session.authority for session in sessions).values():
+            yield "sessions of an authority", count, max(1, capacity)
+        for count in Counter(session.holder for session in sessions).values():
+            yield "sessions of a holder", count, max(1, capacity // 2)
         for session in sessions:
             yield "sequences in a session's window", session.executed.bit_length(), limits.session_window
             yield "kept results of a session", len(session.kept), limits.session_window

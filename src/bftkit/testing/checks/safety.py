@@ -6,6 +6,7 @@ One object watches all members. The first broken rule raises `Violation`, which 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.requests import (
     AnyReply,
     ReadReply,
@@ -67,6 +68,10 @@ class Violation(BftkitError):
     """Raised when a simulated run violates an invariant."""
 
 
+HOSTILE_NONCE = b"hostile:"
+"""The prefix of the nonces in a hostile authority's own sessions."""
+
+
 class Checkers:
     """Checks invariants across all honest members of one run.
 
@@ -109,7 +114,7 @@ class Checkers:
         """The reason that `check` gave for rejecting each request's commands, or None if it accepted them."""
         self._refused: set[bytes] = set()
         """Commands whose client received a final refusal."""
-        self._requested_nonces: dict[bytes, bool] = {}  # whether the client has closed its session
+        self._requested_nonces: set[bytes] = set()
         self._sessions: dict[SessionId, bytes] = {}
         """The nonce of each opened session."""
         self._positions: dict[int, tuple[int, tuple[BatchRef, ...]]] = {}
@@ -163,14 +168,7 @@ class Checkers:
 
     def asks_for_session(self, nonce: bytes) -> None:
         """Record that a client requests a session."""
-        self._requested_nonces[nonce] = False
-
-    def closes_session(self, nonce: bytes) -> None:
-        """Record that a client is closing its session.
-
-        From then on, a delayed copy of the client's open request may legitimately open a second session.
-        """
-        self._requested_nonces[nonce] = True
+        self._requested_nonces.add(nonce)
 
     def answered(self, member: ReplicaIndex, reply: AnyReply) -> None:
         """Check that all members send the same reply to the same request."""
@@ -191,8 +189,10 @@ class Checkers:
     def _compare_session(self, member: ReplicaIndex, reply: SessionOpened) -> None:
         """Check that a session was requested by a client and opened only once.
 
-        Members may reply differently if the session could have been evicted or closed.
+        A session may be opened again only if the honest clients alone can exceed a budget.
         """
+        if reply.nonce.startswith(HOSTILE_NONCE):
+            return
         if reply.nonce not in self._requested_nonces:
             raise Violation(
                 f"unsolicited session: n{member} opens session {reply.session}, which no client has requested"
@@ -201,9 +201,13 @@ class Checkers:
         if nonce != reply.nonce:
             raise Violation(f"session ID collision: n{member} opens session {reply.session} for two clients")
         first = self._replies.setdefault((nonce,), reply)
-        gone = self._settings is not None and len(self._sessions) > self._settings.limits.max_sessions
-        if first != reply and not gone and not self._requested_nonces[nonce]:
-            raise Violation(f"reply mismatch: n{member} answered {reply}, but another member answered {first}")
+        needed = bytes_for_sessions(len(self._requested_nonces))
+        is_crowded = self._settings is not None and needed > self._settings.limits.authority_bytes
+        if first != reply and not is_crowded:
+            raise Violation(
+                f"foreign eviction or replay: n{member} answered {reply} after {first}, but the holder is within its "
+                "budget"
+            )
 
     def acknowledged(self, reply: AnyReply, versions: tuple[tuple[bytes, ...], ...]) -> None:
         """Check a reply that a client has accepted against what was executed.

@@ -188,7 +188,7 @@ class Profile(msgspec.Struct, frozen=True):
     segment_bytes: int = 16_384
     """Size of a log segment."""
     max_sessions: int = 0
-    """Overrides `Limits.max_sessions` if nonzero.
+    """If nonzero, all clients share one holder, and `Limits.authority_bytes` has room for this many sessions.
 
     If there are more clients than this limit allows, sessions are evicted.
     """

@@ -20,12 +20,14 @@ from bftkit.app.execution.requests import (
     Reply,
     SessionClosed,
     SessionOpened,
+    SessionRefused,
     SignedCommands,
     client_domain,
     envelope_statement,
 )
 from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.client.admin_messages import AdminResponse
+from bftkit.client.opening import SessionHolder
 from bftkit.client.replies import SessionReply, decode_reply
 from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy
 from bftkit.client.session import (
@@ -96,13 +98,14 @@ class SimulatedClient:
         links: ClientLinks,
         settings: ReplicaSettings,
         requests: RequestSource,
-        key: SimulatedKey,
+        identity: tuple[SimulatedKey, SessionHolder],
         name: str,
         envelopes: int,
     ) -> None:
+        key, self._holder = identity
         self.name = name
         self.public_key: bytes = key.public_key
-        self.holder: bytes = name.encode()
+        self.holder: bytes = f"{self._holder.credentials()[0].authority}/{name}".encode()
         self._key = key
         self._context = context
         self._links = links
@@ -169,7 +172,6 @@ class SimulatedClient:
             self._context.counters["clients left"] += 1
             self._has_left = True
             if self._session is not None:
-                self._context.checkers.closes_session(self._nonce)
                 self._post(self._session.close(self._now_ms))
             self._session, self._left = None, 0
 
@@ -191,7 +193,7 @@ class SimulatedClient:
             POLICY,
             contact=contact,
             avoided=AvoidedReplicas(unavailable=self._links.unavailable),
-            holder=self.holder,
+            holder=self._holder,
         )
         for step in range(self._members):
             member = (contact + step) % self._members
@@ -351,7 +353,7 @@ class SimulatedClient:
         session = self._session
         if session is None or isinstance(reply, SessionClosed):
             return
-        if isinstance(reply, SessionOpened):
+        if isinstance(reply, SessionOpened | SessionRefused):
             if reply.nonce != session.nonce:
                 return
         elif reply.session != (session.id if session.is_open else NO_SESSION):

@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.state_machine import supported_version
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
@@ -15,15 +16,13 @@ from bftkit.core.quorum import FaultModel
 from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
 from bftkit.testing.engine_specs import expect_accepted
 from bftkit.testing.faults.profile import Profile
+from bftkit.testing.sim.authorities import CLUSTER, HONEST, make_authorities
 from bftkit.testing.sim.client import longest
 from bftkit.testing.sim.signing import Signatures
 from bftkit.testing.sim.workload import Workload
 
 OPERATOR = "operator"
 """Name of the key that authorises reconfigurations of a simulated cluster."""
-
-CLUSTER = "simulated"
-"""Name of every simulated cluster."""
 
 
 def make_settings(
@@ -61,7 +60,10 @@ def make_settings(
 def _genesis(
     spec: EngineSpec, replicas: int, options: Any, limits: Limits, signatures: Signatures, application_version: int
 ) -> Genesis:
-    members = tuple(Member(f"n{index:02}", signatures.public_key(f"member {index}")) for index in range(replicas))
+    members = tuple(
+        Member(f"n{index:02}", signatures.public_key(f"member {index}"), authority=HONEST[index % len(HONEST)])
+        for index in range(replicas)
+    )
     config = EpochConfig(
         cluster=CLUSTER,
         group=0,
@@ -74,6 +76,7 @@ def _genesis(
         limits=limits,
         operators=Operators((signatures.public_key(OPERATOR),)),
         application_version=application_version,
+        authorities=make_authorities(signatures, signatures.public_key(OPERATOR)),
     )
     return Genesis(config, EMPTY_CHECKPOINT)
 
@@ -83,7 +86,7 @@ def _limits(limits: Limits, profile: Profile) -> Limits:
         "checkpoint_interval": profile.checkpoint_interval,
         "open_batches": profile.open_batches,
         "clock_ms": profile.clock_ms,
-        "max_sessions": profile.max_sessions,
+        "authority_bytes": bytes_for_sessions(profile.max_sessions),
         "session_window": profile.session_window,
         "session_reply_bytes": profile.session_reply_bytes,
     }

@@ -167,7 +167,7 @@ class SimulatedNode(SimulatedMemberContext):
         super().__init__(context, settings.own, instance)
         self.members = members
         self.links = links
-        self._signatures = signatures
+        self.signatures = signatures
         self.find_engine = find_engine
         self.workload = workload
         self.first = settings
@@ -210,7 +210,7 @@ class SimulatedNode(SimulatedMemberContext):
             context.checkers.lost_memory(self.index)
         offset_ms = 10_000 * context.choices.clock.below("offset", self.instance, 1_000)
         self.clock: VirtualClock = VirtualClock(context.events, offset_ms, self._clock_rate)
-        self.processor: SimulatedProcessor = SimulatedProcessor(self._signatures.verify)
+        self.processor: SimulatedProcessor = SimulatedProcessor(self.signatures.verify)
         self._recover()
         self._codec = self._codec_in(self.replica.settings)
         self._notices = deque[tuple[str, bool]]()
@@ -608,7 +608,7 @@ class SimulatedNode(SimulatedMemberContext):
             self.members.post(self, receivers, signed, codec.encode(signed).carried)
 
     def _signer_in(self, settings: ReplicaSettings) -> Callable[[bytes], bytes]:
-        return partial(self._signatures.sign, settings.membership.public_key(settings.own))
+        return partial(self.signatures.sign, settings.membership.public_key(settings.own))
 
     def batch_signer(self) -> tuple[bytes, Callable[[bytes], bytes]]:
         """Return the signature domain and signing function for this member's batches."""
@@ -626,7 +626,7 @@ class SimulatedNode(SimulatedMemberContext):
             self.member.ingress.receive(effect.peer, [self._codec.frame(message) for message in unread])
 
     def _verify_in_worker(self, job: effects.Verify) -> None:
-        valid = valid_signatures(job, PeerCodec(self._codec.settings), self._signatures.verify)
+        valid = valid_signatures(job, PeerCodec(self._codec.settings), self.signatures.verify)
         delay_us = (
             WORKER_JOB_US[0]
             if self.context.healed

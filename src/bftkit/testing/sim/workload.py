@@ -9,12 +9,13 @@ from typing import Any
 import msgspec
 
 from bftkit.app.execution.blocks import now
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.state_machine import StateMachine
 from bftkit.app.typed.machine import Application, state_machine_of
 from bftkit.core.epoch import Limits
 from bftkit.testing.checks.tagged_machine import tagged
 
-LIMITS = Limits(max_command_bytes=128, max_batch_bytes=4_096, max_sessions=64, clock_ms=0)
+LIMITS = Limits(max_command_bytes=128, max_batch_bytes=4_096, authority_bytes=bytes_for_sessions(64), clock_ms=0)
 """Default limits for simulations, small enough to be reached in practice.
 
 Agreed time is disabled unless the profile enables it.

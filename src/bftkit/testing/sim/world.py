@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, cast
 
+from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.first_state import begin
 from bftkit.app.execution.state_machine import supported_version
 from bftkit.core.engine import EngineSpec
@@ -54,6 +55,7 @@ from bftkit.testing.faults.random_choices import Choices, Name
 from bftkit.testing.faults.reconfigurations import SimulatedOperators
 from bftkit.testing.faults.root_requests import plan_root_requests
 from bftkit.testing.faults.signer import SimulatedSigner
+from bftkit.testing.sim.authorities import HONEST, make_holder
 from bftkit.testing.sim.client import SimulatedClient
 from bftkit.testing.sim.client_links import ClientLinks
 from bftkit.testing.sim.clock import EventHeap
@@ -66,6 +68,7 @@ from bftkit.testing.sim.network import Network
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.run_context import RunContext
 from bftkit.testing.sim.signing import RealSignatures, SignatureRegistry, Signatures, SimulatedKey
+from bftkit.testing.sim.wall_clock import BEGINNING_MS
 from bftkit.testing.sim.watchers import Watchers
 from bftkit.testing.sim.workload import LateSum, RequestSource, Workload
 
@@ -282,7 +285,14 @@ class World:
 
     def _make_client(self, name: str, envelopes: int) -> SimulatedClient:
         key = SimulatedKey(self.signatures, self.signatures.public_key(name))
-        client = SimulatedClient(self.context, self.links, self.settings, self._requests, key, name, envelopes)
+        number = 0 if self.context.drawn.max_sessions else len(self.clients)
+        events, authority = self.events, HONEST[number % len(HONEST)]
+        # Every third client has no clock, so replicas refuse its first request as stale.
+        start_ms = 0 if len(self.clients) % 3 == 2 else BEGINNING_MS
+        holder = make_holder(self.signatures, authority, f"h{number}", lambda: start_ms + events.now_us // 1_000)
+        client = SimulatedClient(
+            self.context, self.links, self.settings, self._requests, (key, holder), name, envelopes
+        )
         self.links.add(client)
         return client
 
@@ -329,7 +339,7 @@ class World:
             node.end_faults()
             self.members.switch_on(node)
         for number, client in enumerate(self.clients, 1):
-            client.finish_soon(leaves=number >= self.settings.limits.max_sessions)
+            client.finish_soon(leaves=bytes_for_sessions(number) >= self.settings.limits.authority_bytes)
 
     def add_client(self, name: str, envelopes: int) -> SimulatedClient:
         """Add and start a client during the run.

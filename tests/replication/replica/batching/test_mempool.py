@@ -11,11 +11,11 @@ from hypothesis import given, strategies as st
 from bftkit.app.execution.requests import OVERLOADED
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.batch import BatchBody, BatchRef, cost_us, full_us, make_batch, request_count
-from bftkit.core.epoch import Limits, Revocation
+from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.replication.replica.batching.mempool import MAX_REPEATS, MIN_FULL_COMMANDS, Mempool
 from bftkit.replication.replica.inputs import Submission
-from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
+from bftkit.replication.replica.settings import ReplicaTuning
 from tests.replication.replica.parts import LIMITS, envelope, settings_of
 
 NUMBERS = itertools.count(1)
@@ -253,20 +253,3 @@ def test_a_request_that_was_in_a_batch_is_never_refused():
     mempool.take_back(lost.ref.__eq__)
     assert (mempool.in_flight, mempool.waiting_requests) == (1, 1)
     assert not any(mempool.drain())
-
-
-def test_the_requests_of_clients_that_were_revoked_since_the_previous_epoch_are_dropped():
-    first = settings_of(tuning=TUNING)
-    revoked = (Revocation("old", b"1" * 32, 1), Revocation("web", b"2" * 32, 2), Revocation("shop", b"3" * 32, 3))
-
-    def settings(epoch: int) -> ReplicaSettings:
-        config = msgspec.structs.replace(first.genesis.config, epoch=epoch, revoked=revoked[:epoch])
-        return ReplicaSettings.of(first.name, msgspec.structs.replace(first.genesis, config=config), first.spec)
-
-    mempool = Mempool(settings(1))
-    for token, name in enumerate((b"old", b"web", b"shop", b"web", b"other"), 1):
-        mempool.admit(msgspec.structs.replace(submission(token), client=name))
-    mempool.enter(settings(3))
-    assert sorted(mempool.drop_revoked()) == [2, 3, 4]
-    assert (mempool.known_requests, mempool.waiting_requests, mempool.waiting_commands) == (2, 2, 2)
-    assert (mempool.waiting_bytes, mempool.drain()) == (20, [1, 5])

@@ -183,11 +183,6 @@ class RequestQueue:
         self._removed(request, queue)
         return request
 
-    def remove_client(self, client: bytes) -> list[Submission]:
-        """Remove and return all requests queued by `client`."""
-        queue = self._queue_of(client)
-        return [self._pop_newest(queue) for _ in range(len(queue.requests))][::-1]
-
     def _removed(self, request: Submission, queue: _ClientQueue) -> None:
         size, authority = len(request.data), queue.authority
         queue.size -= size

@@ -108,8 +108,6 @@ class Dissemination:
         self._delete(self._bodies.enter_epoch(self._context.settings))
         self._tracks.enter_epoch()
         self._mempool.take_back(lambda ref: True)
-        # The refusal is temporary, because the client may have another certificate that is still valid.
-        self._refuse(self._mempool.drop_revoked(), Reason.unavailable("a certificate of this client was revoked"))
         self.requested.clear()
         self.held_since = None
         self._begin_watch()

@@ -53,7 +53,6 @@ class Mempool:
         """This member's in-flight batches and their requests, by digest, oldest first."""
         self._bytes_in_flight = self._commands_in_flight = 0
         self._quick_commands = self._most_commands = sys.maxsize
-        self._revoked: list[bytes] = []
         self.evicted: list[int] = []
         """Tokens of evicted requests.
 
@@ -189,16 +188,7 @@ class Mempool:
 
     def enter(self, settings: ReplicaSettings) -> None:
         """Apply the settings of a later epoch."""
-        before, self._settings = self._settings.epoch, settings
-        self._revoked = settings.genesis.config.revoked_after(before)
-
-    def drop_revoked(self) -> list[int]:
-        """Remove the queued requests from newly revoked clients, and return the request tokens.
-
-        Revocation ended these clients' sessions, but a request that was accepted earlier could open a new session.
-        """
-        dropped = [submission for name in self._revoked for submission in self._collecting.remove_client(name)]
-        return [token for submission in dropped for token in self._forget_request(submission)]
+        self._settings = settings
 
     @property
     def is_read_next(self) -> bool:
