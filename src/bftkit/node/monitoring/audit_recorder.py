@@ -207,7 +207,7 @@ class AuditRecorder:
         actors = (Actor("operator", key=operator.hex()), by)
         event = Event(AuditAction.SNAPSHOT_READ, self._name, actors, "accepted", details={"height": height})
         # Each download is a distinct event, but an unlimited number would rotate all other entries out of the log.
-        self._record_once(event, object(), asker)
+        self._record_once(event, object(), asker.authority)
 
     def compaction_started(self, operator: bytes, asker: ClientConnection | None, height: int) -> None:
         """Record that an operator is erasing the log up to `height`."""
