@@ -32,6 +32,7 @@ TRUSTED = {
         *(
             "host.network.addresses.exchange",
             "node.groups.supervisor",
+            "node.history.transaction_index",
             "node.signature_process",
             "node.signature_workers",
         ),

@@ -39,6 +39,7 @@ from .app.typed.timers import schedule as schedule, unschedule as unschedule
 from .client.client import Client as Client
 from .client.config import ClientSettings as ClientSettings
 from .client.following.subscriptions import Block as Block, Subscriptions as Subscriptions
+from .client.following.transactions import ExecutedTransaction as ExecutedTransaction
 from .client.ordered_reads import QueryResult as QueryResult
 from .client.receipt import Receipt as Receipt
 from .client.repeated import RepeatedCommand as RepeatedCommand

@@ -57,6 +57,7 @@ _LAST_ID = 2**40
 _IN_JSON = (NodeStatus, MachineReport, DryRun)
 _BODIES = (
     *(admin_messages.EpochHistory, admin_messages.BlockList, admin_messages.RowAnswer),
+    admin_messages.FoundTransaction,
     *(InclusionProof, SnapshotList, ServedChunk, BlockBody, *_IN_JSON),
 )
 ROUTES = {

@@ -54,6 +54,12 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
         ]:
             response = await public.http.post("/transactions", content=data)
             assert (response.status_code, detail in response.text) == (status, True), response.text
+        found = (await public.http.get(f"/transactions/{first['hash']}")).json()
+        assert (found["height"], found["command"]) == (first["height"], shown)
+        assert (await public.http.get(f"/transactions/{unlucky.hash.hex()}")).json()["command"]["reason"] == "unlucky"
+        assert code_of(await public.http.get(f"/transactions/{uncovered.hash.hex()}")) == (404, "not_found")
+        assert code_of(await public.http.get("/transactions/xyz")) == (400, "malformed")
+        assert code_of(await private.http.get(f"/transactions/{first['hash']}")) == (401, "unauthorized")
         for site in (public, private):
             paths = (await site.http.get(f"{site.url}/openapi.json")).json()["paths"]
             assert ({} in paths["/api/v1/transactions"]["post"]["security"]) == (site is public)
@@ -61,6 +67,7 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
         def relay_again() -> None:
             with blocking.Client.open(tmp_path) as other:
                 assert (other.cluster_id, other.relay(Coins.pay, payment)) == (cluster_id, 40)
+                assert other.find_transaction(payment.hash, timeout=60).value(Coins.pay) == 40
                 with pytest.raises(Rejected, match="unlucky"):
                     other.within(60).relay(Coins.pay, unlucky)
 

@@ -171,6 +171,20 @@ class LoopThread(Generic[T]):
         """
         return self._call(lambda: self._opened.block_at(height, timeout=timeout))
 
+    def find_transaction(self, digest: bytes, /, *, timeout: float = 5.0) -> "bftkit.ExecutedTransaction | None":
+        """Look up a signed transaction and its result in the retained history.
+
+        See `bftkit.Client.find_transaction` for details and errors.
+
+        Args:
+            digest: The transaction's `hash`.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The transaction, or None if it was not found.
+        """
+        return self._call(lambda: self._opened.find_transaction(digest, timeout=timeout))
+
     def blocks(self, *, after: int = 0) -> "Iterator[bftkit.Block]":
         """Follow the chain of blocks.
 

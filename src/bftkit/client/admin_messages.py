@@ -7,8 +7,9 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.app.execution.blocks import BlockSummary
-from bftkit.app.execution.requests import Reason
+from bftkit.app.execution.requests import Reason, Result
 from bftkit.app.execution.sessions import TAG_BYTES
+from bftkit.core.batch import TimeMs
 from bftkit.core.bounds import (
     MAX_RESULT_BYTES,
     Digest,
@@ -32,6 +33,7 @@ from bftkit.protocol.reconfig.epoch_chain import MAX_EPOCHS, Links
 from bftkit.protocol.reconfig.inclusion_proof import InclusionProof
 from bftkit.protocol.state.proof import ProofSteps
 from bftkit.protocol.wire.codec import Codec
+from bftkit.protocol.wire.signed_transaction import MAX_TRANSACTION_BYTES
 from bftkit.replication.replica.messages import EpochConfirmation
 
 NOTIFICATION = 0
@@ -208,6 +210,14 @@ class GetBodies(_Operation, frozen=True, tag=14):
     length: Number
 
 
+class FindTransaction(_Operation, frozen=True, tag=19):
+    """A request for a `FoundTransaction`. The response is empty if the node's history lacks the transaction."""
+
+    hash: Digest
+    height: Number
+    """The height that the node must have executed before it reports the transaction as absent."""
+
+
 class AwaitChange(_Operation, frozen=True, tag=15):
     """Wait until the node's answer to a query changes, then return an empty response."""
 
@@ -257,6 +267,7 @@ NodeOperation = (
     | GetRevocations
     | GetSnapshot
     | GetBodies
+    | FindTransaction
     | OfferEpochs
     | GetChangedHeight
 )
@@ -381,6 +392,17 @@ class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """Consecutive blocks starting at height `GetBlocks.after` + 1, or empty if the node lacks that block."""
 
 
+class FoundTransaction(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A node's response to `FindTransaction`, which reveals nothing about the block's other commands."""
+
+    group: Number
+    height: Number
+    time_ms: TimeMs
+    transaction: Annotated[bytes, Meta(max_length=MAX_TRANSACTION_BYTES)]
+    result: Result
+
+
+FOUND_TRANSACTIONS: Codec[FoundTransaction] = Codec(FoundTransaction)
 BLOCK_LISTS: Codec[BlockList] = Codec(BlockList)
 ADMIN_REQUESTS: Codec[AdminRequest] = Codec(AdminRequest)
 CONFIRMATIONS: Codec[EpochConfirmation] = Codec(EpochConfirmation)

@@ -477,6 +477,7 @@ class NodeRuntime(NodeTasks):
             loop.schedule_upkeep,
             self.reads.run,
             blocks.run,
+            blocks.transactions.run,
             blocks.waiting.run,
             watches.run,
             watches.waiting.run,

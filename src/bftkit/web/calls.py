@@ -33,6 +33,7 @@ from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right
 
+HASH_PATTERN = "^[0-9a-f]{64}$"
 KEY_PATTERN = "^[!-~]{1,255}$"
 """Pattern that an `Idempotency-Key` header must match."""
 
@@ -132,6 +133,22 @@ class CallRoutes:
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise Rejected(REFUSALS[outcome.state])
         return _command_response(calls, outcome, group, hash=transaction.hash.hex())
+
+    async def transaction(self, request: Request) -> Response:
+        """Return the executed transaction whose hash is in the request path."""
+        require(request, Right.RELAY)
+        text, timeout = request.path_params["hash"], self._settings.timeout_s
+        if not re.fullmatch(HASH_PATTERN, text):
+            raise HttpProblem(ProblemCode.MALFORMED, "the hash must be 64 lowercase hexadecimal digits")
+        found = await self._client.find_transaction(bytes.fromhex(text), timeout=timeout)
+        if found is None:
+            raise HttpProblem(
+                ProblemCode.NOT_FOUND, "unknown transaction: it has not been executed, or its block is no longer kept"
+            )
+        group, signed = self._client.group(found.group), found.transaction
+        schema = await ClientInternals(group).schema_check.schema(timeout)
+        command = self._documents.command(schema, signed.signer, signed.encode(), found.result)
+        return json_response(at_height(group, found.height) | {"time": found.time, "command": command})
 
     async def cluster_id(self, request: Request) -> Response:
         """Return the ID that signed transactions must name."""

@@ -16,8 +16,8 @@ from bftkit.app.typed.replay import REPEAT_MS
 from bftkit.app.typed.shapes import FORMER_NAME
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.protocol.wire.signed_transaction import MAX_TRANSACTION_BYTES
-from bftkit.web.calls import KEY_PATTERN
-from bftkit.web.documents import BlockDocument, JsonCalls, is_composite
+from bftkit.web.calls import HASH_PATTERN, KEY_PATTERN
+from bftkit.web.documents import BlockDocument, CommandDocument, JsonCalls, is_composite
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
 from bftkit.web.page.routes import ClusterDocument
 from bftkit.web.problems import PROBLEM_JSON, ProblemCode
@@ -82,7 +82,7 @@ def describe(
     tables = {
         name: get_args(each.annotation) for name, each in (interface.fields if interface else {}).items() if each.keys
     }
-    kinds = [BlockDocument, ClusterDocument]
+    kinds = [CommandDocument, BlockDocument, ClusterDocument]
     kinds += [kind for each in calls.values() for kind in (each.arguments, each.procedure.result)]
     kinds += [row for _, row in tables.values()]
     found, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
@@ -90,8 +90,8 @@ def describe(
         if "description" in component:
             component["description"], sections = _split_docstring(inspect.cleandoc(component["description"]))
             _describe_properties(component, sections.get("Attributes") or sections.get("Args", ""))
-    _complete(found[2:], components)
-    schemas = iter(found)
+    _complete(found[3:], components)
+    schemas = iter(found[1:])
     height = {
         "name": "height",
         "in": "path",
@@ -112,7 +112,7 @@ def describe(
         _close(body, components)
         paths |= _paths_of(each, body, arguments, result)
     if methods := [name for name, each in calls.items() if each.procedure.is_open]:
-        paths |= _relay_paths(methods, open_relay=open_relay)
+        paths |= _relay_paths(methods, found[0], open_relay=open_relay)
     for name, (key, _) in tables.items():
         paths |= _proof_path(name, key, next(schemas))
     return {
@@ -138,7 +138,7 @@ def _sharded(paths: dict[str, Any], calls: Mapping[str, JsonCalls], groups: int)
     for path, operations in paths.items():
         route = path.removeprefix(API)
         kind, _, name = route[1:].partition("/")
-        if kind in ("commands", "queries", "proofs") or route == "/transactions":
+        if kind in ("commands", "queries", "proofs", "transactions"):
             for answer in _answers_of(operations):
                 answer["schema"] = _object(**answer["schema"]["properties"] | {"group": number})
         is_call = kind in ("commands", "queries", "watch")
@@ -215,7 +215,7 @@ def _paths_of(calls: JsonCalls, body: Schema, arguments: Schema, result: Schema)
     }
 
 
-def _relay_paths(methods: list[str], *, open_relay: bool) -> dict[str, Any]:
+def _relay_paths(methods: list[str], command: Schema, *, open_relay: bool) -> dict[str, Any]:
     security: dict[str, Any] = {"security": [{"token": []}, *([{}] if open_relay else [])]}
     text = (
         "Lines separated by LF: `bftkit/transaction/1`, the cluster ID, the signer, a nonce, the expiry in Unix "
@@ -224,9 +224,13 @@ def _relay_paths(methods: list[str], *, open_relay: bool) -> dict[str, Any]:
     content = {"text/plain": {"schema": _TEXT | {"maxLength": MAX_TRANSACTION_BYTES, "description": text}}}
     answer = _json(_object(result={}, height=_INTEGER, hash=_TEXT))
     relay = _operation("relay", f"Relay a signed transaction that calls one of: {', '.join(methods)}.", answer, [])
+    digest = {"name": "hash", "in": "path", "required": True, "schema": _TEXT | {"pattern": HASH_PATTERN}}
+    executed = _json(_object(height=_INTEGER, time=_TEXT, command=command))
+    find = _operation("transaction", "Get an executed transaction and its result.", executed, [digest])
     identify = _operation("cluster_id", "Get the ID that transactions must name.", _json(_object(id=_TEXT)), [])
     return {
         f"{API}/transactions": {"post": relay | {"requestBody": {"required": True, "content": content}} | security},
+        f"{API}/transactions/{{hash}}": {"get": find | security},
         f"{API}/cluster-id": {"get": identify | security},
     }
 

@@ -201,7 +201,7 @@ class BlockDocuments:
 
     def block(self, block: Block, schema: Schema | None) -> BlockDocument:
         """Convert a block to a JSON document, using the group's schema."""
-        commands = list(map(partial(self._command, schema), block.callers, block.commands, block.results))
+        commands = list(map(partial(self.command, schema), block.callers, block.commands, block.results))
         events = list(map(self.event, block.events))
         return BlockDocument(
             block.height, block.time, block.hash.hex(), block.parent.hex(), block.origin, commands, events
@@ -218,9 +218,10 @@ class BlockDocuments:
                 return EventDocument(event.command, event.kind, value_as_json(value))
         return EventDocument(event.command, event.kind, event.data)
 
-    def _command(
+    def command(
         self, schema: Schema | None, caller: bytes, command: bytes, result: bytes | CommandFailure
     ) -> CommandDocument:
+        """Convert a command and its result to a JSON document, using the group's schema."""
         document = CommandDocument(caller.hex(), data=command)
         if isinstance(result, CommandFailure):
             document.raised, document.reason = result.exception, result.reason or None

@@ -83,6 +83,7 @@ class Gateway:
             routes=[
                 *api,
                 Route(f"{API}/transactions", self._calls.relay, methods=["POST"]),
+                Route(f"{API}/transactions/{{hash}}", self._calls.transaction),
                 Route(f"{API}/cluster-id", self._calls.cluster_id),
                 Route("/openapi.json", self._describe),
                 Route("/livez", PlainTextResponse("ok\n"), methods=["GET"]),

@@ -181,7 +181,7 @@ MUTANTS = (
     Mutant(
         "trust: blocks are served during a repair",
         "A member without a state serves no block.",
-        "bftkit.node.history.block_server:BlockServer._read",
+        "bftkit.node.history.block_server:BlockServer._require_state",
         rewriting("if self._commits.lacks_state:", "if False:"),
         fails(history.test_no_block_is_served_while_a_certified_state_is_missing),
     ),

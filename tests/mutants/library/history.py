@@ -5,7 +5,7 @@ from typing import Any
 
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
-from tests.node.history import test_backfill, test_feed, test_in_memory, test_remote, test_store
+from tests.node.history import test_backfill, test_feed, test_in_memory, test_remote, test_store, test_transactions
 
 _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
 _QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
@@ -232,6 +232,41 @@ MUTANTS = (
         rewriting("blocks[-1][0].hash == gap.hash", "True"),
         test_backfill.test_discarded_blocks_return_only_if_they_are_genuine,
         False,
+    ),
+    _mutant(
+        "one member reports a transaction",
+        "A member forges a result.",
+        "client.following.transactions:agreed_transaction",
+        rewriting("count >= quorum.weak", "count"),
+        test_transactions.test_one_member_can_neither_forge_nor_hide_a_transaction,
+    ),
+    _mutant(
+        "a quorum of answers ends a lookup",
+        "A member hides a transaction.",
+        "client.following.transactions:lookup_wait_s",
+        rewriting("quorum.weak == 1 and ", ""),
+        test_transactions.test_one_member_can_neither_forge_nor_hide_a_transaction,
+    ),
+    _mutant(
+        "an incomplete index reports absence",
+        "A correct member hides a transaction.",
+        "node.history.transaction_index:TransactionIndex.find",
+        rewriting("if not self.is_current:", "if False:"),
+        test_transactions.test_an_incomplete_index_reports_no_absence,
+    ),
+    _mutant(
+        "a lagging node reports absence",
+        "An acknowledged transaction is not found.",
+        "node.history.transaction_server:TransactionServer.find",
+        rewriting("if is_behind or ", "if "),
+        test_transactions.test_a_node_that_lacks_blocks_reports_no_absence,
+    ),
+    _mutant(
+        "any copy of a transaction is reported",
+        "A relay shadows a payment with a refused copy.",
+        "node.history.transaction_index:TransactionIndex.find",
+        rewriting("return block, body, index", "return block, body, body.commands.index(body.commands[index])"),
+        test_transactions.test_the_index_follows_discarding_and_backfill,
     ),
 )
 """All of them."""

@@ -122,6 +122,11 @@ def test_only_the_configured_amount_is_fetched():
     assert late.asked[0] < 20
 
 
+def test_files_that_cannot_be_replaced_count_against_the_limit():
+    late = Late(source(CHAIN[:70]), own=CHAIN[70:76] + FALSE_CHAIN[76:82] + CHAIN[82:], max_bytes=30_000)
+    assert late.run(5).asked[0] < 20
+
+
 def test_a_restored_cluster_fetches_no_block_of_an_earlier_generation():
     late = Late(source(), start=60).run(1)
     assert (kept(late.store), late.backfill.status) == (ALL[60:], "")

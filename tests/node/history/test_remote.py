@@ -166,6 +166,7 @@ async def test_only_a_reader_gets_blocks_and_proofs_also_after_a_renewal():
         ):
             with pytest.raises(Rejected, match="the role client may not read blocks and proofs"):
                 await read()
+        assert await shop.find_transaction(bytes(32), timeout=PATIENCE_S) is None
         assert (await shop.admin.ask_one("n0", GetBodies(1, 0, 1), timeout=PATIENCE_S)).refusal
         assert await take(explorer.emitted(Noted), 1) == [Noted(1)]
         await explorer.prove(Diary.pages, "a", timeout=PATIENCE_S)

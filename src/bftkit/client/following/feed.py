@@ -13,9 +13,10 @@ from itertools import accumulate
 import anyio
 
 from bftkit.app.execution.blocks import BlockSummary
-from bftkit.client.admin_messages import BODIES_BYTES, MAX_SUMMARIES, AwaitChange, GetBlocks, GetBodies
+from bftkit.client.admin_messages import BODIES_BYTES, MAX_SUMMARIES, AwaitChange, FindTransaction, GetBlocks, GetBodies
 from bftkit.client.admin_queries import MAX_RETRY_S, AdminQueries, SendQuery
 from bftkit.client.following.agreement import judge
+from bftkit.client.following.transactions import ExecutedTransaction, agreed_transaction, lookup_wait_s
 from bftkit.core.checkpoint import block_count, generation_of
 from bftkit.core.epoch import Genesis
 from bftkit.core.quorum import FaultModel, Quorum
@@ -132,6 +133,14 @@ class Feed:
         bodies = [bytes(data[end - each.body_bytes : end]) for each, end in zip(summaries, ends, strict=True)]
         is_intact = [sha256(body).digest() for body in bodies] == [each.body_digest for each in summaries]
         return bodies if is_intact else []
+
+    async def find_transaction(self, digest: bytes, height: int) -> ExecutedTransaction | None:
+        """Look up a transaction at all members. None means that it is in no retained block up to `height`."""
+        queries, request = self._queries, FindTransaction(digest, height)
+        responses = await queries.gather(
+            request, self._send, self._require_open, lambda some: lookup_wait_s(some, queries.quorum)
+        )
+        return agreed_transaction(responses, queries.quorum)
 
     async def await_change(self, query: bytes, answer: bytes) -> None:
         """Wait until a correct member's answer to a query differs from `answer`.

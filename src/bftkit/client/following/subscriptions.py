@@ -17,11 +17,12 @@ from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.typed.calls import value_in
 from bftkit.app.typed.events import events_of, require_event_class
 from bftkit.app.typed.procedures import procedure_of
-from bftkit.app.typed.routing import Routed
+from bftkit.app.typed.routing import Routed, in_all
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.read_timeout import ReadTimeout
-from bftkit.core.ids import LARGEST_NUMBER
-from bftkit.errors import NotReady
+from bftkit.client.following.transactions import ExecutedTransaction
+from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER
+from bftkit.errors import BftkitError, NotReady
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -86,8 +87,8 @@ class Subscriptions(Routed, ABC):
     Subscriptions wait indefinitely, even while the cluster is unreachable. Break out of the loop or cancel the task to
     end one. They raise `NotReady` once the client or node is closed.
 
-    In a sharded cluster, `watch` is routed like `call`. The other methods raise `ConfigurationError`; call them on
-    `group(number)`.
+    In a sharded cluster, `watch` is routed like `call`, and `find_transaction` asks all groups. The other methods raise
+    `ConfigurationError`; call them on `group(number)`.
     """
 
     @abstractmethod
@@ -148,6 +149,49 @@ class Subscriptions(Routed, ABC):
             f"timed out after {timeout:g} s waiting for block {height}: it is not committed yet, it is still being "
             "fetched, or too few members responded"
         )
+
+    async def find_transaction(self, digest: bytes, /, *, timeout: float = 5.0) -> ExecutedTransaction | None:
+        """Look up a signed transaction and its result in the retained history.
+
+        Any client may call this method. The lookup covers every transaction that was acknowledged before the call.
+
+        Args:
+            digest: The transaction's `hash`.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            The transaction, or None if it has not been executed or too few members still keep its block.
+
+        Raises:
+            NotReady: Too few members answered in time.
+            ValueError: `digest` is not a hash.
+        """
+        if type(digest) is not bytes or len(digest) != DIGEST_BYTES:
+            raise ValueError(f"a transaction hash must be {DIGEST_BYTES} bytes, not {digest!r}")
+        found: list[ExecutedTransaction] = []
+
+        async def search(group: Subscriptions) -> None:
+            # Only a negative answer needs the newest height, which costs an ordered read.
+            executed = await group._feed().find_transaction(digest, 0)
+            executed = executed or await group._feed().find_transaction(
+                digest, await group.newest_height(timeout=timeout)
+            )
+            if executed is not None:
+                found.append(executed)
+                scope.cancel()  # an unavailable group must not hide another group's transaction
+
+        with anyio.move_on_after(timeout) as scope:
+            try:
+                await in_all(self._groups or (self,), search)
+            except BftkitError:
+                if not found:
+                    raise
+        if not found and scope.cancelled_caught:
+            raise NotReady(
+                f"timed out after {timeout:g} s looking up the transaction: too few members responded, or they are "
+                "still fetching or indexing old blocks"
+            )
+        return found[0] if found else None
 
     async def blocks(self, *, after: int = 0) -> AsyncGenerator[Block, None]:
         """Follow the chain, waiting for new blocks as they are committed.

@@ -43,7 +43,11 @@ _ALWAYS_SERVED = (
 """Requests that a node still answers while it is frozen or stopping."""
 
 HistoryOperation = (
-    admin_messages.Subscription | admin_messages.GetBodies | admin_messages.ProveBatch | admin_messages.ProveRow
+    admin_messages.Subscription
+    | admin_messages.GetBodies
+    | admin_messages.FindTransaction
+    | admin_messages.ProveBatch
+    | admin_messages.ProveRow
 )
 """Requests for blocks, watches and proofs, which both members and observers serve."""
 
@@ -68,6 +72,8 @@ async def serve_history(
             await blocks.list_after(operation.after, waiter)
         case admin_messages.GetBodies():
             return await blocks.bodies(operation)
+        case admin_messages.FindTransaction():
+            return await blocks.find(operation)
         case admin_messages.ProveBatch():
             return admin_messages.PROOFS.encode(prover.prove(operation.height))
         case admin_messages.ProveRow():

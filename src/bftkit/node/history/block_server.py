@@ -9,22 +9,32 @@ import anyio.to_thread
 from bftkit.app.execution.blocks import StoredBlock
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import Reason
-from bftkit.client.admin_messages import BLOCK_LISTS, BODIES_BYTES, MAX_SUMMARIES, AdminResponse, BlockList, GetBodies
+from bftkit.client.admin_messages import (
+    BLOCK_LISTS,
+    BODIES_BYTES,
+    MAX_SUMMARIES,
+    AdminResponse,
+    BlockList,
+    FindTransaction,
+    GetBodies,
+)
 from bftkit.errors import NotReady
 from bftkit.node.history.store import BlockStore
+from bftkit.node.history.transaction_server import TransactionServer
 from bftkit.node.history.waiting import Waiter, Waiting
 from bftkit.replication.member.history.backfill import Backfill
 from bftkit.replication.replica.sync.commit_log import NO_STATE, CommitLog
 
 
 class BlockServer:
-    """Serves `GetBlocks` and `GetBodies` requests from the block history."""
+    """Serves `GetBlocks`, `GetBodies` and `FindTransaction` requests from the block history."""
 
     def __init__(self, history: BlockStore, executor: Executor, commits: CommitLog, backfill: Backfill) -> None:
         self._backfill = backfill
         self._commits = commits
         self._history = history
         self._executor = executor
+        self.transactions: TransactionServer = TransactionServer(history, executor, backfill)
         self._after: dict[Waiter, int] = {}
         self.waiting: Waiting = Waiting(self._forget)
         self._wake = anyio.Event()
@@ -71,11 +81,19 @@ class BlockServer:
             height += len(blocks)
         return b"".join(parts)
 
-    async def _read(self, height: int) -> list[StoredBlock]:
+    async def find(self, request: FindTransaction) -> bytes:
+        """Look up a transaction, like `TransactionServer.find`, unless the node has no verified state."""
+        self._require_state()
+        return await self.transactions.find(request)
+
+    def _require_state(self) -> None:
         if self._executor.is_unverified:
             raise NotReady("the node is installing a snapshot: try again later")
         if self._commits.lacks_state:  # the latest blocks may be wrong; installing a snapshot discards them
             raise NotReady(NO_STATE)
+
+    async def _read(self, height: int) -> list[StoredBlock]:
+        self._require_state()
         history = self._history
         return history.in_memory(height, MAX_SUMMARIES) or await anyio.to_thread.run_sync(
             history.read, height, MAX_SUMMARIES, limiter=self._reading

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from itertools import accumulate, islice
 from threading import Lock
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from bftkit.app.execution.blocks import BLOCK_OVERHEAD_BYTES, BlockSummary, LastBlock, StoredBlock
 from bftkit.core.ids import LARGEST_NUMBER
@@ -66,6 +66,11 @@ class Extent(NamedTuple):
     parent: bytes
     hash: bytes
 
+    @classmethod
+    def between(cls, oldest: BlockSummary, newest: BlockSummary) -> Self:
+        """Return the extent of a segment with these first and last blocks."""
+        return cls(oldest.header.height, newest.header.height, oldest.header.parent, newest.hash)
+
 
 class _Segment(NamedTuple):
     first: int
@@ -90,7 +95,7 @@ class BlockStore:
         Raises:
             StorageError: The history directory cannot be created or read.
         """
-        self._storage = storage
+        self.storage: Storage = storage
         self._max_bytes = max_bytes
         self._segment_bytes = segment_bytes
         self._lock = Lock()
@@ -117,6 +122,8 @@ class BlockStore:
         """The height and hash of the block before the segment that is being appended, if the state is verified."""
         self._floor: int | None = 0
         self._revision = 0
+        self.version: int = 0
+        """A number that changes whenever the result of `extents` may have changed."""
         self.is_on_disk: bool = max_bytes != 0
         self.is_scan_due: bool = False
         """Whether gaps may have appeared since the last call to `gaps`."""
@@ -161,6 +168,7 @@ class BlockStore:
             self._loaded.clear()
             self.is_scan_due |= self._is_failing or self._anchor is None
             self._anchor = height - 1, parent
+            self.version += 1
             replaced = self._firsts[bisect_left(self._firsts, height) :]
         self._remove(replaced[::-1])
         self._remove(self._beyond_limit())
@@ -172,11 +180,12 @@ class BlockStore:
             StorageError: The erasure of the history cannot be recorded.
         """
         if self._floor is None:
-            replace_file(self._storage, FLOOR_FILE, [b"%d\n" % last.header.height])
+            replace_file(self.storage, FLOOR_FILE, [b"%d\n" % last.header.height])
             self._floor = last.header.height
             _log.warning("the history was erased: blocks up to height %d will not be fetched again", self._floor)
         with self._lock:
             self._anchor, self._room, self.is_scan_due = (last.header.height, last.hash), 0, True
+            self.version += 1
 
     def discard_after(self, height: int) -> None:
         """Durably remove the blocks above `height`.
@@ -190,24 +199,25 @@ class BlockStore:
         with self._syncing:
             with self._lock:
                 self._anchor, self._revision, self._extents = None, self._revision + 1, {}
+                self.version += 1
             kept = bisect_right(self._firsts, height)
             for first in self._firsts[kept:][::-1]:
-                ends = read_ends(self._storage, _path(first))
+                ends = read_ends(self.storage, _path(first))
                 last = ends[1].header.height if ends else first + len(self._load(first, None).blocks) - 1
-                self._storage.rename(_path(first), _unlinked_path(first, last))
+                self.storage.rename(_path(first), _unlinked_path(first, last))
                 self._forget(first)
             for first in self._firsts[-1:]:
-                self._storage.read(_path(first), 0, self._sizes[first])  # `_load` would treat an error as a gap
+                self.storage.read(_path(first), 0, self._sizes[first])  # `_load` would treat an error as a gap
                 blocks = self._load(first, None).blocks
                 self._set_aside(blocks[height + 1 - first :])
                 size = len(encode_file(blocks[: height + 1 - first]))
                 if first + len(blocks) > height:  # else the file ends earlier, or is not readable beyond its damage
-                    with closing(self._storage.open_append(_path(first))) as file:
+                    with closing(self.storage.open_append(_path(first))) as file:
                         file.truncate(size)
                         file.sync()
                     self._sizes[first] = size
             if self._max_bytes != 0:
-                self._storage.sync_directory(DIRECTORY)
+                self.storage.sync_directory(DIRECTORY)
         with self._lock:
             earlier = (each for each in self._newest if each.first <= height)
             self._newest = [_Segment(first, blocks[: height + 1 - first]) for first, blocks in earlier]
@@ -218,12 +228,13 @@ class BlockStore:
         if blocks:
             path = _unlinked_path(blocks[0][0].header.height, blocks[-1][0].header.height)
             try:
-                replace_file(self._storage, path, [encode_file(blocks)])
+                replace_file(self.storage, path, [encode_file(blocks)])
             except StorageFull as error:  # catching up matters more
                 _log.warning("%d uncertified blocks must be fetched again: %s", len(blocks), error)
 
     def _forget(self, first: int) -> None:
         with self._lock:
+            self.version += 1
             del self._sizes[first]
             self._firsts.remove(first)
             self._unsynced.discard(first)
@@ -238,7 +249,7 @@ class BlockStore:
         """
         first = segment.first
         if self._file is None:
-            self._file = self._storage.open_append(_path(first))
+            self._file = self.storage.open_append(_path(first))
             if first not in self._sizes:
                 with self._lock:
                     insort(self._firsts, first)
@@ -261,7 +272,7 @@ class BlockStore:
                     continue
                 self._forget(first)
                 try:
-                    self._storage.remove(_path(first))
+                    self.storage.remove(_path(first))
                 except StorageError as error:
                     _log.warning("cannot remove a history file: %s", error)
 
@@ -284,13 +295,18 @@ class BlockStore:
                 unsynced, self._unsynced = sorted(self._unsynced), set()
             try:
                 for first in unsynced:
-                    with closing(self._storage.open_append(_path(first))) as file:
+                    with closing(self.storage.open_append(_path(first))) as file:
                         file.sync()
                 if unsynced and unsynced != [self._listed]:
-                    self._storage.sync_directory(DIRECTORY)
+                    self.storage.sync_directory(DIRECTORY)
                     self._listed = unsynced[-1]
             except StorageError as error:
                 _log.error("the history may not survive a power failure: %s", error)
+
+    def recent(self) -> list[list[StoredBlock]]:
+        """Return the blocks of the newest segments, including the segment that is being appended."""
+        with self._lock:
+            return [segment.blocks.copy() for segment in self._newest]
 
     def in_memory(self, height: int, limit: int) -> list[StoredBlock]:
         """Return up to `limit` consecutive blocks starting at `height`, or an empty list on a cache miss."""
@@ -319,7 +335,7 @@ class BlockStore:
         """Read a segment file, stopping at height `end` or at the first damaged record."""
         path, segment, cache, anchor = _path(first), _Segment(first, []), self._loaded, self._anchor
         try:
-            data = self._storage.read(path, 0, self._storage.size(path))
+            data = self.storage.read(path, 0, self.storage.size(path))
             records = decode_records(data, first) if check_preamble(data, MAGIC, VERSION, path) else ()
         except StorageError as error:
             self._report_damage(segment, str(error))
@@ -343,6 +359,7 @@ class BlockStore:
             is_new = first in self._sizes and self._damaged.get(first) != readable
             if is_new:
                 self._damaged[first], self.is_scan_due = readable, True
+                self.version += 1
                 self._extents.pop(first, None)
         if is_new:
             _log.error("the history has a gap that must be fetched from other nodes: %s", problem)
@@ -375,12 +392,12 @@ class BlockStore:
         cache = self._extents
         if (extent := cache.get(first)) is not None and extent.last < end:
             return extent
-        ends = None if first in self._damaged else read_ends(self._storage, _path(first))
+        ends = None if first in self._damaged else read_ends(self.storage, _path(first))
         if ends is None or not first == ends[0].header.height <= ends[1].header.height < end:
             if not (blocks := self._load(first, end).blocks):
                 return None
             ends = blocks[0][0], blocks[-1][0]
-        extent = cache[first] = Extent(first, ends[1].header.height, ends[0].header.parent, ends[1].hash)
+        extent = cache[first] = Extent.between(*ends)
         return extent
 
     def gaps(self, start: int) -> list[HistoryGap]:
@@ -395,8 +412,11 @@ class BlockStore:
             return []
         (height, expected), floor, gaps = anchor, max(start, self._floor), []
         room = LARGEST_NUMBER if self._max_bytes is None else self._max_bytes
-        room -= sum(size for first, size in sizes.items() if first > height)
+        files = sorted(sizes.items())
         for extent in reversed([Extent(0, 0, b"", b""), *extents]):
+            # Count unusable files too, as trimming does. Otherwise a segment would be fetched and trimmed in a loop.
+            while files and files[-1][0] > height:
+                room -= files.pop()[1]
             if height <= floor or room <= 0:
                 break
             if extent.last < height:
@@ -404,7 +424,7 @@ class BlockStore:
                 gaps.append(HistoryGap(first, height, expected, self._segment_bytes, revision))
             elif extent.hash != expected:
                 continue
-            height, expected, room = extent.first - 1, extent.parent, room - sizes.get(extent.first, 0)
+            height, expected = extent.first - 1, extent.parent
         return gaps
 
     def fill(self, blocks: Sequence[StoredBlock], revision: int) -> None:
@@ -415,12 +435,12 @@ class BlockStore:
         """
         first, last = blocks[0][0].header.height, blocks[-1][0].header.height
         data = encode_file(blocks)
-        replace_file(self._storage, _FETCHED, [data])  # outside the lock, for which execution may be waiting
+        replace_file(self.storage, _FETCHED, [data])  # outside the lock, for which execution may be waiting
         with self._syncing:
             if revision != self._revision:
-                self._storage.remove(_FETCHED)
+                self.storage.remove(_FETCHED)
                 return
-            self._storage.rename(_FETCHED, _path(first))
+            self.storage.rename(_FETCHED, _path(first))
             with self._lock:
                 replaced = self._firsts[bisect_right(self._firsts, first) : bisect_right(self._firsts, last)]
                 if first not in self._sizes:
@@ -432,7 +452,8 @@ class BlockStore:
         with self._lock:
             self._newest = [each for each in self._newest if each.first > last or self._revision != revision]
             self._loaded = deque(maxlen=SEGMENTS_IN_MEMORY)
-        self._storage.sync_directory(DIRECTORY)
+            self.version += 1
+        self.storage.sync_directory(DIRECTORY)
         self._remove(self._beyond_limit())
 
     def relink(self, gaps: Sequence[HistoryGap]) -> None:
@@ -443,7 +464,7 @@ class BlockStore:
         Raises:
             StorageError: The disk is full or has failed.
         """
-        storage = self._storage
+        storage = self.storage
         names = list(filter(None, map(_UNLINKED_NAME.fullmatch, storage.list(DIRECTORY))))
         with self._lock:  # after the listing, which may include files that are newer than `gaps`
             if self._anchor is None or self.is_scan_due:

@@ -152,7 +152,15 @@ class ObserverRuntime(NodeTasks):
         The log is replayed before the port opens, so that no client or observer sees the state go backwards.
         """
         parts, loop, service, served = self.parts, self.apply_loop, self.service, self.machine.observers
-        for part in (self.driver, self._revocations, self.local, service.reads, service.blocks, service.watches):
+        for part in (
+            self.driver,
+            self._revocations,
+            self.local,
+            service.reads,
+            service.blocks,
+            service.blocks.transactions,
+            service.watches,
+        ):
             self._start_task(part.run)
         for run in (loop.save_states, loop.schedule_upkeep, service.blocks.waiting.run, service.watches.waiting.run):
             self._start_task(run)

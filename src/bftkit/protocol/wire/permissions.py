@@ -63,6 +63,7 @@ PERMISSIONS = (
     Permission(
         "read the status", _CLIENTS, ("GetStatus", "GetMachine", "GetExplanation", "GetEpochs", "IsChangeClosed")
     ),
+    Permission("look up a transaction", _CLIENTS, ("FindTransaction",), "a rate limit"),
     Permission("read blocks and proofs", _READERS, ("GetBlocks", "GetBodies", "ProveBatch", "ProveRow")),
     Permission("deliver a signed reconfiguration", _CLIENTS, ("SubmitChange",), "the signatures of enough operators"),
     Permission(
