@@ -8,7 +8,10 @@ import anyio
 import pytest
 
 from bftkit.client.admin_messages import AdminRequest, GetStatus
+from bftkit.errors import HandshakeRefused
 from bftkit.host.network.authenticator import ADDRESSES_KEPT, Authenticator
+from bftkit.host.network.connection import NetworkTuning
+from bftkit.host.network.listener import UnauthenticatedConnections
 from bftkit.node.frontend.client_frames import CONCURRENT_REQUESTS, ClientFrames
 from bftkit.node.history.waiting import Waiter, Waiting
 from bftkit.protocol.reconfig.lease import ConfirmationRelay
@@ -96,7 +99,25 @@ def test_known_addresses():
     endpoint._add_host(("client", "192.0.2.1"), "192.0.2.1", "good")
     for host in (f"2001:db8::{number:x}" for number in range(ADDRESSES_KEPT + 1)):
         endpoint._add_host(("client", host), host, "evil")
-    assert "192.0.2.1" in endpoint.known_hosts
+    assert endpoint.known_hosts.get("192.0.2.1") == b"good"
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("holds_slots", [False, True])
+async def test_handshakes_from_known_addresses(holds_slots):
+    def is_admitted(host: str, authority: bytes) -> bool:
+        try:
+            slot = pool.admit(host, is_known=True, has_sent=True, authority=authority)
+        except HandshakeRefused:
+            return False
+        if not holds_slots:
+            pool.release(slot)
+        return True
+
+    clock: Any = SimpleNamespace(now_ms=lambda: 0)
+    pool = UnauthenticatedConnections(NetworkTuning(), clock)
+    assert not all(is_admitted(f"2001:db8::{number:x}", b"evil") for number in range(1_000))
+    assert is_admitted("192.0.2.1", b"good")
 
 
 @pytest.mark.anyio

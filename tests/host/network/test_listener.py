@@ -310,7 +310,7 @@ async def test_a_member_connects_at_its_first_attempt_during_a_flood_from_new_ad
             assert len(listener._pools.common) == places
             assert len(anyio.get_running_tasks()) < 2 * places
             await close(await dial(member, listener.address, "n1"))
-        assert listener._endpoint.known_hosts == {"127.0.0.1"}
+        assert listener._endpoint.known_hosts.keys() == {"127.0.0.1"}
 
 
 @pytest.mark.anyio
@@ -366,7 +366,7 @@ def test_a_member_has_one_known_address_and_clients_have_a_limited_number():
     for number in range(2 * ADDRESSES_KEPT):
         endpoint._add_host(("peer", "n1"), "192.0.2.1" if number % 2 else f"2001:db8::{number:x}")
     endpoint._add_host(("peer", "n1"), "192.0.2.2")
-    assert endpoint.known_hosts == {"192.0.2.1", "192.0.2.2"}
+    assert endpoint.known_hosts.keys() == {"192.0.2.1", "192.0.2.2"}
     for number in range(2 * ADDRESSES_KEPT):
         endpoint._add_host(("client", f"2001:db8::{number:x}"), f"2001:db8::{number:x}")
     assert len(endpoint.known_hosts) == ADDRESSES_KEPT

@@ -15,7 +15,7 @@ import anyio
 import msgspec
 from anyio.abc import SocketAttribute, SocketStream
 
-from bftkit.core.fair_share import of_busiest_authority
+from bftkit.core.fair_share import authority_of, of_busiest_authority
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import HandshakeRefused, WireError
 from bftkit.host.clock import Clock, SystemClock
@@ -115,8 +115,11 @@ class Authenticator:
         """Connection limits and timeouts."""
         self.clock: Clock | SystemClock = clock or SystemClock()
         """The clock used for connection timeouts."""
-        self.known_hosts: frozenset[str] = frozenset()
-        """The latest outbound and inbound address of each member, and the addresses of recent clients."""
+        self.known_hosts: dict[str, bytes] = {}
+        """The latest outbound and inbound address of each member, and the addresses of recent clients.
+
+        Each address maps to the authority that last authenticated from it, if any.
+        """
         self._hosts: dict[bytes, str] = {}
         """The entries of `known_hosts`, keyed by authority and source, oldest first."""
         self._accepted_roles = accepted_roles
@@ -213,7 +216,7 @@ class Authenticator:
         self._hosts[source] = host
         if len(self._hosts) > ADDRESSES_KEPT:
             del self._hosts[of_busiest_authority({each: each for each in self._hosts})[0]]
-        self.known_hosts = frozenset(self._hosts.values())
+        self.known_hosts = {host: authority_of(source) for source, host in self._hosts.items()}
 
     def _refusal(self, error: Exception) -> HandshakeRefused:
         match error:

@@ -133,13 +133,16 @@ class HandshakeSlot(NamedTuple):
     """Monotonic time, in milliseconds, at which the handshake may begin."""
     scope: anyio.CancelScope
     """The cancel scope that is cancelled when the connection is evicted."""
+    authority: bytes
+    """The authority that last authenticated from the address, if any."""
 
 
 class UnauthenticatedConnections:
     """A pool of slots for pending handshakes, limited in total, per rank and per address.
 
     Each rank has a rate limit for connections that fail to authenticate. This bounds the work regardless of the number
-    of addresses, and a flood exhausts only its own rank's limit.
+    of addresses, and a flood exhausts only its own rank's limit. Known addresses have separate limits for each
+    authority, and the authority with the most slots gives way to the others.
 
     Each failed handshake adds to a delay that new connections from the same address must wait out. Refusing them
     instead would lock out correct members and clients at that address, because an attacker retries faster. A waiting
@@ -162,13 +165,15 @@ class UnauthenticatedConnections:
 
         The address that failed least recently comes first.
         """
-        self._rank_paid_at = Counter[Rank]()
-        """The time at which the rate limit for each `Rank` is fully replenished."""
+        self._rank_paid_at = Counter[tuple[Rank, bytes]]()
+        """The time at which the rate limit for each `Rank` and authority is fully replenished."""
 
     def __len__(self) -> int:
         return len(self._slots)
 
-    def admit(self, host: str, *, is_known: bool = False, has_sent: bool = False) -> HandshakeSlot:
+    def admit(
+        self, host: str, *, is_known: bool = False, has_sent: bool = False, authority: bytes = b""
+    ) -> HandshakeSlot:
         """Reserve a handshake slot for a new connection.
 
         The caller must `release` the slot.
@@ -182,7 +187,7 @@ class UnauthenticatedConnections:
         """
         now = self._clock.now_ms()
         rank = Rank(is_known, has_sent and not self._has_failed(host))
-        if self._rank_paid_at[rank] - now >= FREE_ATTEMPTS * ATTEMPT_PAUSE_MS:
+        if self._rank_paid_at[rank, authority] - now >= FREE_ATTEMPTS * ATTEMPT_PAUSE_MS:
             raise HandshakeRefused("too many connections recently failed to authenticate")
         hosts = [slot.host for slot in self._slots]
         # All nodes and clients on one machine share a loopback address.
@@ -190,18 +195,22 @@ class UnauthenticatedConnections:
             raise HandshakeRefused("too many unauthenticated connections from this address")
         turn = max(now, self._paid_at.get(host, now) - FREE_FAILURES * FAILURE_PAUSE_MS)
         if len(self._slots) >= self._tuning.max_unauthenticated:
-            self._make_room(now, rank, must_wait=turn > now)
-        self._rank_paid_at[rank] = max(now, self._rank_paid_at[rank]) + ATTEMPT_PAUSE_MS
-        self._slots.append(slot := HandshakeSlot(host, rank, turn, anyio.CancelScope()))
+            self._make_room(now, rank, authority, must_wait=turn > now)
+        self._rank_paid_at[rank, authority] = max(now, self._rank_paid_at[rank, authority]) + ATTEMPT_PAUSE_MS
+        self._slots.append(slot := HandshakeSlot(host, rank, turn, anyio.CancelScope(), authority))
         return slot
 
     def _has_failed(self, host: str) -> bool:
         return host in self._paid_at and self._clock.now_ms() < self._paid_at[host] + SUSPECT_MS
 
-    def _make_room(self, now: int, rank: Rank, *, must_wait: bool) -> None:
+    def _make_room(self, now: int, rank: Rank, authority: bytes, *, must_wait: bool) -> None:
         # The grace period starts after the delay; otherwise a flood would evict every waiting connection.
         leaving = min(self._slots, key=attrgetter("rank", "turn"))
-        if (leaving.rank, leaving.turn) > (rank, now - self._tuning.unauthenticated_grace_ms):
+        slots = Counter(slot.authority for slot in self._slots)
+        ((busiest, most),) = slots.most_common(1)
+        if rank.is_known and leaving.rank.is_known and most > slots[authority] + 1:
+            leaving = min((slot for slot in self._slots if slot.authority == busiest), key=attrgetter("rank", "turn"))
+        elif (leaving.rank, leaving.turn) > (rank, now - self._tuning.unauthenticated_grace_ms):
             leaving = max(self._slots, key=attrgetter("turn"))
             if must_wait or leaving.turn <= now or leaving.rank > rank:
                 raise HandshakeRefused("too many unauthenticated connections")
@@ -234,7 +243,7 @@ class UnauthenticatedConnections:
         if slot in self._slots:
             self._slots.remove(slot)
         if is_authenticated:
-            self._rank_paid_at[slot.rank] -= ATTEMPT_PAUSE_MS
+            self._rank_paid_at[slot.rank, slot.authority] -= ATTEMPT_PAUSE_MS
         elif slot.rank.is_promising and not self._has_failed(slot.host):
             # The connection was reset before it was read. Unless charged, one address could exhaust its rank's limit.
             self.charge(slot.host)
@@ -393,8 +402,9 @@ class Listener:
             sent = accepted.recv(CLAIM_WITHIN_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         claim = claim_in(sent) if self._reads_claims else None
         pool = self._pools.choose(host, claim)
+        known = self._endpoint.known_hosts
         try:
-            slot = pool.admit(host, is_known=host in self._endpoint.known_hosts, has_sent=bool(sent))
+            slot = pool.admit(host, is_known=host in known, has_sent=bool(sent), authority=known.get(host, b""))
         except HandshakeRefused as refusal:
             self._refusals.note(host, str(refusal))
             if claim is not None:
