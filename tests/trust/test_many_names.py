@@ -19,6 +19,7 @@ from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.effects import Checked
 from bftkit.replication.member.gossip.messages import ClaimSlot, PassOn
 from bftkit.replication.member.gossip.server import TENURE_MS
+from bftkit.replication.member.history.server import HistoryServer
 from bftkit.replication.member.requests import MAX_OBSERVER_QUEUES, PER_TURN
 from bftkit.replication.replica.batching.client_queue import RequestQueue
 from bftkit.replication.replica.inputs import Submission
@@ -92,6 +93,16 @@ def test_requests_that_observers_forward():
     for holder in (*HOSTILE, HONEST):
         visitor(driven, holder.decode(), PassOn((b"request",)))
     assert driven.member.requests.depth == MAX_OBSERVER_QUEUES + 1
+
+
+def test_pages_of_the_history():
+    context: Any = SimpleNamespace(effects=[], call_later=lambda *_: None)
+    server: Any = HistoryServer(context)
+    for holder in (*HOSTILE, HONEST):
+        server.take(holder, holder, lambda page: None, holder)
+    for _ in range(2):
+        server._read_next()
+    assert context.effects[-1].request == HONEST
 
 
 def test_known_addresses():

@@ -234,7 +234,9 @@ class GossipServer:
                 self._relay_nonce(visitor.connection.holder, message)
             case FetchHistory():
                 to = visitor.connection
-                self.history.take(to, message, lambda page: self._context.effects.append(SendGossip(to, page)))
+                self.history.take(
+                    to, message, lambda page: self._context.effects.append(SendGossip(to, page)), to.holder
+                )
             case WantRoot():
                 self._want_root()
             case PassOn(requests):

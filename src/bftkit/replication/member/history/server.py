@@ -1,11 +1,14 @@
 """Serve pages of the block history to other nodes, at a limited total rate.
 
-Each node has at most one queued request, and requests are served in order, so no node can starve another.
+Each node has at most one queued request, and the replicas and each authority's observers take turns, so
+no node can starve another.
 """
 
 from collections.abc import Callable, Hashable, Sequence
+from typing import NamedTuple
 
 from bftkit.app.execution.blocks import BLOCK_OVERHEAD_BYTES, StoredBlock
+from bftkit.core.fair_share import fair_choice
 from bftkit.replication.member.context import MemberContext
 from bftkit.replication.member.history.effects import HistoryRead, ReadHistory
 from bftkit.replication.replica.messages import HISTORY_PAGE_BYTES, FetchHistory, HistoryPage
@@ -34,18 +37,28 @@ def transfer_ms(page: HistoryPage) -> int:
     return 1 + (len(page.data) + BLOCK_OVERHEAD_BYTES * len(page.summaries)) // BYTES_PER_MS
 
 
+class _Queued(NamedTuple):
+    requester: Hashable
+    holder: bytes
+    request: FetchHistory
+    reply: Callable[[HistoryPage], None]
+
+
 class HistoryServer:
     """Queues and paces the `FetchHistory` requests that a member or an observer receives."""
 
     def __init__(self, context: MemberContext) -> None:
         self._context = context
-        self._waiting: dict[Hashable, tuple[FetchHistory, Callable[[HistoryPage], None]]] = {}
+        self._waiting: dict[Hashable, _Queued] = {}
+        self._served_last = b""
         self._reply: Callable[[HistoryPage], None] | None = None
         """The recipient of the page that is being read or whose pause has not ended."""
 
-    def take(self, requester: Hashable, request: FetchHistory, reply: Callable[[HistoryPage], None]) -> None:
-        """Queue a request, replacing any queued request from the same node."""
-        self._waiting[requester] = request, reply
+    def take(
+        self, requester: Hashable, request: FetchHistory, reply: Callable[[HistoryPage], None], holder: bytes = b""
+    ) -> None:
+        """Queue a request, replacing any queued request from the same node; `holder` is empty for a replica."""
+        self._waiting[requester] = _Queued(requester, holder, request, reply)
         if self._reply is None:
             self._context.call_later(0, self._read_next)
 
@@ -56,7 +69,8 @@ class HistoryServer:
     def _read_next(self) -> None:
         self._reply = None
         if self._waiting:
-            request, self._reply = self._waiting.pop(next(iter(self._waiting)))
+            (chosen,) = fair_choice(list(self._waiting.values()), 1, self._served_last)
+            _, self._served_last, request, self._reply = self._waiting.pop(chosen.requester)
             self._context.effects.append(ReadHistory(request))
 
     def on_read(self, result: HistoryRead) -> None:
