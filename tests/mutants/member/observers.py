@@ -90,7 +90,7 @@ MUTANTS = (
         "observers: a place is kept for ever",
         "Faulty observers cannot keep the places of the members.",
         _SERVER + "_grant_slots",
-        rewriting("self._context.now < since + TENURE_MS", "True"),
+        rewriting("self._context.now < self._holders[longest] + TENURE_MS", "True"),
         _ISLAND,
     ),
     Mutant(

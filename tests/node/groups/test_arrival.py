@@ -23,7 +23,7 @@ from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
 from bftkit.host.network.authenticator import Authenticator
 from bftkit.host.network.credentials import create_authority, write_authority, write_signing_key
 from bftkit.node.from_files import is_placed, node_parts
-from bftkit.node.groups.arrival import GroupPlacement
+from bftkit.node.groups.arrival import GroupPlacement, _Standby
 from bftkit.plugins import load_engines
 from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
 from tests.replication.replica.epochs.changes import OPERATOR, change_of, link_from
@@ -170,3 +170,13 @@ async def test_a_standby_that_missed_a_key_replacement_admits_its_operator(tmp_p
         await story.place().wait_until_placed(listens.set)
         tasks.cancel_scope.cancel()
     assert is_placed(story.config())
+
+
+@pytest.mark.anyio
+async def test_a_standby_accepts_unsigned_addresses_only_from_its_own_organization():
+    with told() as story:
+        place, hints = story.place(), {"n0": ("192.0.2.1:1", "192.0.2.1:2")}
+        standby = _Standby(story.config(), place, has_failed=False)
+        for authority, expected in (("other", {}), (story.first.config.authorities[0].name, hints)):
+            standby._perform(replace(story.offer(LEFT), addresses=hints), authority)
+            assert place.chain.addresses == expected

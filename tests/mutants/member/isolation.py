@@ -1,0 +1,100 @@
+"""The protections against a hostile organization, broken on purpose (decision 0120)."""
+
+from tests.client import test_admin_queries
+from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
+from tests.node.groups import test_arrival
+from tests.trust import test_hostile_organization as hostile, test_many_names as names
+
+MUTANTS = (
+    Mutant(
+        "isolation: one operator changes the group",
+        "A change needs the threshold of the operators.",
+        "bftkit.protocol.reconfig.change:authorization_problem",
+        rewriting("operators.threshold", "1"),
+        (GroupTest(hostile.test_it_cannot_change_the_group),),
+    ),
+    Mutant(
+        "isolation: any authority signs for any other",
+        "A grant is valid only under a key of the authority that it names.",
+        "bftkit.core.authority:Grant.has_issuer_in",
+        rewriting("each.name == self.authority and ", ""),
+        (GroupTest(hostile.test_it_cannot_act_in_the_name_of_another),),
+    ),
+    Mutant(
+        "isolation: a member's batch is trusted",
+        "Each member verifies the requests that another member has ordered.",
+        "bftkit.app.execution.executor:Executor._execute",
+        rewriting("is_verified=is_verified", "is_verified=True"),
+        (GroupTest(hostile.test_it_cannot_act_in_the_name_of_another),),
+    ),
+    Mutant(
+        "isolation: the first reply is accepted",
+        "A client accepts only a result that a correct member has sent.",
+        "bftkit.client.reply_quorum:has_reply_quorum",
+        rewriting("quorum.weak == 1", "True"),
+        (GroupTest(hostile.test_it_cannot_make_a_client_accept_a_false_answer),),
+    ),
+    Mutant(
+        "isolation: connections are shared by name",
+        "A full port takes a connection from the busiest authority.",
+        "bftkit.core.fair_share:Usage.displaced_by",
+        rewriting("> self.by_authority[own] + 1", "< 0"),
+        (GroupTest(hostile.test_it_cannot_lock_out_the_clients_or_operators_of_others),),
+    ),
+    Mutant(
+        "isolation: any operator compacts",
+        "An organization cannot erase the log of another.",
+        "bftkit.node.backup.server:BackupServer._authority_problem",
+        rewriting("request.compacts and", "False and"),
+        (GroupTest(hostile.test_its_operator_cannot_harm_the_nodes_of_others),),
+    ),
+    Mutant(
+        "isolation: any operator forces snapshots",
+        "The snapshots for another organization are rate-limited.",
+        "bftkit.node.backup.server:BackupServer._list",
+        rewriting("now + FOREIGN_SNAPSHOT_MS", "now"),
+        (GroupTest(hostile.test_its_operator_cannot_harm_the_nodes_of_others),),
+    ),
+    Mutant(
+        "isolation: a standby accepts any addresses",
+        "An organization cannot redirect the machine of another.",
+        "bftkit.node.groups.arrival:_Standby._perform",
+        rewriting("authority != self._authority", "False"),
+        fails(test_arrival.test_a_standby_accepts_unsigned_addresses_only_from_its_own_organization),
+    ),
+    Mutant(
+        "isolation: one authority fills a queue",
+        "An authority at its limit leaves room for the others.",
+        "bftkit.core.fair_share:Usage.left",
+        rewriting("// 2", "// 1"),
+        fails(names.test_room_and_turns_for_reads),
+    ),
+    Mutant(
+        "isolation: turns are shared by name",
+        "More names do not give an authority more turns.",
+        "bftkit.core.fair_share:FairQueue.append",
+        rewriting("authority_of(item.holder)", "item.holder"),
+        fails(names.test_signature_verification),
+    ),
+    Mutant(
+        "isolation: batches are shared by name",
+        "More names do not give an authority more room in batches.",
+        "bftkit.replication.replica.batching.client_queue:RequestQueue.append",
+        rewriting("authority_of(request.client)", "request.client"),
+        fails(names.test_room_and_turns_in_the_mempool),
+    ),
+    Mutant(
+        "isolation: one authority holds all handshake slots",
+        "The authority with the most pending handshakes gives way.",
+        "bftkit.host.network.listener:UnauthenticatedConnections._make_room",
+        rewriting("most > slots[authority] + 1", "False"),
+        fails(names.test_handshakes_from_known_addresses, True),
+    ),
+    Mutant(
+        "isolation: a client keeps unconfirmed answers",
+        "A Byzantine member cannot fill a client's memory with answers.",
+        "bftkit.client.admin_queries:_PendingQuery.shortened",
+        rewriting(">= weak", ">= 1"),
+        fails(test_admin_queries.test_a_long_answer_is_kept_only_once_a_correct_replica_has_sent_it),
+    ),
+)
