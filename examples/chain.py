@@ -1,17 +1,18 @@
-"""A permissioned chain: payments with fees, a vote on the validators, slashing, an explorer and a light client.
+"""A permissioned chain: signed payments with fees, stakes, slashing, an explorer and a light client.
 
-bftkit testnet new net --replicas 5 --application chain:Chain --application-governs --genesis-argument 'founders=[...]'
-python chain.py explore net [HEIGHT]
+bftkit testnet new net --application chain:Chain --application-governs --genesis-argument 'accounts=[...]'
+python chain.py explore net
 python chain.py verify proof.json net/genesis.toml
 """
 
 import sys
 from dataclasses import dataclass
+from itertools import islice
 
 import bftkit
-from bftkit import ChangeOutcome, Evidence, Member, Rejected, Replicated, RowProof, Table, blocking, caller, emit
+from bftkit import ChangeOutcome, Evidence, Rejected, Replicated, RowProof, Table, blocking, caller, emit
 
-FEE, COINS, STAKE = 10, 1000, 100
+FEE, COINS, STAKE, HIGH_STAKE = 10, 1000, 100, 500
 
 
 @dataclass
@@ -27,21 +28,17 @@ class Notice:
 
 
 class Chain(Replicated, events=[Paid, Notice]):
-    balances: Table[bytes, int]  # by the public key of a client
+    balances: Table[bytes, int]  # by public key
     stakes: Table[str, int]  # by the name of a validator
-    votes: Table[tuple[str, bytes], list[bytes]]  # the founders who support each open motion
-    founders: tuple[bytes, ...] = ()
     fees: int = 0
 
     @bftkit.genesis
-    def start(self, founders: tuple[bytes, ...]) -> None:
-        self.founders = founders
-        self.balances.update(dict.fromkeys(founders, COINS))
+    def start(self, accounts: tuple[bytes, ...]) -> None:
+        self.balances.update(dict.fromkeys(accounts, COINS))
         self.stakes.update({member.name: STAKE for member in bftkit.members()})
 
-    @bftkit.command
+    @bftkit.command(open_to_all=True)  # any key may sign a payment
     def pay(self, to: bytes, amount: int) -> None:
-        self.affordable(to, amount)  # a Byzantine validator may have skipped the check
         self.balances[caller()] -= amount + FEE
         self.balances[to] = self.balances.get(to, 0) + amount
         self.fees += FEE
@@ -63,18 +60,15 @@ class Chain(Replicated, events=[Paid, Notice]):
                 self.stakes[member.name] = self.stakes.get(member.name, 0) + share
 
     @bftkit.command
-    def vote(self, name: str, key: bytes = b"") -> str:
-        """Vote to admit a validator with this public key, or omit the key to vote for its removal."""
-        if caller() not in self.founders:
-            raise Rejected("only founders vote")
-        voters = sorted({caller(), *self.votes.pop((name, key), [])})
-        if 2 * len(voters) <= len(self.founders):
-            self.votes[name, key] = voters
-        elif key:
-            bftkit.change_members(add=[Member(name, key)])
-        else:
-            bftkit.change_members(remove=[name])
-        return f"{len(voters)} of {len(self.founders)} votes"
+    def back(self, validator: str, amount: int) -> None:
+        """Add the caller's coins to a validator's stake. With a high stake, it leads twice as often."""
+        shares = {member.name: member.leader_share for member in bftkit.members()}
+        if validator not in shares or not 0 < amount <= self.balances.get(caller(), 0):
+            raise Rejected(f"you cannot back {validator} with {amount}")
+        self.balances[caller()] -= amount
+        self.stakes[validator] = self.stakes.get(validator, 0) + amount
+        if self.stakes[validator] >= HIGH_STAKE and shares[validator] == 1:
+            bftkit.change_members(leader_shares={validator: 2})
 
     @bftkit.on_evidence
     def slash(self, evidence: Evidence) -> None:
@@ -86,19 +80,20 @@ class Chain(Replicated, events=[Paid, Notice]):
 
     @bftkit.on_change
     def announce(self, outcome: ChangeOutcome) -> None:
-        emit(Notice(outcome.problem or f"validators: {' '.join(self.validators())}"))
+        shares = ", ".join(f"{member.name} {member.leader_share}" for member in bftkit.members())
+        emit(Notice(outcome.problem or f"leader shares: {shares}"))
 
     @bftkit.query
     def validators(self) -> dict[str, int]:
         return {member.name: self.stakes.get(member.name, 0) for member in bftkit.members()}
 
 
-def explore(directory: str, after: str = "0") -> None:
-    """Block explorer: print the events in all blocks after a height, then follow new blocks."""
+def explore(directory: str) -> None:
+    """Block explorer: print the events in all blocks so far."""
     with blocking.Client.open(directory) as client:
-        for block in client.blocks(after=int(after)):
+        for block in islice(client.blocks(after=0), client.newest_height()):
             for event in [*block.emitted(Paid), *block.emitted(Notice)]:
-                print(block.height, block.hash.hex()[:8], event, flush=True)
+                print(block.height, block.hash.hex()[:8], event)
 
 
 def verify(file: str, genesis: str) -> None:
@@ -109,8 +104,8 @@ def verify(file: str, genesis: str) -> None:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["explore", directory, *after]:
-            explore(directory, *after)
+        case ["explore", directory]:
+            explore(directory)
         case ["verify", file, genesis]:
             verify(file, genesis)
         case _:

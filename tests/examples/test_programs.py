@@ -107,26 +107,27 @@ def test_every_example_is_run_listed_and_short() -> None:
 
 
 @pytest.mark.timeout(5 * HANGS_S)
-@pytest.mark.page("docs/start/chain.md")
-def test_the_chain_admits_a_validator_slashes_another_and_proves_a_balance(page: Page) -> None:
-    example("chain.py", page.directory)
-    page.replacements["bftkit call "] = f"bftkit call --timeout {HANGS_S} "
-    page.run(before="prove --row")
-
-    page.shell("bftkit down net/n1")
+@pytest.mark.page("examples/README.md")
+def test_the_chain_slashes_a_validator_backs_another_and_proves_a_balance(page: Page) -> None:
+    """The tutorial's own commands need Node.js, and run in `tests/outside`."""
+    chain = runpy.run_path(str(example("chain.py", page.directory)))
+    page.replacements["bftkit call "] = f"bftkit call --cluster net/clients/ann --timeout {HANGS_S} "
+    ann, bob = page.shell("bftkit clients new-key ann.key").strip(), "ab" * 32
+    application = f"--application chain:Chain --application-governs --genesis-argument 'accounts=[\"{ann}\"]'"
+    page.shell(f"bftkit testnet new net --replicas 5 {application} && bftkit clients add ann --key ann.key")
+    page.shell(f"bftkit up net --detach && bftkit call pay {bob} 300 && bftkit down net/n1")
     page.shell(f"python {shlex.quote(equivocator.__file__)} net/n1 &")
-    log = page.directory / "explorer.log"
     with blocking.Client.open(page.directory / "net", open_timeout_s=HANGS_S) as stranger:
-        vote = encode_call(runpy.run_path(str(page.directory / "chain.py"))["Chain"].vote, "n0")
-        while "validators: n0 n2 n3 n4 n5" not in log.read_text("utf-8"):
-            with pytest.raises(Rejected, match="only founders vote"):  # it is ordered, so n1 votes on it
-                stranger.submit(vote, timeout=HANGS_S)
-    assert log.read_text("utf-8").count("n1 has equivocated, and loses 102") == 1
+        while b"n1" in stranger.query(encode_call(chain["Chain"].validators), timeout=HANGS_S):
+            with pytest.raises(Rejected, match="you cannot back"):  # it is ordered, so n1 votes on it
+                stranger.submit(encode_call(chain["Chain"].back, "n0", 1), timeout=HANGS_S)
+        page.shell("bftkit call back n2 400")
+        notices = (notice.text for block in stranger.blocks(after=0) for notice in block.emitted(chain["Notice"]))
+        assert "leader shares: n0 1, n2 2, n3 1, n4 1" in notices
+    assert page.shell("python chain.py explore net").count("n1 has equivocated, and loses 102") == 1
 
-    votes = [json.loads(page.shell(f"bftkit call vote n0 --cluster {name}")) for name in ("ann", "ann", "bob")]
-    assert votes == ["1 of 2 votes", "1 of 2 votes", "2 of 2 votes"]
-    page.shell("until grep -q 'validators: n2 n3 n4 n5' explorer.log; do sleep 0.1; done")
-    page.run()
+    page.shell(f"bftkit prove --row balances {ann} --out proof.json")
+    assert "has 290 at" in page.shell("python chain.py verify proof.json net/genesis.toml")
     page.shell("sed 's/^id = .*/id = \"other\"/' net/genesis.toml > other.toml")
     assert "NotProved" in page.shell("python chain.py verify proof.json other.toml  # exits with 1")
 
