@@ -12,6 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit import BftkitError, RowProof
+from bftkit.admin.organizations.founding import create_organization
+from bftkit.admin.organizations.public_file import _PublicFile, read_public_file
 from bftkit.admin.proof_file import ProofFile, judge_proof, read_proof
 from bftkit.admin.request_file import RequestFile, describe_request, read_request
 from bftkit.app.execution.command_proof import NotProved
@@ -49,6 +51,8 @@ class Readers:
         corpus.add(msgspec.msgpack.decode(self.hello.payload[_VERSIONS_BYTES:], type=HelloMessage))
         corpus.add(msgspec.msgpack.decode(self.header.sessions, type=list[_StoredSession]))
         corpus.add((backup.manifest, self.header, ChainFile(first, links), RequestFile(first, links[0].request.change)))
+        public = create_organization(self.file.with_name("acme"), "trade", {"acme-1": "acme.example:27100"})
+        corpus.add(msgspec.json.decode(public.read_bytes(), type=_PublicFile))
 
     def as_json(self, value: Any) -> Path:
         self.file.write_bytes(msgspec.json.encode(value))
@@ -78,6 +82,7 @@ _READ: dict[type, Callable[[Readers, Any], Any]] = {
     ProofFile: lambda self, value: judge_proof(read_proof(self.as_json(value)), self.genesis_file),
     RowEvidence: lambda self, value: RowProof.load(self.as_json(value), Target.notes).verify(self.directory),
     RequestFile: lambda self, value: describe_request(read_request(self.as_json(value))),
+    _PublicFile: lambda self, value: read_public_file(self.as_json(value)),
     BackupManifest: Readers.open_backup,
     SnapshotHeader: Readers.restore,
     _StoredSession: lambda self, value: self.restore(replace(self.header, sessions=canonical([value]))),

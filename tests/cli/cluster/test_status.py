@@ -85,7 +85,9 @@ def answer_with(monkeypatch, statuses):
 
     @asynccontextmanager
     async def connected(*_, **__):
-        yield SimpleNamespace(admin=SimpleNamespace(status=status, explain=explain))
+        yield SimpleNamespace(
+            admin=SimpleNamespace(status=status, explain=explain), _runtime=SimpleNamespace(config=None)
+        )
 
     monkeypatch.setattr(Client, "open", connected)
     monkeypatch.setattr("bftkit.cli.cluster.status.groups_in", lambda directory: range(0))

@@ -30,8 +30,8 @@ PUBLIC_FORMAT: Final = "bftkit organization 1"
 MAX_PUBLIC_BYTES = 1 << 20
 """Maximum size of a public file or a genesis file from another party."""
 
-_HexKey = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
-_HexSignature = Annotated[str, Meta(pattern=r"\A[0-9a-f]{128}\Z")]
+_HexKey = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z", max_length=64)]
+_HexSignature = Annotated[str, Meta(pattern=r"\A[0-9a-f]{128}\Z", max_length=128)]
 
 
 class PublishedMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
