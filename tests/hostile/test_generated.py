@@ -34,6 +34,7 @@ NOT_GENERATED = {
     "ReplyHead": "it is another view of a Reply",
     "SnapshotManifest": "a node writes it itself, from parts that are generated",
     "_SavedGroups": "it only lists the backups in a directory",
+    "_AuthorityFile": "an organization writes it itself, next to its private key",
     "Durable": "the solo engine has no peer",
 }
 

@@ -22,9 +22,10 @@ def activate_next_key(cluster: Path, directory: Path, configs: Sequence[EpochCon
     key = read_signing_key(path).public_key
     accepted = sum(any(key in each.keys for each in config.authorities) for config in configs)
     if accepted and accepted >= len(groups_in(cluster)):
-        if read_signing_key(directory / AUTHORITY_KEY_FILE).public_key != key:
+        current = directory / AUTHORITY_KEY_FILE
+        if current.is_file() and read_signing_key(current).public_key != key:
             with writing_private_file(directory / PREVIOUS_KEY_FILE) as file:
-                file.write((directory / AUTHORITY_KEY_FILE).read_bytes())
-        with writing_private_file(directory / AUTHORITY_KEY_FILE) as file:
+                file.write(current.read_bytes())
+        with writing_private_file(current) as file:
             file.write(path.read_bytes())
         path.unlink()

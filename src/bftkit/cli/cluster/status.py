@@ -136,7 +136,7 @@ def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
             notes.append(f"{replica['id']} is waiting for {replica['waiting_for']}")
         if replica["change"]:
             notes.append(f"{replica['id']}, pending reconfiguration: {replica['change']}")
-        if replica["backfill"]:
+        if replica.get("backfill"):
             notes.append(f"{replica['id']}, history: {replica['backfill']}")
     return [*table(SHOWN, rows).splitlines(), *notes]
 

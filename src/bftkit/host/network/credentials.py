@@ -85,8 +85,8 @@ class CertificateAuthority(msgspec.Struct, frozen=True):
 
 
 class _AuthorityFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    cluster: str
-    name: str
+    cluster: Name
+    name: Name
 
 
 class Credentials:
