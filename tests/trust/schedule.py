@@ -49,6 +49,7 @@ from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.testing.engine_specs import default_options
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim import cluster_settings
+from bftkit.testing.sim.authorities import make_holder
 from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
@@ -269,7 +270,10 @@ class Schedule:
         links = read_chain(path).links if path.exists() else ()
         config, key = links[-1].config if links else self._first.config, SigningKey(self._random.randbytes(32))
         connector = Connector(self.world, key.public_key, config.members, self._dial, self._delay_s)
-        settings = ClientSettings(genesis=self._first, links=links, chain_file=path, open_timeout_s=PATIENCE_S)
+        holder = make_holder(self.world.signatures, "north", "web")
+        settings = ClientSettings(
+            holder=holder, genesis=self._first, links=links, chain_file=path, open_timeout_s=PATIENCE_S
+        )
         client = ClientRuntime(key, client_domain(self._first), config.quorum, connector, settings)
         async with anyio.create_task_group() as tasks:
             try:

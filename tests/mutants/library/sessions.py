@@ -223,7 +223,9 @@ def _never_confirming(original: Any) -> Any:
 
 
 def _in_the_name_of_the_key(original: Any) -> Any:
-    return lambda self, key, nonce, height, index, holder="": original(self, key, nonce, height, index, f"a/{key}")
+    return lambda self, key, nonce, height, index, holder="", grant=None: original(
+        self, key, nonce, height, index, f"a/{key}"
+    )
 
 
 _EVICTING = msgspec.structs.replace(REPEATING, max_sessions=2, loss=0.2)

@@ -62,7 +62,9 @@ def _look_at_an_unknown_session() -> str | None:
 
 
 def _any_session_has_an_owner(original: Any) -> Any:
-    return lambda requests, domain, owner_of: original(requests, domain, lambda one: owner_of(one) or CLIENT.public_key)
+    return lambda requests, domain, cluster, owner_of: original(
+        requests, domain, cluster, lambda one: owner_of(one) or CLIENT.public_key
+    )
 
 
 def _by_epoch(original: Any) -> Any:
@@ -136,7 +138,7 @@ MUTANTS = (
     Mutant(
         "executor: any key opens a session",
         "A key of small order is refused where it is registered (decision 0054).",
-        "bftkit.app.execution.executor:Executor._open_or_close",
+        "bftkit.app.execution.executor:Executor._change_sessions",
         _any_key,
         fails(test_executor.test_a_key_of_small_order_opens_no_session),
     ),

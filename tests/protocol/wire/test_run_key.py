@@ -74,7 +74,7 @@ def test_a_stolen_one_signs_no_vote_evidence_request_or_certificate():
     statements += [Statement("commit", 0, 1, b"bftkit/batch\x00".ljust(32))]
     for statement in (
         *(statement_bytes(SETTINGS.domain, each) for each in statements),
-        open_session_statement(SETTINGS.domain, MEMBER.public_key, bytes(16), b""),
+        open_session_statement(SETTINGS.domain, MEMBER.public_key, bytes(16)),
         RunCertificate(MEMBER.public_key, STOLEN.public_key, 2).statement(),
         reading() + b"\n",
         b"",
