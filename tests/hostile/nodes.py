@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 from typing import Any, get_args
 from unittest.mock import patch
 
@@ -178,7 +179,7 @@ class Attack:
             parts = parts_for_observer(parts, self.observer)
             target = parts["connector"].observer
         while moves:
-            connection = await parts["connector"].dial(target)
+            connection = await parts["connector"]._connect(target, SimpleNamespace(newest_config=None))
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(connection.run, None, lambda records: None)
                 while moves and connection.reason is None:

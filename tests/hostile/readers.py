@@ -18,7 +18,7 @@ from bftkit.admin.proof_file import ProofFile, judge_proof, read_proof
 from bftkit.admin.request_file import RequestFile, describe_request, read_request
 from bftkit.app.execution.command_proof import NotProved
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.sessions import _StoredSession
+from bftkit.app.execution.sessions import _Row, _StoredSession
 from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.core.ids import canonical
@@ -49,7 +49,7 @@ class Readers:
         self.header = SnapshotHeader(1, backup.sessions.dump(), backup.changes, backup.last_block)
         (self.hello,) = frames_of(pair()[0].start())
         corpus.add(msgspec.msgpack.decode(self.hello.payload[_VERSIONS_BYTES:], type=HelloMessage))
-        corpus.add(msgspec.msgpack.decode(self.header.sessions, type=list[_StoredSession]))
+        corpus.add(msgspec.msgpack.decode(self.header.sessions, type=list[_Row]))
         corpus.add((backup.manifest, self.header, ChainFile(first, links), RequestFile(first, links[0].request.change)))
         public = create_organization(self.file.with_name("acme"), "trade", {"acme-1": "acme.example:27100"})
         corpus.add(msgspec.json.decode(public.read_bytes(), type=_PublicFile))
