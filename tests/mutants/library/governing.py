@@ -33,8 +33,8 @@ MUTANTS = (
         "fewer than a quorum request",
         "Fewer members than a quorum stand for the operators.",
         _AUTHORITY,
-        ".quorum)",
-        ".quorum - 1)",
+        ")).quorum",
+        ")).quorum - 1",
         _QUORUM,
     ),
     _mutant(
@@ -135,8 +135,8 @@ MUTANTS = (
         "signatures of a request are not verified",
         "One member forges the signatures of a quorum, and changes the group.",
         "bftkit.replication.replica.message_validation:control_claims",
-        "certificate_claims(domain, request.authorization, authorizing_keys(genesis.config, request.authorization))",
-        "()",
+        "case ProposeChange(_, request):",
+        "case ProposeChange(_, request) if False:",
         _QUORUM,
     ),
     _mutant(
