@@ -54,6 +54,7 @@ class Late:
 
     def __init__(self, *sources, own=(), chain=CHAIN, max_bytes=None, disk=None, start=0) -> None:
         self.sources, self.disk, self.start = list(sources), disk or new_disk(), start
+        self.chain = chain
         self.store = filled(self.disk, max_bytes, own)
         self.store.sync()
         self.store.resume(LastBlock(chain[-1][0].header, chain[-1][0].hash))
@@ -72,12 +73,13 @@ class Late:
 
     def run(self, seconds: float) -> "Late":
         context, end = self.context, self.context.now + 1_000 * seconds
-        while context.timers.next_deadline() <= end:
-            context.now = context.timers.next_deadline()
-            for timer in context.timers.expire(context.now):
+        while (deadline := context.timers.next_deadline()) is not None and deadline <= end:
+            context.now = deadline
+            for timer in filter(callable, context.timers.expire(context.now)):
                 timer()
             while context.effects:
                 if isinstance(effect := context.effects.pop(0), UpdateHistory):
+                    assert all(block in self.chain for block in effect.blocks)
                     self.backfill.on_updated(update_history(self.store, self.start, self.free_bytes, effect))
                 else:
                     self.log.append(effect.text)
@@ -255,8 +257,8 @@ def test_a_flood_of_requests_is_paced_and_starves_no_other_node():
     for now in range(1_000):
         context.now = now
         for name in ["flooding"] * 10 + ["other"]:
-            server.take(name, FetchHistory(1, 1, 0), lambda page, name=name: sent.update({name: len(page.data)}))
-        for timer in context.timers.expire(now):
+            server.take(name, FetchHistory(1, 1, 0), partial(lambda to, page: sent.update({to: len(page.data)}), name))
+        for timer in filter(callable, context.timers.expire(now)):
             timer()
         while context.effects:
             server.on_read(read_page(store, context.effects.pop()))

@@ -1,7 +1,7 @@
 """Subscribe to a cluster's blocks, events and query results."""
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from datetime import datetime
 from functools import partial
@@ -168,6 +168,7 @@ class Subscriptions(Routed, ABC):
         """
         if type(digest) is not bytes or len(digest) != DIGEST_BYTES:
             raise ValueError(f"a transaction hash must be {DIGEST_BYTES} bytes, not {digest!r}")
+        groups: Sequence[Subscriptions] = self._groups or (self,)
         found: list[ExecutedTransaction] = []
 
         async def search(group: Subscriptions) -> None:
@@ -182,7 +183,7 @@ class Subscriptions(Routed, ABC):
 
         with anyio.move_on_after(timeout) as scope:
             try:
-                await in_all(self._groups or (self,), search)
+                await in_all(groups, search)
             except BftkitError:
                 if not found:
                     raise

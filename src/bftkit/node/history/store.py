@@ -476,10 +476,9 @@ class BlockStore:
                 storage.remove(path)
             for gap in (gap for gap in gaps if first <= gap.last <= last):
                 blocks = [block for block, _ in decode_records(storage.read(path, 0, storage.size(path)), first)]
+                blocks = blocks[max(0, gap.first - first) : gap.last + 1 - first]
                 # The blocks of one file always form a chain, so the last hash covers all of them.
-                if (blocks := blocks[max(0, gap.first - first) : gap.last + 1 - first]) and blocks[-1][
-                    0
-                ].hash == gap.hash:
+                if blocks and blocks[-1][0].hash == gap.hash:
                     self.fill(blocks, gap.revision)
                     self.is_scan_due = True
                     return

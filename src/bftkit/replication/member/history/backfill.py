@@ -152,7 +152,7 @@ class Backfill:
         sources = self._sources
         spent_ms = max((sources[name].spent_ms for name in senders if name in sources), default=0)
         for name in senders:
-            sources[name] = sources.pop(name, None) or _Source(spent_ms)
+            sources[name] = sources.pop(name, _Source(spent_ms))
         while len(sources) > max(MAX_SOURCES, len(senders)):
             del sources[next(iter(sources))]
 
