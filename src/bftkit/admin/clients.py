@@ -36,6 +36,7 @@ from bftkit.host.network.credentials import (
     read_signing_key,
 )
 from bftkit.protocol.wire.auth import SigningKey
+from bftkit.protocol.wire.sanitize import printable
 
 T = TypeVar("T")
 
@@ -225,7 +226,7 @@ async def _revoked_by(issuer: bytes, group: _Group, timeout: float) -> list[Gran
             for answer in (await admin.ask(GetRevocations(issuer), timeout=timeout, by_all=False)).values():
                 revocations, reason = read_answer(answer, _REVOCATIONS)
                 if revocations is None:
-                    problem = reason
+                    problem = printable(reason)
                 elif answer.height >= group.height:
                     reports[frozenset(each.grant for each in revocations if each.height <= group.height)] += 1
             for grants, count in reports.items():
@@ -274,7 +275,7 @@ def _issued(authority: Path, name: str | None = None) -> list[Grant]:
 def _described(grant: Grant) -> IssuedCertificate:
     return IssuedCertificate(
         authority=grant.authority,
-        name=grant.name,
+        name=printable(grant.name),  # another authority can revoke a grant with any name
         role=grant.role,
         certificate=grant.digest().hex(),
         expires_at=UNIX_EPOCH + timedelta(milliseconds=min(grant.expires_ms, MAX_TIME_MS)),
