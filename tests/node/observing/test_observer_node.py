@@ -25,6 +25,7 @@ from bftkit.plugins import load_engines
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.framing import FrameType, frame_header
 from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
+from tests.cli.test_clients import until
 from tests.node.patience import refusal_says
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -197,10 +198,11 @@ async def test_rights_and_revocations_hold_at_observers(tmp_path):
                 with pytest.raises(Rejected, match="may not read blocks and proofs"):
                     await ask()
             await revoke(tmp_path, "shop")
-            with pytest.raises(NotReady, match="revoked the certificate of 'shop'"):
-                await shows(client, "sky", "never")
+            await until(lambda: first._runtime._revocations._known)
             with pytest.raises(NotReady, match="revoked the certificate of 'shop'"):
                 await Client.open(shop, observer=first.address, sessions=0)
+            with pytest.raises(NotReady, match="revoked the certificate of 'shop'"):
+                await shows(client, "sky", "never")
         events = last.events()
         await revoke(tmp_path, "o2")
         await first_event(events, PeerRefused, "revoked the certificate of 'o2'")

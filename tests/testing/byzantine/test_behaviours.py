@@ -310,7 +310,7 @@ def test_fabricated_messages_pass_validation(name):
 @pytest.mark.parametrize("name", ["equivocating", "forking", "forking and withholding"])
 def test_equivocation_breaks_a_quorum_that_is_one_too_small(name):
     with applied(load_mutants()["quorum: one too small"]):
-        found = Schedules(profile=Profile(clients=3, envelopes=10, think_ms=10), count=12, behaviour=name).run(
+        found = Schedules(profile=Profile(clients=8, envelopes=4, think_ms=1), count=12, behaviour=name).run(
             float("inf")
         )
     assert found is not None
