@@ -55,8 +55,6 @@ class EpochChange:
     """Additional `ChangeConditions` fields, beyond those set by the shared options."""
     member = ""
     """The member whose groups are reconfigured, or an empty string for all groups."""
-    keep_going = False
-    """Whether to continue with the remaining groups after one fails."""
     second_step: "NextConfig | None" = None
     """An optional follow-up reconfiguration, set by `plan`."""
 
@@ -81,7 +79,7 @@ class EpochChange:
                 raise click.UsageError(
                     "ambiguous height: each group has its own heights; select a group with --group, or use +N or a time"
                 )
-            turns = {"next_config": self.next_config, "member": self.member, "keep_going": self.keep_going}
+            turns = {"next_config": self.next_config, "member": self.member}
             turns["timeout"] = options.timeout if changes else 0
         with explain_interruption(CHANGE_INTERRUPTED) if changes else nullcontext():
             report = for_each_group(options.cluster, partial(self._in_group, options), as_json=options.as_json, **turns)
