@@ -165,8 +165,6 @@ class Executor:
         self._history = history
         self.domain: bytes = client_domain(first or genesis)
         """Domain separator that binds client signatures to this cluster and group."""
-        self.cluster: str = self._first_config.cluster
-        """The name of the cluster, to which grants are bound."""
         self._verify = verify
         self.invalid_height: int = 0
         """Height of the last batch that was malformed or had an invalid signature.
@@ -219,6 +217,11 @@ class Executor:
     def limits(self) -> Limits:
         """Return the limits for the next batch and for queries, as determined by the log."""
         return self.changes.state.limits or self._first_limits
+
+    @property
+    def cluster(self) -> str:
+        """The name of the cluster, to which grants are bound."""
+        return self._first_config.cluster
 
     @property
     def authorities(self) -> Authorities:
