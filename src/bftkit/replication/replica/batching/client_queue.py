@@ -82,9 +82,9 @@ class RequestQueue:
             authority = self._authorities[name]
             queue = self._queues[request.client] = authority.clients[request.client] = _ClientQueue(authority)
         queue.requests.append(request)
-        size = len(request.data)
+        size, authority = len(request.data), queue.authority
         queue.size += size
-        queue.authority.size += size
+        authority.size += size
         self.size += size
         self.commands += request.count
         self.count += 1
@@ -102,8 +102,8 @@ class RequestQueue:
         queue = self._queues[request.client]
         queue.requests.rotate()
         queue.returned += 1
-        queue.credit += len(request.data)
-        queue.authority.credit += len(request.data)
+        for party in queue, queue.authority:
+            party.credit += len(request.data)
         queue.authority.clients.move_to_end(request.client, last=False)
         self._authorities.move_to_end(queue.authority.name, last=False)
 
