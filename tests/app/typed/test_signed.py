@@ -289,6 +289,36 @@ def test_a_new_program_opens_and_checks_nothing_before_the_upgrade():
     assert member.run(signed(method="mint", nonce="2"), signed(nonce="3")) == ["EXECUTED", "vetoed"]
 
 
+class Card(msgspec.Struct, tag=True):
+    number: int
+
+
+class Cash(msgspec.Struct, tag=True):
+    pass
+
+
+def test_a_new_program_reads_the_arguments_like_the_old_one():
+    def program(means: Any) -> Any:
+        class Till(Replicated):
+            @command(open_to_all=True, shard_by="to")
+            def pay(self, to: int, by: means) -> None:
+                pass
+
+            @pay.check
+            def always(self, to: int, by: means) -> None:
+                pass
+
+        return Till
+
+    old, without_tag = program(Card), signed(arguments='{"to": 1, "by": {"number": 1}}')
+    for kind in (old, program(Card | Cash)):
+        members = [Member(kind, Shard(group, (CLUSTER,) * 2)) for group in range(2)]
+        for member in members:
+            member.machine.schema.first = Interface(old).program.encoded
+            member.machine.schema.begin()
+        assert sorted(member.run(without_tag)[0] for member in members) == ["EXECUTED", "wrong group"]
+
+
 def test_an_open_command_keeps_its_check():
     class Unchecked(Coins):
         def is_covered(self, to: bytes, amount: int) -> None:

@@ -158,4 +158,18 @@ MUTANTS = (
         rewriting(" if used", ""),
         fails(signed.test_a_refused_signer_leaves_no_row_in_a_block_with_records),
     ),
+    Mutant(
+        "transactions: a check decodes with the program's own types",
+        "Old and new programs agree until the upgrade (decision 0118).",
+        "bftkit.app.typed.machine:TypedMachine._run_checks",
+        rewriting("self._find_command(call)", "None, procedure.decode(call)"),
+        fails(signed.test_a_new_program_reads_the_arguments_like_the_old_one),
+    ),
+    Mutant(
+        "transactions: the shard key is decoded with the program's own types",
+        "Old and new programs agree until the upgrade (decision 0118).",
+        "bftkit.app.typed.signed:verified_call",
+        rewriting("getattr(arguments, procedure.shard_by)", "procedure.key_in(call)"),
+        fails(signed.test_a_new_program_reads_the_arguments_like_the_old_one),
+    ),
 )

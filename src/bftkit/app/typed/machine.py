@@ -351,7 +351,9 @@ class TypedMachine:
         for part, check in self.interface.checks.get(procedure.name, ()):
             # Until the upgrade, a new part must not change the result of an open command.
             if not procedure.is_open or part.prefix in self.schema.binding().schema.parts:
-                self._state.run(run_check, check, part.of(self.application), procedure, call, may_write=False)
+                # Each check gets its own copy. Only the active schema decodes a call identically in all programs.
+                _, arguments = self._find_command(call)
+                self._state.run(run_check, check, part.of(self.application), procedure, arguments, may_write=False)
 
     def next_due_ms(self) -> int | None:
         """Return the time at which a backfill or a timer needs the next block (see `BlockHooks`)."""

@@ -535,9 +535,9 @@ def _parameters(method: Callable[..., Any]) -> list[tuple[str, Any, Any]]:
     return [(each.name, each.kind, hints.get(each.name, Any)) for each in parameters]
 
 
-def run_check(check: Check, application: Any, command: Procedure, call: bytes) -> None:
-    """Run a command's check on a freshly decoded copy of the call's arguments."""
+def run_check(check: Check, application: Any, command: Procedure, arguments: msgspec.Struct) -> None:
+    """Run a command's check, which may modify `arguments`."""
     bound = command.signature.bind_partial(application)
-    bound.arguments.update(msgspec.structs.asdict(command.decode(call)))
+    bound.arguments.update(msgspec.structs.asdict(arguments))
     if check(*bound.args, **bound.kwargs) is not None:
         raise TypeError(f"{check.__qualname__} must return None: a check refuses a call by raising `Rejected`")

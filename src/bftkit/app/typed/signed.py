@@ -143,7 +143,7 @@ def verified_call(
     if (arguments := commands.decode(call)[1]) is None:
         raise _invalid_arguments(procedure)
     if shard().groups > 1:
-        shard().require(shard_key_of(transaction, procedure, call))
+        shard().require(getattr(arguments, procedure.shard_by) if procedure.shard_by else transaction.signer)
     return claim_of(transaction), procedure, call, arguments
 
 
