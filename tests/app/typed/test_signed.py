@@ -220,6 +220,12 @@ def test_a_relay_cannot_burn_a_transaction():
     assert member.run(signed()) == ["EXECUTED"]
 
 
+def test_a_full_block_does_not_burn_an_idempotency_key():
+    member, call = Member(), canonical(KeyedCall(b"1", 0, encode_call(Coins.shout, 1_000)))
+    assert "event" in member.run(*[encode_call(Coins.shout, (1 << 20) - 32)] * 16, call)[-1]
+    assert member.run(call) == ["EXECUTED"]
+
+
 def test_a_signer_cannot_exhaust_its_relay():
     member, flood = Member(authority_bytes=30_000), [signed(1, nonce=str(number)) for number in range(20)]
     assert member.run(*flood, signed(key=BOB))[-2:] == ["NO_ROOM", "EXECUTED"]

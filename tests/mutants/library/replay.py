@@ -147,7 +147,7 @@ MUTANTS = (
     Mutant(
         "transactions: a full block burns a transaction",
         "A relay cannot make a transaction fail permanently (decision 0118).",
-        "bftkit.app.execution.events:BlockEvents.begin_transaction",
+        "bftkit.app.execution.events:BlockEvents.require_room",
         rewriting("self._bytes + CALL_EVENT_BYTES", "0"),
         fails(signed.test_a_relay_cannot_burn_a_transaction),
     ),

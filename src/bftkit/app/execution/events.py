@@ -71,15 +71,16 @@ class BlockEvents:
         """Return whether the remaining scheduled commands must wait for the next block."""
         return self._bytes >= BLOCK_EVENT_BYTES
 
-    def begin_transaction(self) -> None:
-        """Mark the running command as a signed transaction whose outcome is final.
+    def require_room(self) -> None:
+        """Raise Rejected if the block may lack room for the events of a command whose outcome will be final.
 
-        Raises:
-            Rejected: The block may lack room for the command's events. A relay could otherwise fill a block to make
-                the transaction fail permanently.
+        A relay or another client could otherwise fill a block to make the command fail permanently.
         """
         if self._bytes + CALL_EVENT_BYTES > BLOCK_EVENT_BYTES:
-            raise Rejected("the block has no room for more events; relay the transaction again")
+            raise Rejected("the block has no room for more events; send the call again")
+
+    def begin_transaction(self) -> None:
+        """Mark the running command as a signed transaction whose outcome is final."""
         self.transactions.append(self._running())
 
     def add(self, kind: str, data: bytes, shape: bytes = b"") -> None:

@@ -18,6 +18,7 @@ import msgspec
 from bftkit.app.execution.blocks import BlockHeader, block, require_time
 from bftkit.app.execution.budget import Budget, authority_of
 from bftkit.app.execution.context import CommandContext, caller
+from bftkit.app.execution.events import current_events
 from bftkit.app.execution.requests import Result
 from bftkit.app.execution.user_code import failure_of, is_local
 from bftkit.app.typed.keys import encode_value, field_key
@@ -179,6 +180,8 @@ class ReplayRecords:
         counters = self._state.run(self._prepare, claim, relay, header.time_ms, may_write=False)
         if isinstance(counters, ClaimOutcome):
             return counters.encode()
+        if (events := current_events.get()) is not None:
+            events.require_room()
         if admit is not None:
             admit()
         try:
