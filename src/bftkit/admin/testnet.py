@@ -41,7 +41,7 @@ from bftkit.host.config.addresses import next_port
 from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, ChainFile, advance_chain
 from bftkit.host.config.file_format import FORMAT_LINES
 from bftkit.host.config.genesis_schema import AuthoritySection, GroupSection
-from bftkit.host.config.groups import PORTS_PER_GROUP, group_genesis
+from bftkit.host.config.groups import PORTS_PER_GROUP, group_dir, group_genesis
 from bftkit.host.config.loader import (
     NODE_FILE,
     ClusterSection,
@@ -280,26 +280,30 @@ def write_configuration(
     text: str,
     genesis: GenesisConfig,
     failure_domains: Mapping[str, str],
-    chain: ChainFile | None = None,
+    chains: Sequence[ChainFile] = (),
 ) -> None:
     """Configure an organization's members and first client, unless they are configured already.
 
-    `text` is the content of the genesis file. `chain` is the verified chain of a cluster that is already running.
+    `text` is the content of the genesis file. `chains` has each group's verified chain if the cluster is running.
     """
     insecure, machines = not genesis.authorities, {member.name: member.peer_address for member in owner.members}
     if not (directory / CLIENT_NAME / CLIENT_FILE).is_file():
         _configure_client(directory / CLIENT_NAME, CLIENT_NAME, text, insecure=insecure)
-    if chain is not None:
+    if not genesis.groups:
         own = {name: (address, next_port(address)) for name, address in machines.items()}
-        chain = msgspec.structs.replace(chain, addresses=chain.addresses | own)
-        advance_chain(directory / CLIENT_NAME / CHAIN_FILE, chain)
+        chains = [msgspec.structs.replace(chain, addresses=chain.addresses | own) for chain in chains]
+    for chain in chains:
+        group = group_genesis(genesis, chain.genesis.config.group)
+        advance_chain(group_dir(directory / CLIENT_NAME, group) / CHAIN_FILE, chain)
     for name, address in machines.items():
         if (directory / name / NODE_FILE).is_file() or has_run(directory / name):
             continue
         settings: dict[str, Any] = {"listen": listen_for(address), "failure_domain": failure_domains.get(name, "")}
-        if chain is not None:
-            advance_chain(directory / name / CHAIN_FILE, chain)
-            settings |= {"chain": CHAIN_FILE, "address": address}
+        if chains:
+            settings["address"] = address
+            if not genesis.groups:  # a machine of a sharded cluster receives a group's chain when the group moves
+                advance_chain(directory / name / CHAIN_FILE, chains[0])
+                settings["chain"] = CHAIN_FILE
         write_node(directory / name, name, text, insecure=insecure, **settings)
     if machines:
         write_instructions(directory, genesis, machines)

@@ -4,12 +4,21 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import anyio
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation
+from bftkit.cli.cluster.moves import inform_standbys
 from bftkit.cli.cluster.new import genesis_options, member_option
 from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import EXISTING_FILE, Decorator, authority_option, emit, json_option, new_file, print_progress
-from bftkit.cli.reconfiguration import ChangeOptions, EpochChange, print_problems, reconfiguration_command
+from bftkit.cli.reconfiguration import (
+    ChangeOptions,
+    EpochChange,
+    print_problems,
+    reconfiguration_command,
+    selects_all_groups,
+)
 from bftkit.cli.signals import ends_on_signals
 from bftkit.errors import Rejected
 
@@ -82,11 +91,17 @@ def assemble(files: tuple[Path, ...], out: Path, as_json: bool, **settings: Any)
 @click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @click.argument("genesis", type=EXISTING_FILE)
 @click.option("--fingerprint", required=True, metavar="HEX", help="The fingerprint that all organizations confirmed.")
-@click.option("--chain", type=EXISTING_FILE, help="To join a running cluster: the file from `engine history --export`.")
+@click.option(
+    "--chain",
+    "chains",
+    multiple=True,
+    type=EXISTING_FILE,
+    help="To join a running cluster: each file from `engine history --export`.",
+)
 @click.option("--initial-state", type=EXISTING_FILE, help="The export with which the genesis was assembled.")
 @json_option
 @ends_on_signals()
-def join(directory: Path, genesis: Path, fingerprint: str, as_json: bool, **files: Path | None) -> None:
+def join(directory: Path, genesis: Path, fingerprint: str, as_json: bool, **files: Any) -> None:
     """Check the GENESIS file, and complete the organization's DIRECTORY so that its nodes can start."""
     from bftkit.admin.deploy import PAGE_FILE
     from bftkit.admin.organizations.founding import join_cluster
@@ -118,7 +133,8 @@ def add(file: Path, threshold: int) -> EpochChange:
     """Admit the organization, or its further members, from the public FILE.
 
     The first change adds the authority, and the members as learners. Once they have joined and started, repeat the
-    command to give the members and the operator their votes.
+    command to give the members and the operator their votes. In a sharded cluster, the first change adds only the
+    authority, and the organization requests moves with `cluster add` before the second change.
     """
     return _Admission(file, threshold)
 
@@ -129,13 +145,7 @@ def add(file: Path, threshold: int) -> EpochChange:
 @reconfiguration_command
 def remove(name: str, threshold: int) -> EpochChange:
     """Expel the organization NAME with its members, operator, authority and clients."""
-    from bftkit.admin.organizations.changes import without_organization
-
-    def next_config(config: "EpochConfig") -> "EpochConfig":
-        return without_organization(config, name, threshold, change.directory.genesis.cluster.min_faults or 0)
-
-    change: EpochChange = _OrganizationChange(f"without {name}", next_config)
-    return change
+    return _Expulsion(name, threshold)
 
 
 @org.command("rotate")
@@ -150,11 +160,26 @@ def rotate(finish: bool, authority: Path | None) -> EpochChange:
     return _KeyReplacement(authority, finish=finish)
 
 
+async def _group_configs(cluster: ClusterLocation) -> list["EpochConfig"]:
+    from bftkit.admin.groups.turns import GroupTurns
+
+    async def newest(operator: "Operator") -> "EpochConfig":
+        return operator.genesis.config
+
+    return list((await GroupTurns(cluster.directory, address=cluster.address).each(newest)).values())
+
+
 class _OrganizationChange(EpochChange):
     """A reconfiguration that updates the local directory, and names the operator's next step."""
 
     following = ""
     """The step that the operator takes after the change, if any."""
+
+    def run(self, options: ChangeOptions) -> int:
+        code = super().run(options)
+        if self.directory.genesis.groups and not options.dry_run and options.out is None:
+            inform_standbys(options.cluster, options.timeout)
+        return code
 
     async def prepare(self, operator: "Operator") -> None:
         """Run the checks that need more than the group's configuration."""
@@ -188,18 +213,29 @@ class _Admission(_OrganizationChange):
         from bftkit.admin.organizations.changes import with_organization
         from bftkit.admin.organizations.public_file import read_public_file
 
+        self._threshold = threshold
         self._new = new = read_public_file(file)
         super().__init__(f"with {new.name}", partial(with_organization, organization=new, threshold=threshold))
 
     def run(self, options: ChangeOptions) -> int:
+        from bftkit.admin.organizations.changes import admitting_to_groups, has_organization
+
         if self.directory.genesis.groups:
-            raise click.UsageError("`org add` does not support sharded clusters")
+            configs = anyio.run(_group_configs, options.cluster)
+            self.next_config = admitting_to_groups(configs, self._new, self._threshold)
+            if not all(has_organization(config, self._new.name) for config in configs):
+                self.following = (
+                    f"send the genesis and the chains from `bftkit engine history --export` to {self._new.name}, and "
+                    "repeat this command once a group has moved to its machines"
+                )
         return super().run(options)
 
     async def prepare(self, operator: "Operator") -> None:
         from bftkit.admin.cluster_dir import check_addresses
         from bftkit.host.config.addresses import next_port
 
+        if self.directory.genesis.groups:
+            return
         await operator.refresh()
         if new := [each for each in self._new.members if each.name not in operator.genesis.config.names()]:
             taken = [address for pair in operator.addresses().values() for address in pair if address]
@@ -213,6 +249,23 @@ class _Admission(_OrganizationChange):
                 f"send the genesis and the chain from `bftkit engine history --export` to {self._new.name}, and repeat "
                 "this command once its nodes are running"
             )
+
+
+class _Expulsion(_OrganizationChange):
+    """A reconfiguration that removes an organization."""
+
+    def __init__(self, name: str, threshold: int) -> None:
+        self._name, self._threshold, self.what = name, threshold, f"without {name}"
+
+    def run(self, options: ChangeOptions) -> int:
+        from bftkit.admin.organizations.changes import expelling_from_groups, without_organization
+
+        arguments = self._name, self._threshold, self.directory.genesis.cluster.min_faults or 0
+        if selects_all_groups(options.cluster):
+            self.next_config = expelling_from_groups(anyio.run(_group_configs, options.cluster), *arguments)
+        else:
+            self.next_config = lambda config: without_organization(config, *arguments)
+        return super().run(options)
 
 
 class _KeyReplacement(_OrganizationChange):

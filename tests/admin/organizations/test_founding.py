@@ -188,4 +188,4 @@ def test_a_chain_must_start_from_the_genesis(tmp_path):
     founded, chain = assemble(tmp_path), tmp_path / "chain.json"
     write_chain(chain, Genesis(assemble(tmp_path / "other").configs[0], EMPTY_CHECKPOINT), ())
     with pytest.raises(ConfigurationError, match="genesis that differs"):
-        founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", founded.fingerprint, chain=chain)
+        founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", founded.fingerprint, chains=[chain])

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.admin.organizations import test_changes, test_founding
+from tests.admin.organizations import test_changes, test_founding, test_sharded
 from tests.mutants.runner import Mutant, fails, rewriting
 
 
@@ -14,6 +14,13 @@ def _in_directory(test: Callable[[Path], None]) -> None:
 
 
 MUTANTS = (
+    Mutant(
+        "founding: an organization chooses its failure domains",
+        "Group moves treat each organization as one failure domain.",
+        "bftkit.admin.groups.moves:Mover.plan",
+        rewriting("trusted[name]", "self._domains[name]"),
+        fails(_in_directory, test_sharded.test_false_failure_domains_give_an_organization_no_second_seat),
+    ),
     Mutant(
         "founding: a key is claimed without proof",
         "Every key in a public file signs the file.",
@@ -59,14 +66,14 @@ MUTANTS = (
     Mutant(
         "founding: a further member brings an operator",
         "A public file cannot give an organization a second vote.",
-        "bftkit.admin.organizations.changes:with_organization",
+        "bftkit.admin.organizations.changes:_with_operator",
         rewriting("if not authority.operators:", "if True:"),
         fails(_in_directory, test_changes.test_a_further_member_brings_no_second_operator),
     ),
     Mutant(
         "founding: the threshold does not grow",
         "Changes need more than two thirds of the organizations.",
-        "bftkit.admin.organizations.changes:with_organization",
+        "bftkit.admin.organizations.changes:_with_operator",
         rewriting("default_threshold(len(keys))", "0"),
         fails(_in_directory, test_changes.test_the_threshold_follows_the_number_of_organizations),
     ),

@@ -141,7 +141,10 @@ class Mover:
         if old and not any(old in config.names() for chain in self._chains for config in chain):
             raise Rejected(f"{old} is not a member of any group; the machines are {', '.join(sorted(self._keys))}")
         is_unwritten = new is not None and await self._resolve_machine(new, old, dry_run=dry_run)
-        domains = {name: self._domains[name] for name in sorted(self._keys) if name != old}
+        # An organization fails as a whole, and could report several domains to obtain more than f seats in a group.
+        owners = {name: self._owner(name) for name in self._keys}
+        trusted = owners if len(set(owners.values())) > 1 else self._domains
+        domains = {name: trusted[name] for name in sorted(self._keys) if name != old}
         if dead := sorted(self._dead - {old}):
             self._turns.progress(f"no answer from {', '.join(dead)}: the plan prefers other machines")
         seats = [_seats(chain, replication) for chain in self._chains]
@@ -159,6 +162,15 @@ class Mover:
             report.to_start = str(self._directory.write_machine(new.name, new.failure_domain))
         return report
 
+    def _owner(self, name: str) -> str:
+        """Return the organization of a machine, which is the local organization if no group lists the machine."""
+        newest = [chain[-1] for chain in self._chains]
+        for config in newest:
+            for each in config.members + config.learners:
+                if (each.name, each.public_key) == (name, self._keys.get(name)):
+                    return each.authority
+        return self._directory.organization(max(newest, key=lambda config: len(config.authorities)))
+
     async def _resolve_machine(self, new: NewMachine, old: str, *, dry_run: bool) -> bool:
         """Determine the key, addresses and failure domain of the machine `new`.
 
@@ -171,6 +183,8 @@ class Mover:
             return False
         # A replacement may run on the same host.
         others = [each for each in self._keys if each != name and not (each == old and new.address)]
+        if new.address:  # another organization could announce the address to block the change
+            others = [each for each in others if self._owner(each) == self._owner(name)]
         taken = [address for each in others for address in self._addresses.get(each, ())]
         if name in self._keys:  # a learner must keep its key, even if its directory is no longer here
             new = msgspec.structs.replace(new, public_key=self._keys[name])
@@ -236,15 +250,21 @@ class Mover:
                     report.request = await self._change(
                         operator, partial(_with_leader, leader), LEARNING, drafts=drafts
                     )
-                if report.request is not None:
-                    return
                 await self._inform(operator, old)
+        if report.request is not None:
+            return
         if down := [str(self._down[group]) for group in self._turns.groups if group in self._down]:
             raise NotReady(
                 f"skipped unreachable groups ({'; '.join(down)}); repeat the command once every group is reachable"
             )
         if old and self._turns.group is None and (directory := self._directory.node_dir(old)):
             retire(directory)
+
+    async def inform_standbys(self) -> None:
+        """Send the epoch chain of each reachable group to the machines outside it, which trust its authorities."""
+        for group in (group for group in self._turns.groups if group not in self._down):
+            async with self._turns.operator(group) as operator:
+                await self._inform(operator, "")
 
     async def _move(self, operator: Operator, move: GroupMove, leader: str, *, drafts: bool) -> RequestFile | None:
         while True:
@@ -271,12 +291,7 @@ class Mover:
 
     def _next_step(self, config: EpochConfig, move: GroupMove) -> tuple[NextConfig, ChangeConditions] | None:
         if move.new and move.new not in config.names():
-            key = self._keys[move.new]
-            owners = {
-                each.public_key: each.authority for chain in self._chains for epoch in chain for each in epoch.members
-            }
-            authority = owners.get(key) or self._directory.organization(config)
-            return learning(Member(move.new, key, authority=authority)), LEARNING
+            return learning(Member(move.new, self._keys[move.new], authority=self._owner(move.new))), LEARNING
         if learner := next((each for each in config.learners if each.name == move.new), None):
             # The only member cannot be replaced in one step: clients would lose the group.
             return joining(learner, move.old if len(config.members) > 1 else ""), for_learner(self._conditions)
@@ -286,6 +301,11 @@ class Mover:
         self, operator: Operator, next_config: NextConfig, conditions: ChangeConditions, *, drafts: bool
     ) -> RequestFile | None:
         if drafts:
+            config = operator.genesis.config
+            own = self._directory.organization(config)
+            if any(each.name == own and not each.operators for each in config.authorities):
+                # A new organization requests its first moves before its operator can sign.
+                return RequestFile(operator.genesis, await operator.plan(next_config, conditions))
             return await operator.draft(next_config, conditions)
         await operator.change(next_config, conditions, timeout=self._timeout)
         await self._settle(operator)
@@ -334,9 +354,8 @@ class Mover:
         group = operator.first.config.group
         own = client_parts(self._turns.where, as_operator=True, group=group)["connector"].dial
         # The machine is outside this group, so only its other groups show which authority must vouch for it.
-        known = [each for chain in self._chains for epoch in chain for each in epoch.members + epoch.learners]
-        machine = tuple(each for each in known if each.public_key == self._keys.get(name))
-        identity = replace(own.identity.in_epoch(operator.genesis.config), replicas=machine[-1:])
+        machine = Member(name, self._keys[name], authority=self._owner(name))
+        identity = replace(own.identity.in_epoch(operator.genesis.config), replicas=(machine,))
         endpoint = Authenticator(lambda: identity, {}, credentials=own.credentials, checks_members=False)
         return await offer_epochs(operator, endpoint, name, group_address(self._addresses[name][1], group), timeout)
 

@@ -126,7 +126,7 @@ def join_cluster(
     genesis_file: Path,
     fingerprint: str,
     *,
-    chain: Path | None = None,
+    chains: Sequence[Path] = (),
     initial_state: Path | None = None,
     show: ShowProgress = log_progress,
 ) -> Founded:
@@ -138,7 +138,7 @@ def join_cluster(
         directory: The result of `create_organization`.
         genesis_file: The cluster's genesis, from any source.
         fingerprint: The fingerprint that the other organizations have confirmed.
-        chain: The epoch chain of a running cluster that has admitted the organization, from any source.
+        chains: Each group's epoch chain in a running cluster that has admitted the organization, from any source.
         initial_state: The export with which the genesis was assembled.
         show: Receives the progress of the import.
 
@@ -162,18 +162,22 @@ def join_cluster(
         (copy := Path(name) / GENESIS_FILE).write_bytes(content)
         try:
             genesis = load_genesis(copy, load_engines())
-            epochs = None if chain is None else read_proved_chain(chain, copy)
+            epochs = [read_proved_chain(chain, copy) for chain in chains]
         except ConfigurationError as error:
             lines = str(error).replace(str(copy), str(genesis_file)).split("\n")
             raise ConfigurationError("\n".join(map(printable, lines))) from None
-        if epochs is None or not epochs.links:
-            epochs, configs = None, _first_configs(genesis)
-        elif genesis.groups:
-            raise ConfigurationError("cannot join a running sharded cluster: its founders join without --chain")
+        epochs = epochs if any(each.links for each in epochs) else []
+        configs = [each.links[-1].config if each.links else each.genesis.config for each in epochs]
+        configs = configs or _first_configs(genesis)
+        if epochs and genesis.groups:
+            # Groups move to the machines only after these have started.
+            problem = _listing_problem(replace(own, members=()), configs, is_complete=not has_joined)
+            problem = _latecomer_problem(own, genesis, configs) or problem
+        elif len(epochs) > 1:
+            problem = "the cluster is not sharded; pass only one --chain"
         else:
-            configs = [epochs.links[-1].config]
-        problem = _listing_problem(own, configs, is_complete=not has_joined)
-        if problem := problem or (_founder_problem(own, genesis, initial_state) if epochs is None else None):
+            problem = _listing_problem(own, configs, is_complete=not has_joined)
+        if problem := problem or (None if epochs else _founder_problem(own, genesis, initial_state)):
             raise ConfigurationError(f"cannot join as {own.name}: {problem}")
         if initial_state is not None:
             repeat_import(initial_state, genesis, copy.parent, show)
@@ -207,12 +211,12 @@ def _listing_problem(own: Organization, configs: Sequence[EpochConfig], *, is_co
     config = configs[0]
     if config.cluster != own.cluster:
         return f"its keys are for the cluster {own.cluster}, not for {config.cluster}"
-    authority = next((each for each in config.authorities if each.name == own.name), None)
-    if authority is None:
+    entries = [each for group in configs for each in group.authorities if each.name == own.name]
+    if len(entries) < len(configs):
         return "the cluster does not list it; after `bftkit org add`, pass a current --chain"
     replicas = [each for group in configs for each in group.members + group.learners if each.authority == own.name]
-    listed = {("the authority", key.hex()) for key in authority.keys}
-    listed |= {("the operator", key.hex()) for key in authority.operators}
+    listed = {("the authority", key.hex()) for each in entries for key in each.keys}
+    listed |= {("the operator", key.hex()) for each in entries for key in each.operators}
     listed |= {(each.name, each.public_key.hex()) for each in replicas}
     operator = {("the operator", key) for key in own.operator_keys}
     published = {("the authority", own.authority_key), *((each.name, each.public_key) for each in own.members)}
@@ -221,6 +225,15 @@ def _listing_problem(own: Organization, configs: Sequence[EpochConfig], *, is_co
         return f"the cluster does not list the key of {min(missing)[0]}"
     if is_complete and (foreign := listed - published - operator):
         return f"the cluster lists a foreign key for {min(foreign)[0]} under its name"
+    return None
+
+
+def _latecomer_problem(own: Organization, genesis: GenesisConfig, configs: Sequence[EpochConfig]) -> str | None:
+    """Return why an organization cannot join a running sharded cluster with these configurations, or None."""
+    if sorted(each.group for each in configs) != list(range(len(genesis.groups))):
+        return f"the cluster has {len(genesis.groups)} groups; pass one --chain for each"
+    if founders := {each.name for each in own.members} & {each.name for each in genesis.members}:
+        return f"the genesis lists {min(founders)}; a founder joins without --chain, and a new machine needs a new name"
     return None
 
 

@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
+from bftkit.cli.cluster.location import ClusterLocation
 from bftkit.cli.main import FINE
 from bftkit.cli.options import Integer, emit, print_progress
 from bftkit.cli.reconfiguration import ChangeOptions, EpochChange, reconfiguration_command, write_draft
 from bftkit.cli.signals import explain_interruption
+from bftkit.errors import BftkitError
 
 if TYPE_CHECKING:
     from bftkit.admin.groups.moves import MoveReport
@@ -56,6 +58,27 @@ def move_groups(options: ChangeOptions, **wish: Any) -> int:
         lines.append(f"{wish['remove']} no longer hosts any group: stop it")
     emit({"dry_run": options.dry_run, **msgspec.to_builtins(report)}, "\n".join(lines), as_json=options.as_json)
     return FINE
+
+
+def inform_standbys(cluster: ClusterLocation, timeout: float) -> None:
+    """Tell the machines outside the selected groups that the authorities have changed.
+
+    A failure is only printed, because the reconfiguration itself has succeeded.
+    """
+    from bftkit.admin.groups.moves import Mover
+    from bftkit.admin.groups.turns import GroupTurns
+    from bftkit.client.reconfigure import ChangeConditions
+
+    async def inform() -> None:
+        turns = GroupTurns(cluster.directory, address=cluster.address, group=cluster.group, progress=print_progress)
+        mover = Mover(turns, ChangeConditions(), timeout)
+        await mover.survey()
+        await mover.inform_standbys()
+
+    try:
+        anyio.run(inform)
+    except BftkitError as error:
+        print_progress(f"cannot inform the machines outside the groups: {error}; run `bftkit cluster rebalance`")
 
 
 def _loads(report: "MoveReport") -> list[str]:

@@ -10,6 +10,7 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
+from bftkit.cli.cluster.moves import inform_standbys
 from bftkit.cli.main import FINE
 from bftkit.cli.options import EXISTING_FILE, emit, json_option, new_file, print_progress
 from bftkit.cli.reconfiguration import (
@@ -106,6 +107,7 @@ def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLo
     Signatures from copies of the same request in FILES are merged. Requests for different groups of a sharded cluster
     are submitted one at a time.
     """
+    from bftkit.admin.each_group import groups_in
     from bftkit.admin.request_file import merged, read_request
 
     copies: dict[int, list[RequestFile]] = {}
@@ -126,10 +128,16 @@ def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLo
                 report, text = anyio.run(_submit, request, replace(cluster, group=group), timeout)
         if len(requests) == 1:
             emit(report, text, as_json=as_json)
-            return FINE
-        click.echo(f"group {group}: {text}", err=as_json)
-        reports.append({"group": group, **report})
-    emit({"groups": reports}, f"submitted to {len(reports)} groups", as_json=as_json)
+        else:
+            click.echo(f"group {group}: {text}", err=as_json)
+            reports.append({"group": group, **report})
+    if reports:
+        emit({"groups": reports}, f"submitted to {len(reports)} groups", as_json=as_json)
+    changes = (each for each in requests.values() if not each.cancels)
+    if groups_in(cluster.directory) and any(
+        each.change.config.authorities != each.genesis.config.authorities for each in changes
+    ):
+        inform_standbys(cluster, timeout)
     return FINE
 
 
