@@ -18,8 +18,10 @@ from bftkit.app.execution.requests import (
     SessionOpened,
     SessionRefused,
     SignedCommands,
+    decode_batch,
     endorsement_statement,
     request_statement,
+    request_weight,
     sign_opening,
     sign_revocation,
 )
@@ -31,8 +33,12 @@ from bftkit.core.batch import make_batch
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.protocol.reconfig.commands import OpenChange
+from bftkit.replication.replica.batching.mempool import Mempool
+from bftkit.replication.replica.inputs import Submission
 from bftkit.testing.sim.signing import SignatureRegistry, SimulatedKey
+from tests.replication.replica.batching.test_mempool import close
 from tests.replication.replica.epochs.changes import change_of, governed, request_of
+from tests.replication.replica.parts import settings_of
 
 NOW, LATER = 10**9, 2 * 10**9
 
@@ -92,6 +98,10 @@ class Group:
         return self.signed(SignedCommands(session, first, len(sizes), 0, encoded, b""))
 
     def run(self, *requests):
+        starts = range(0, len(requests) or 1, 32)
+        return [reply for start in starts for reply in self.run_batch(requests[start : start + 32])]
+
+    def run_batch(self, requests):
         body = make_batch(0, 0, [*map(canonical, requests)], sum(getattr(each, "count", 1) for each in requests))
         block = replace(body.ref, time_ms=self.time_ms), body.blob, self.executor.height + 1
         snapshot, self._other = self._other.snapshot(), self._new()
@@ -268,3 +278,17 @@ def test_removing_a_key_or_an_authority_ends_its_sessions_and_revocations():
     assert refused(group.run(group.opening("evil/x"))[0], "current key")
     group.executor.enter_epoch(2)
     assert group.executor.grant_problem(group.opening("evil/x"))
+
+
+@pytest.mark.parametrize("signatures", [2, 3])
+def test_the_executor_accepts_the_fullest_batch_of_a_correct_member_and_no_fuller_one(signatures):
+    group, mempool = Group(), Mempool(settings_of(limits=Limits()))
+    request = group.opening() if signatures == 3 else group.revocation(group.holder()[0])
+    for number in range(100):
+        mempool.admit(Submission(number, b"%d" % number, canonical(request), 1, weight=request_weight(request)))
+    (body,) = close(mempool, 1)
+    full = decode_batch(body.blob)
+    assert 110 < len(list(group.executor.claims_in(body.blob))) == signatures * len(full) < 125
+    assert len(group.run_batch(full)) == len(full)
+    assert not list(group.executor.claims_in(canonical([*full, request])))
+    assert group.run_batch([*full, request]) == []

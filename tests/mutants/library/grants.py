@@ -158,4 +158,18 @@ MUTANTS = (
         rewriting("reply.signed_ms == self._open_request.signed_ms", "True"),
         fails(test_opening.test_neither_one_replica_nor_an_old_refusal_makes_a_client_sign_again),
     ),
+    Mutant(
+        "grants: their signatures are free",
+        "A Byzantine member triples the work for its batches.",
+        "bftkit.app.execution.executor:is_overweight",
+        answering(False),
+        fails(tests.test_the_executor_accepts_the_fullest_batch_of_a_correct_member_and_no_fuller_one, 3),
+    ),
+    Mutant(
+        "grants: an origin ignores their signatures",
+        "A burst of new sessions voids a correct member's batch.",
+        "bftkit.replication.replica.batching.mempool:Mempool.close_batch",
+        rewriting("following.weight", "1"),
+        fails(tests.test_the_executor_accepts_the_fullest_batch_of_a_correct_member_and_no_fuller_one, 3),
+    ),
 )

@@ -38,6 +38,7 @@ from bftkit.app.execution.requests import (
     SignedCommands,
     client_domain,
     decode_batch,
+    is_overweight,
     length_problem,
     open_batch,
     request_claims,
@@ -334,7 +335,10 @@ class Executor:
         Raises:
             DECODE_ERRORS: The batch is malformed.
         """
-        return request_claims(decode_batch(blob), self.domain, self.cluster, self.sessions.owner_of)
+        requests = decode_batch(blob)
+        if is_overweight(requests, 0, len(blob), self.limits):
+            return iter(())
+        return request_claims(requests, self.domain, self.cluster, self.sessions.owner_of)
 
     def read(self, ref: BatchRef, blob: bytes | memoryview, *, is_verified: bool = False) -> list[Answer] | None:
         """Answer a batch of reads from the current state.
@@ -356,9 +360,11 @@ class Executor:
         """Decode a batch with `open_batch` and verify its client signatures.
 
         Returns:
-            The requests, or None if the batch is malformed or has an invalid signature.
+            The requests, or None if the batch is malformed, costs too much, or has an invalid signature.
         """
         requests = open_batch(blob, ref.count, reads=ref.reads)
+        if requests[1:] and is_overweight([one for one, _ in requests], ref.count, ref.size, self.limits):
+            return None
         # Verify all signatures before running any command. Signatures for unknown sessions cannot be verified.
         claims = (
             ()

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.core.authority import Grant
-from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, TimeMs
+from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, TimeMs, cost_us, full_us
 from bftkit.core.bounds import MAX_RESULT_BYTES, Number, Payload, PublicKey, Signature, Text, clipped
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, canonical
@@ -488,6 +488,22 @@ def authority_claims(request: AnyRequest, domain: bytes, cluster: str) -> tuple[
         grant, statement = endorsement.grant, endorsement_statement(request_statement(domain, request))
         return grant.claim(cluster), (grant.public_key, statement, endorsement.signature)
     return ()
+
+
+def request_weight(request: AnyRequest) -> int:
+    """Return the number of signatures in a request, each of which counts as one request in the cost of a batch."""
+    if isinstance(request, OpenSession) and request.endorsement is not None:
+        return 3
+    return 2 if isinstance(request, RevokeGrant) else 1
+
+
+def is_overweight(requests: list[AnyRequest], count: int, size: int, limits: Limits) -> bool:
+    """Return whether the signatures for grants raise the cost of a batch above that of a full batch.
+
+    Replicas order a batch without decoding it, so until then they count one signature for each request.
+    """
+    extra = sum([request_weight(each) - 1 for each in requests if type(each) in (OpenSession, RevokeGrant)])
+    return extra > 0 and cost_us(len(requests) + extra, count, size) > full_us(limits.max_batch_bytes)
 
 
 def sign_opening(

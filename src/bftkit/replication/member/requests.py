@@ -42,6 +42,7 @@ from bftkit.app.execution.requests import (
     request_claims,
     request_key,
     request_statement,
+    request_weight,
 )
 from bftkit.app.execution.user_code import failure_of, shown
 from bftkit.core.channel import CLIENTS
@@ -357,7 +358,10 @@ class ClientRequests(ABC):
                 if len(self._tokens) > MAX_TOKENS:
                     self._tokens.popitem(last=False)
                 commands, is_read = place.count or 1, type(request) is ReadRequest
-                accepted.append(Submission(self._next_token, key, bytes(data), commands, client.holder, is_read))
+                weight = 1 if place.count or is_read else request_weight(request)
+                accepted.append(
+                    Submission(self._next_token, key, bytes(data), commands, client.holder, is_read, weight)
+                )
 
     @abstractmethod
     def _overload_ms(self, client: ConnectedClient, key: bytes, size: int) -> int:

@@ -39,6 +39,8 @@ class Submission(msgspec.Struct, frozen=True, gc=False):
 
     Reads are batched separately from commands.
     """
+    weight: int = 1
+    """The request's `request_weight`."""
 
 
 class Submitted(msgspec.Struct, frozen=True, gc=False):

@@ -130,14 +130,15 @@ class Mempool:
         """
         waiting, room, share = self._collecting, most_bytes - self._bytes_in_flight, self._share()
         chosen: list[Submission] = []
-        count = size = 0
+        count = size = weight = 0
         # Stop at the first request that does not fit. If shorter ones could overtake it, a long request might wait for
         # ever.
         while waiting.count:
             following = waiting.first()
             commands, length = count + following.count, size + len(following.data)
+            weight += following.weight
             is_slow = count >= share and commands > self._quick_commands
-            if length > room or (chosen and (is_slow or not self._fits(len(chosen) + 1, commands, length))):
+            if length > room or (chosen and (is_slow or not self._fits(weight, commands, length))):
                 break
             chosen.append(waiting.popleft())
             count, size = commands, length
