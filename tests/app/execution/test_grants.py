@@ -292,3 +292,11 @@ def test_the_executor_accepts_the_fullest_batch_of_a_correct_member_and_no_fulle
     assert len(group.run_batch(full)) == len(full)
     assert not list(group.executor.claims_in(canonical([*full, request])))
     assert group.run_batch([*full, request]) == []
+
+
+def test_a_revocation_does_not_visit_the_sessions_of_other_grants():
+    group = Group()
+    revoked, other = group.open(), group.open(expires_ms=2 * LATER)
+    del group.sessions.get(other).grant  # reading it now raises AttributeError
+    group.sessions.revoke(group.holder()[0], 3)
+    assert group.sessions.tombstone(revoked) and len(group.sessions._by_grant) == 1

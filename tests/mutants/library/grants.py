@@ -78,7 +78,7 @@ MUTANTS = (
         "grants: a session outlives its revocation",
         "A revoked client continues through a Byzantine member.",
         "bftkit.app.execution.sessions:SessionTable.revoke",
-        rewriting("self.grants.changes != changes", "False"),
+        rewriting("problem is None", "False"),
         fails(tests.test_a_revocation_ends_the_sessions_of_one_grant_and_lasts_until_its_expiry, tests.Zeros),
     ),
     Mutant(

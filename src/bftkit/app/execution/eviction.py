@@ -123,12 +123,6 @@ class EvictionOrder(Generic[E]):
         if not authority.holders:
             del self._authorities[authority_of(entry.holder)]
 
-    def entries_of(self, holder: str) -> list[E]:
-        """Return a holder's entries, in no particular order."""
-        authority = self._authorities.get(authority_of(holder))
-        usage = None if authority is None else authority.holders.get(holder)
-        return [] if usage is None else [entry for entry, _ in usage.entries.values()]
-
     def excess(self, grown: str, capacity: int) -> Iterator[E]:
         """Yield the entries to evict after the holder `grown` was charged, given its authority's capacity in bytes.
 

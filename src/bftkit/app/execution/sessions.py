@@ -200,6 +200,8 @@ class SessionTable:
         self._tombstones: dict[SessionId, Session] = {}
         # Session ids by client key and nonce, oldest first. Only the newest session can still be open.
         self._by_key: dict[tuple[bytes, bytes], dict[SessionId, None]] = {}
+        self._by_grant: dict[bytes, dict[SessionId, None]] = {}
+        """The open sessions by the digests of their grants."""
         self._digests: dict[SessionId, bytes] = {}
         # Changes are tracked only if the state is kept in a database.
         self._changed: dict[SessionId, None] | None = None
@@ -289,6 +291,7 @@ class SessionTable:
         session.grant = grant
         self._touch(session.id)
         if grant is not None:
+            self._by_grant.setdefault(grant.digest, {})[session.id] = None
             heappush(self._by_expiry, (grant.expires_ms, session.id))
         if len(self._by_expiry) > 2 * len(self._sessions):
             self._by_expiry = _expiries(self)
@@ -302,10 +305,9 @@ class SessionTable:
 
     def revoke(self, grant: Grant, height: int) -> Reason | None:
         """Revoke a grant and evict its sessions, or return a refusal reason."""
-        changes, problem, digest = self.grants.changes, self.grants.revoke(grant, height), grant.digest()
-        if self.grants.changes != changes:
-            held = self._eviction.entries_of(grant.holder)
-            for session_id in sorted(each.id for each in held if each.grant and each.grant.digest == digest):
+        problem = self.grants.revoke(grant, height)
+        if problem is None:
+            for session_id in sorted(self._by_grant.get(grant.digest(), ())):
                 self._evict(self._sessions[session_id], height)
         return problem
 
@@ -343,8 +345,11 @@ class SessionTable:
             self._remove(oldest)
 
     def _retire(self, session: Session) -> None:
-        """Keep the request that opened a session from opening another."""
+        """Detach a session from its grant, and keep the request that opened it from opening another."""
         if session.grant is not None:
+            del self._by_grant[session.grant.digest][session.id]
+            if not self._by_grant[session.grant.digest]:
+                del self._by_grant[session.grant.digest]
             self.grants.retire(session.holder, session.grant, self.last_height, self._budget.windows)
 
     def _remove(self, session: Session) -> None:
@@ -608,9 +613,11 @@ class SessionTable:
         }
         self.last_height = max((entry.last_height for entry in entries.values()), default=0)
         self._mark = {_MARK: entries.pop(_MARK)} if _MARK in entries else {}
-        self._by_key = {}
+        self._by_key, self._by_grant = {}, {}
         for entry in entries.values():
             self._by_key.setdefault((entry.public_key, entry.nonce), {})[entry.id] = None
+            if entry.grant is not None:
+                self._by_grant.setdefault(entry.grant.digest, {})[entry.id] = None
         sessions = {id: entry for id, entry in entries.items() if not entry.is_evicted}
         tombstones = {id: entry for id, entry in entries.items() if entry.is_evicted}
         self._eviction, self._forgetting, self._resized = EvictionOrder(), EvictionOrder(), []
