@@ -1,5 +1,6 @@
 """Authorities, which admit the nodes and clients of one organization, and the grants that they sign."""
 
+import re
 from collections.abc import Iterable
 from typing import Annotated, Literal
 
@@ -9,6 +10,9 @@ from msgspec import Meta
 from bftkit.core.bounds import Name, Number, PublicKey, Signature
 from bftkit.core.ids import MAX_MEMBERS, canonical, digest_of
 from bftkit.core.statement import SignedBytes
+
+CERTIFICATE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+"""The pattern for the names in a grant, and in the TLS certificate that carries the grant."""
 
 CertificateRole = Literal["node", "observer", "client", "admin"]
 """The role in a grant, and in the TLS certificate that carries the grant."""

@@ -300,3 +300,11 @@ def test_a_revocation_does_not_visit_the_sessions_of_other_grants():
     del group.sessions.get(other).grant  # reading it now raises AttributeError
     group.sessions.revoke(group.holder()[0], 3)
     assert group.sessions.tombstone(revoked) and len(group.sessions._by_grant) == 1
+
+
+@pytest.mark.parametrize("name", ["evil/", "evil/x\n", "evil/" + "x" * 65])
+def test_the_state_stores_only_names_that_a_certificate_can_have(name):
+    group = Group()
+    opening, revocation = group.run(group.opening(name), group.revocation(group.holder(name)[0], "evil"))
+    assert refused(opening, "invalid name") and revocation.problem
+    assert b"evil" not in group.sessions.dump()

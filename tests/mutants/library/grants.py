@@ -172,4 +172,11 @@ MUTANTS = (
         rewriting("following.weight", "1"),
         fails(tests.test_the_executor_accepts_the_fullest_batch_of_a_correct_member_and_no_fuller_one, 3),
     ),
+    Mutant(
+        "grants: any name is stored",
+        "Long names exceed the bytes that are charged for them.",
+        "bftkit.app.execution.grants:issuer_problem",
+        rewriting("not CERTIFICATE_NAME.fullmatch(grant.name)", "False"),
+        fails(tests.test_the_state_stores_only_names_that_a_certificate_can_have, "evil/" + "x" * 65),
+    ),
 )

@@ -19,7 +19,7 @@ from msgspec import Meta
 from bftkit.app.execution.budget import authority_of
 from bftkit.app.execution.eviction import EvictionOrder
 from bftkit.app.execution.requests import Endorsement, Reason, RefusalCode
-from bftkit.core.authority import Authorities, Grant
+from bftkit.core.authority import CERTIFICATE_NAME, Authorities, Grant
 from bftkit.core.batch import MAX_TIME_MS, TimeMs
 from bftkit.core.bounds import MAX_NAME, Digest, Number, PublicKey
 from bftkit.core.ids import canonical
@@ -85,7 +85,9 @@ GrantKey = tuple[str, str]
 
 
 def issuer_problem(grant: Grant, authorities: Authorities) -> Reason | None:
-    """Return a refusal reason unless a current key of the named authority issued the grant."""
+    """Return a refusal reason unless a current key of the named authority issued the grant, under a valid name."""
+    if not CERTIFICATE_NAME.fullmatch(grant.name):
+        return Reason.invalid("the grant contains an invalid name")
     if grant.has_issuer_in(authorities):
         return None
     return _not_admitted(grant, f"was not issued by a current key of the authority {grant.authority}")

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from bftkit.core.authority import Authority, CertificateRole, Grant
+from bftkit.core.authority import CERTIFICATE_NAME, Authority, CertificateRole, Grant
 from bftkit.core.bounds import Name
 from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, TemporaryProblem
 from bftkit.host.clock import SystemClock
@@ -64,7 +64,6 @@ _PARSE_ERRORS: Final = (
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
 )
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _TOKEN_LINES: Final = re.compile(r"(pkcs11:.*)(?:\npublic:([0-9a-f]{64}))?\n?")
 _SEED_LINE: Final = re.compile(r"ed25519:([0-9a-f]{64})\n?")
 
@@ -601,7 +600,7 @@ def _identity(certificate: x509.Certificate) -> tuple[str, Grant]:
         start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     except _PARSE_ERRORS:
         raise HandshakeRefused("invalid certificate: the grant is missing or malformed") from None
-    if not all(map(_NAME.fullmatch, (cluster, grant.authority, grant.name))):
+    if not all(map(CERTIFICATE_NAME.fullmatch, (cluster, grant.authority, grant.name))):
         raise HandshakeRefused("invalid certificate: the grant contains an invalid name")
     if not is_own or start > end or grant.expires_ms != _unix_ms(end):
         raise HandshakeRefused("invalid certificate: the grant is for another key or validity period")
@@ -625,7 +624,7 @@ def _unix_ms(moment: datetime) -> int:
 
 
 def _check_name(what: str, name: str) -> None:
-    if _NAME.fullmatch(name) is None:
+    if CERTIFICATE_NAME.fullmatch(name) is None:
         raise ConfigurationError(
             f"invalid {what} name {name!r}: use 1 to 64 letters, digits or ._-, starting with a letter or digit"
         )
