@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from bftkit.app.execution.budget import SESSION_BYTES, bytes_for_sessions
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.grants import OPEN_WITHIN_MS, WINDOW_REQUESTS
+from bftkit.app.execution.grants import IDLE_PERIOD_MS, OPEN_WITHIN_MS, WINDOW_REQUESTS
 from bftkit.app.execution.requests import (
     EVICTED,
     CloseSession,
@@ -308,3 +308,27 @@ def test_the_state_stores_only_names_that_a_certificate_can_have(name):
     opening, revocation = group.run(group.opening(name), group.revocation(group.holder(name)[0], "evil"))
     assert refused(opening, "invalid name") and revocation.problem
     assert b"evil" not in group.sessions.dump()
+
+
+@pytest.mark.parametrize("new_machine", [Zeros, lambda: TypedMachine(Counter())], ids=["bytes", "typed"])
+def test_abandoned_sessions_yield_to_an_active_holder_of_their_own_authority(new_machine):
+    group = Group(new_machine)
+    foreign, modest, *abandoned = group.open("evil/x"), *(group.open(f"acme/{number}") for number in range(6))
+    group.time_ms += IDLE_PERIOD_MS
+    group.run(group.commands(modest, 1), *(group.opening() for _ in range(3)))
+    assert group.open_ids() > set(abandoned)
+    group.time_ms += IDLE_PERIOD_MS
+    active = [group.open() for _ in range(5)]
+    assert group.open_ids() == {foreign, modest, *active[2:]}
+
+
+def test_the_remains_of_idle_holders_yield_to_those_of_an_active_holder():
+    with patch("bftkit.app.execution.budget.MIN_REMAINS_BYTES", 8_192):
+        group = Group()
+        group.run(*(group.opening(f"acme/{number}", expires_ms=NOW + 1) for number in range(40)))
+        for _ in range(3):
+            group.time_ms += IDLE_PERIOD_MS
+            group.run()
+        requests = [group.opening(expires_ms=LATER + number % 2) for number in range(8)]
+        assert all(group.sessions.tombstone(reply.session) for reply in group.run(*requests)[:4])
+        assert all(refused(reply, "already used") for reply in group.run(*requests[:4]))

@@ -179,4 +179,18 @@ MUTANTS = (
         rewriting("not CERTIFICATE_NAME.fullmatch(grant.name)", "False"),
         fails(tests.test_the_state_stores_only_names_that_a_certificate_can_have, "evil/" + "x" * 65),
     ),
+    Mutant(
+        "grants: no entry becomes idle",
+        "Abandoned entries displace the replay windows of an active holder.",
+        "bftkit.app.execution.grants:GrantTable.begin_period",
+        doing_nothing,
+        fails(tests.test_the_remains_of_idle_holders_yield_to_those_of_an_active_holder),
+    ),
+    Mutant(
+        "grants: recent sessions count as idle",
+        "A greedy holder evicts a smaller active holder.",
+        "bftkit.app.execution.grants:GrantTable.begin_period",
+        rewriting("self.periods.current", "last_height"),
+        fails(tests.test_abandoned_sessions_yield_to_an_active_holder_of_their_own_authority, tests.Zeros),
+    ),
 )

@@ -33,8 +33,8 @@ _Rank = tuple[int, tuple[Any, ...], str]
 """A holder's negated usage, the height and id of its least recently used entry, and its name."""
 
 
-class _HolderUsage(Generic[E]):
-    """One holder's entries."""
+class _Usage(Generic[E]):
+    """The entries of one holder or authority."""
 
     def __init__(self) -> None:
         self.entries: dict[Any, tuple[E, int]] = {}
@@ -42,6 +42,18 @@ class _HolderUsage(Generic[E]):
         self.used = 0
         self.by_age: list[tuple[int, Any]] = []
         """A min-heap whose items may have a stale height or refer to a removed entry."""
+
+    def charge(self, entry: E, size: int) -> None:
+        _, before = self.entries.get(entry.id, (entry, 0))
+        if not before:
+            heappush(self.by_age, (entry.last_height, entry.id))
+        self.entries[entry.id] = entry, size
+        self.used += size - before
+
+    def remove(self, entry: E) -> None:
+        self.used -= self.entries.pop(entry.id)[1]
+        if len(self.by_age) > 2 * len(self.entries):
+            self.by_age = sorted((each.last_height, each.id) for each, _ in self.entries.values())
 
     def least_recent(self) -> E:
         # A stale item sorts too early, never too late, so the first up-to-date item is the true minimum.
@@ -55,12 +67,12 @@ class _HolderUsage(Generic[E]):
                 heapreplace(self.by_age, (entry.last_height, entry_id))
 
 
-class _AuthorityUsage(Generic[E]):
-    """One authority's holders."""
+class _AuthorityUsage(_Usage[E]):
+    """One authority's entries and holders."""
 
     def __init__(self) -> None:
-        self.holders: dict[str, _HolderUsage[E]] = {}
-        self.used = 0
+        super().__init__()
+        self.holders: dict[str, _Usage[E]] = {}
         self.ranks: dict[str, _Rank] = {}
         """The valid item in `_by_size` for each holder, which may sort too early."""
         self._by_size: list[_Rank] = []
@@ -71,7 +83,7 @@ class _AuthorityUsage(Generic[E]):
         if len(self._by_size) > 2 * len(self.ranks):
             self._by_size = sorted(self.ranks.values())
 
-    def largest(self) -> _HolderUsage[E]:
+    def largest(self) -> _Usage[E]:
         while True:
             rank = self._by_size[0]
             if self.ranks.get(name := rank[2]) is not rank:
@@ -87,9 +99,10 @@ class _AuthorityUsage(Generic[E]):
 class EvictionOrder(Generic[E]):
     """Counts the bytes of each holder and authority, and chooses the entries to evict.
 
-    While an authority's largest holder exceeds its budget, that holder loses its least recently used entry. Among
-    holders of equal size, the holder with the least recently used entry is chosen. An authority keeps its last entry,
-    so that a budget below the size of one result does not make the group unusable.
+    While an authority's largest holder exceeds its budget, the authority loses its least recently used entry if that
+    entry is idle. Otherwise the largest holder loses its own least recently used entry. Among holders of equal size,
+    the holder with the least recently used entry is chosen. An authority keeps its last entry, so that a budget below
+    the size of one result does not make the group unusable.
 
     The order is derived from the entries, so snapshots do not store it. Each step takes amortized O(log n) time.
     """
@@ -99,37 +112,33 @@ class EvictionOrder(Generic[E]):
 
     def charge(self, entry: E, size: int) -> None:
         """Add an entry of `size` bytes, or change the size of an existing entry."""
-        authority = self._authorities.setdefault(authority_of(entry.holder), _AuthorityUsage())
-        holder = authority.holders.setdefault(entry.holder, _HolderUsage())
-        _, before = holder.entries.get(entry.id, (entry, 0))
-        if not before:
-            heappush(holder.by_age, (entry.last_height, entry.id))
-        holder.entries[entry.id] = entry, size
-        holder.used += size - before
-        authority.used += size - before
+        name = authority_of(entry.holder)
+        authority = self._authorities[name] = self._authorities.get(name) or _AuthorityUsage()
+        holder = authority.holders[entry.holder] = authority.holders.get(entry.holder) or _Usage()
+        holder.charge(entry, size)
+        authority.charge(entry, size)
         authority.set_rank((-holder.used, (), entry.holder))
 
     def remove(self, entry: E) -> None:
         """Remove an entry and release its bytes."""
         authority = self._authorities[authority_of(entry.holder)]
         holder = authority.holders[entry.holder]
-        _, size = holder.entries.pop(entry.id)
-        holder.used -= size
-        authority.used -= size
-        if len(holder.by_age) > 2 * len(holder.entries):
-            holder.by_age = sorted((each.last_height, each.id) for each, _ in holder.entries.values())
+        holder.remove(entry)
+        authority.remove(entry)
         if not holder.entries:
             del authority.holders[entry.holder], authority.ranks[entry.holder]
         if not authority.holders:
             del self._authorities[authority_of(entry.holder)]
 
-    def excess(self, grown: str, capacity: int) -> Iterator[E]:
+    def excess(self, grown: str, capacity: int, idle_height: int) -> Iterator[E]:
         """Yield the entries to evict after the holder `grown` was charged, given its authority's capacity in bytes.
 
-        The caller must remove each entry before it requests the next.
+        Entries that were last used at or below `idle_height` are idle. The caller must remove each entry before it
+        requests the next.
         """
         while (authority := self._authorities.get(authority_of(grown))) is not None:
             holder = authority.largest()
             if is_within(capacity, authority.used, holder.used) or len(authority.holders) == len(holder.entries) == 1:
                 return
-            yield holder.least_recent()
+            oldest = authority.least_recent()
+            yield oldest if oldest.last_height <= idle_height else holder.least_recent()

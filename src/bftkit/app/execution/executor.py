@@ -17,7 +17,7 @@ import msgspec
 from bftkit.app.execution.blocks import BlockHeader, BlockKeeper, BlockSummary, LastBlock, after_block, block_body
 from bftkit.app.execution.external_state import DurableState
 from bftkit.app.execution.governing import GovernedBlock, GroupView
-from bftkit.app.execution.grants import SessionGrant, issuer_problem
+from bftkit.app.execution.grants import IDLE_PERIOD_MS, SessionGrant, issuer_problem
 from bftkit.app.execution.library_rows import LibraryRows, progress_row
 from bftkit.app.execution.ordered_queries import OrderedQueries
 from bftkit.app.execution.requests import (
@@ -383,7 +383,9 @@ class Executor:
         requests = [] if is_empty else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
             self.invalid_height, requests = height, []
-        if ref.time_ms > self.last_block.header.time_ms:
+        if ref.time_ms > (before_ms := self.last_block.header.time_ms):
+            if ref.time_ms // IDLE_PERIOD_MS > before_ms // IDLE_PERIOD_MS and self.authorities:
+                self.sessions.grants.begin_period(self.sessions.last_height)
             self.sessions.expire(ref.time_ms, height)
         # One slot per request keeps the replies in request order, although they are produced at different times.
         answers: list[Answer | None] = [None] * len(requests)

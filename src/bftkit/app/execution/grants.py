@@ -42,6 +42,12 @@ OPEN_WITHIN_MS = 600_000
 The limit keeps a Byzantine member from collecting requests that it never ordered.
 """
 
+IDLE_PERIOD_MS = 900_000
+"""Length of the periods of agreed time; an entry that was not used for a whole period is evicted first.
+
+A period exceeds `OPEN_WITHIN_MS`, so the requests in an idle replay window are stale unless their clock was far ahead.
+"""
+
 Holder = Annotated[str, Meta(max_length=2 * MAX_NAME + 1)]
 _Stamp = tuple[TimeMs, Annotated[bytes, Meta(max_length=8)]]
 
@@ -80,8 +86,17 @@ class ReplayWindow(msgspec.Struct, array_like=True, forbid_unknown_fields=True, 
     """The requests in ascending order."""
 
 
+class PeriodHeights(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag=4):
+    """The last heights at which any session was used before the previous and the current `IDLE_PERIOD_MS`."""
+
+    previous: Number = 0
+    current: Number = 0
+
+
 GrantKey = tuple[str, str]
-"""The kind of a row, which is ``revoked`` or ``window``, and a grant's digest in hexadecimal."""
+"""The kind of a row (``periods``, ``revoked`` or ``window``), and its grant's digest in hexadecimal, if any."""
+
+_PERIODS: GrantKey = ("periods", "")
 
 
 def issuer_problem(grant: Grant, authorities: Authorities) -> Reason | None:
@@ -98,7 +113,7 @@ def _not_admitted(grant: Grant, problem: str) -> Reason:
 
 
 class GrantTable:
-    """The revoked grants and the replay windows of a group.
+    """The revoked grants and the replay windows of a group, and the heights that show which holders are idle.
 
     Other threads may only call `problem` and `revocations`, and read `changes`.
     """
@@ -112,6 +127,7 @@ class GrantTable:
         """Number of revocations by issuer."""
         self._windows: dict[bytes, ReplayWindow] = {}
         self._eviction = EvictionOrder[ReplayWindow]()
+        self.periods: PeriodHeights = PeriodHeights()
         self.changes: int = 0
         """A counter that is incremented after the revocations change (not replicated)."""
 
@@ -126,6 +142,12 @@ class GrantTable:
         if grant.digest() in self._revoked:
             return _not_admitted(grant, "is revoked")
         return issuer_problem(grant, authorities)
+
+    def begin_period(self, last_height: int) -> None:
+        """Start the next `IDLE_PERIOD_MS`, given the last height at which a session was used."""
+        if (periods := PeriodHeights(self.periods.current, last_height)) != self.periods:
+            self.periods = periods
+            self._touch(_PERIODS)
 
     # -- revocations ------------------------------------------------------------------------------
 
@@ -163,6 +185,7 @@ class GrantTable:
         self.load(
             [each for each in self._revoked.values() if each.grant.has_issuer_in(authorities)],
             [window for window in self._windows.values() if authority_of(window.holder) in names],
+            self.periods,
         )
 
     # -- replay windows ---------------------------------------------------------------------------
@@ -186,7 +209,7 @@ class GrantTable:
         del window.stamps[:-WINDOW_REQUESTS]
         self._touch(("window", window.id.hex()))
         self._eviction.charge(window, WINDOW_BYTES)
-        for oldest in self._eviction.excess(holder, capacity):
+        for oldest in self._eviction.excess(holder, capacity, self.periods.previous):
             self._eviction.remove(self._windows.pop(oldest.id))
             self._touch(("window", oldest.id.hex()))
 
@@ -195,16 +218,19 @@ class GrantTable:
     def row_keys(self) -> list[GrantKey]:
         """Return the keys of all rows in ascending order."""
         kinds = ("revoked", self._revoked), ("window", self._windows)
-        return [(kind, digest.hex()) for kind, rows in kinds for digest in sorted(rows)]
+        keys = [(kind, digest.hex()) for kind, rows in kinds for digest in sorted(rows)]
+        return keys if self.row(_PERIODS) is None else [_PERIODS, *keys]
 
     def row(self, key: GrantKey) -> bytes | None:
         """Encode a row, or return None if the row does not exist."""
+        if key == _PERIODS:
+            return None if self.periods == PeriodHeights() else canonical(self.periods)
         value = (self._revoked if key[0] == "revoked" else self._windows).get(bytes.fromhex(key[1]))
         return None if value is None else canonical(value)
 
-    def load(self, revoked: Iterable[Revocation], windows: Iterable[ReplayWindow]) -> None:
+    def load(self, revoked: Iterable[Revocation], windows: Iterable[ReplayWindow], periods: PeriodHeights) -> None:
         """Replace all rows."""
-        before = self.row_keys()
+        before, self.periods = self.row_keys(), periods
         self._revoked = {each.grant.digest(): each for each in revoked}
         self._by_expiry = sorted((each.grant.expires_ms, digest) for digest, each in self._revoked.items())
         self._counts = Counter(each.grant.issuer for each in self._revoked.values())

@@ -26,7 +26,15 @@ from msgspec import Meta
 
 from bftkit.app.execution.budget import SESSION_BYTES, Budget, authority_of
 from bftkit.app.execution.eviction import EvictionOrder
-from bftkit.app.execution.grants import GrantKey, GrantTable, Holder, ReplayWindow, Revocation, SessionGrant
+from bftkit.app.execution.grants import (
+    GrantKey,
+    GrantTable,
+    Holder,
+    PeriodHeights,
+    ReplayWindow,
+    Revocation,
+    SessionGrant,
+)
 from bftkit.app.execution.requests import (
     EVICTED,
     NONCE_BYTES,
@@ -185,7 +193,7 @@ class _ResultsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True, t
     kept: _Kept
 
 
-_Row = _StoredSession | _ResultsRow | Revocation | ReplayWindow
+_Row = _StoredSession | _ResultsRow | Revocation | ReplayWindow | PeriodHeights
 _MAX_ROWS = HIGHEST["authority_bytes"] // TOMBSTONE_BYTES
 _stored = msgspec.msgpack.Decoder(Annotated[list[_Row], Meta(max_length=_MAX_ROWS)])
 _stored_row = msgspec.msgpack.Decoder(_Row)
@@ -341,7 +349,7 @@ class SessionTable:
         self.last_height = height
         self._touch(session.id)
         self._retire(session)
-        for oldest in self._forgetting.excess(session.holder, self._budget.tombstones):
+        for oldest in self._forgetting.excess(session.holder, self._budget.tombstones, self.grants.periods.previous):
             self._remove(oldest)
 
     def _retire(self, session: Session) -> None:
@@ -471,7 +479,8 @@ class SessionTable:
         Call this after the commands of each block.
         """
         while self._resized:
-            for session in self._eviction.excess(self._resized.pop(), self._budget.sessions):
+            holder = self._resized.pop()
+            for session in self._eviction.excess(holder, self._budget.sessions, self.grants.periods.previous):
                 self._evict(session, height)
 
     def _acknowledge(self, session: Session, acknowledged: int) -> None:
@@ -584,7 +593,9 @@ class SessionTable:
             by_id[id].kept.append((first, kept))
         self._load(stored)
         self.grants.load(
-            (row for row in rows if isinstance(row, Revocation)), (row for row in rows if isinstance(row, ReplayWindow))
+            (row for row in rows if isinstance(row, Revocation)),
+            (row for row in rows if isinstance(row, ReplayWindow)),
+            next((row for row in rows if isinstance(row, PeriodHeights)), PeriodHeights()),
         )
 
     def _load(self, stored: list[_StoredSession]) -> None:
