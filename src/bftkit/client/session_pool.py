@@ -14,7 +14,7 @@ from bftkit.client.retry_policy import AvoidedReplicas, refusal_error
 from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, Transmit
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
-from bftkit.errors import NotReady
+from bftkit.errors import NotReady, Rejected
 from bftkit.protocol.wire.auth import SigningKey
 
 TURN_BYTES = 1_048_576
@@ -138,8 +138,10 @@ class SessionPool:
         """Queue a command in an earlier client's session.
 
         Raises:
-            Rejected: The command is already in flight.
+            Rejected: The command is already in flight, or the pool is empty.
         """
+        if not self._sessions:  # only opening a session resumes the earlier sessions of this key
+            raise Rejected("cannot repeat commands: this client was opened with sessions=0")
         session = self._earlier.get(command_id[0])
         if session is None:
             session = EarlierSession(self._key, self._domain, b"", self._quorum, self._settings.policy)

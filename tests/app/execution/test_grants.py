@@ -123,6 +123,13 @@ class Group:
             each.changes.restart(replace(each.changes.state, open=ending))
         self.run()
 
+    def restore(self, *authorities):
+        snapshot = list(self.executor.snapshot())
+        self.genesis = replace(self.genesis, config=replace(self.genesis.config, authorities=authorities))
+        self.executor = self._new()
+        self.executor.restore(snapshot)
+        self.sessions = self.executor.sessions
+
     def open_ids(self):
         return {session.id for session in self.sessions}
 
@@ -332,3 +339,29 @@ def test_the_remains_of_idle_holders_yield_to_those_of_an_active_holder():
         requests = [group.opening(expires_ms=LATER + number % 2) for number in range(8)]
         assert all(group.sessions.tombstone(reply.session) for reply in group.run(*requests)[:4])
         assert all(refused(reply, "already used") for reply in group.run(*requests[:4]))
+
+
+@pytest.mark.parametrize("new_machine", [Zeros, lambda: TypedMachine(Counter())], ids=["bytes", "typed"])
+def test_a_restored_session_of_an_unlisted_issuer_runs_only_under_a_new_grant(new_machine):
+    group = Group(new_machine)
+    old, listed = group.open("evil/x"), group.open()
+    first, second, client = group.commands(old, 1), group.commands(old, 2, first=2), group.client
+    stored = group.run(first)
+    group.restore(group.acme)
+    group.client = group.key("another client")
+    unrelated, group.client = group.open("acme/other"), client
+    assert refused(group.run(group.opening("evil/x"))[0], "current key")
+    assert [reply.session for reply in group.run(second, group.commands(listed, 1))] == [listed]
+    group.open("acme/new")
+    assert group.run(first) == stored and isinstance(group.run(second)[0], Reply)
+    assert group.sessions.get(old).holder == "acme/new"
+    group.run(group.revocation(group.holder("acme/new")[0]))
+    assert group.open_ids() == {listed, unrelated}
+
+
+def test_a_restored_session_runs_again_if_its_issuer_is_added():
+    group = Group()
+    old = group.open("evil/x")
+    group.restore(group.acme)
+    group.change(group.acme, group.evil)
+    assert isinstance(group.run(group.commands(old, 1))[0], Reply)

@@ -193,4 +193,11 @@ MUTANTS = (
         rewriting("self.periods.current", "last_height"),
         fails(tests.test_abandoned_sessions_yield_to_an_active_holder_of_their_own_authority, tests.Zeros),
     ),
+    Mutant(
+        "grants: a restored session needs no issuer",
+        "An expelled organization's clients return with a backup.",
+        "bftkit.app.execution.sessions:SessionTable.suspend_unlisted",
+        doing_nothing,
+        fails(tests.test_a_restored_session_of_an_unlisted_issuer_runs_only_under_a_new_grant, tests.Zeros),
+    ),
 )

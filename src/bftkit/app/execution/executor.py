@@ -379,6 +379,8 @@ class Executor:
         if (limits := self.limits) is not self._limits:
             self._limits = limits
             self.sessions.use_limits(limits)
+        if self.sessions.has_unchecked_issuers:
+            self.sessions.suspend_unlisted(self.authorities)
         is_empty = ref.control or (height, BATCH) in self.runner.skip
         requests = [] if is_empty else self._open(ref, blob, is_verified=is_verified)
         if requests is None:
@@ -466,6 +468,8 @@ class Executor:
         session = self.sessions.get(envelope.session)
         if session is None:
             return self._refuse_evicted(envelope)
+        if session.is_suspended:
+            return None  # not a refusal, because the envelope may execute once the session is resumed
         first, count = envelope.first, envelope.count
         runs = batch.accepted_runs.setdefault(session.id, [])
         # Before `sessions.admit`: the first envelope is not marked as executed there yet.

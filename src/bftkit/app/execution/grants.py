@@ -205,7 +205,8 @@ class GrantTable:
         """Add a request to its grant's window, given the capacity for each authority's windows in bytes."""
         window = self._windows.setdefault(grant.digest, ReplayWindow(grant.digest, holder, height, []))
         window.last_height = height
-        insort(window.stamps, grant.stamp)
+        if grant.stamp not in window.stamps:  # sessions that were resumed together share a request
+            insort(window.stamps, grant.stamp)
         del window.stamps[:-WINDOW_REQUESTS]
         self._touch(("window", window.id.hex()))
         self._eviction.charge(window, WINDOW_BYTES)

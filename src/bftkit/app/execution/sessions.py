@@ -149,6 +149,8 @@ class Session(msgspec.Struct, array_like=True):
     """The `size` that was last charged to the holder (not persisted)."""
     authority: str = ""
     """The authority in `holder` (not persisted)."""
+    is_suspended: bool = False
+    """Whether the session came from a backup, and has no grant from a current authority (not persisted)."""
 
     def __post_init__(self) -> None:
         self.authority = authority_of(self.holder)
@@ -227,6 +229,10 @@ class SessionTable:
         self._grant_digests: dict[GrantKey, bytes] = {}
         self._changed_grants: dict[GrantKey, None] = {}
         self.grants: GrantTable = GrantTable(self._touch_grant)
+        self._suspended: dict[bytes, list[SessionId]] = {}
+        """The suspended sessions by client key, in ascending order; some may have ended since."""
+        self.has_unchecked_issuers: bool = False
+        """Whether `suspend_unlisted` must be called before the next block."""
         self._mark: dict[SessionId, Session] = {}
         self.last_height: int = 0
         """The last height at which a session was opened, used or evicted."""
@@ -280,6 +286,8 @@ class SessionTable:
 
         An open session moves to the grant in its holder's newest request, so that it outlives a renewed certificate.
         """
+        if grant is not None:
+            self._resume(public_key, holder, grant, height)
         # A client repeats its request until it has an answer, so the request may be ordered more than once.
         if (known := self.find(public_key, nonce)) is not None:
             if grant and known.grant and known.holder == holder and grant.stamp > known.grant.stamp:
@@ -294,6 +302,35 @@ class SessionTable:
         self._charge(session)
         self.enforce_budgets(height)
         return session
+
+    def suspend_unlisted(self, authorities: Authorities) -> None:
+        """Suspend exactly those sessions whose issuer is not in `authorities`, unless the group has no authorities.
+
+        Only a cluster that was restored from a backup has such sessions. Clients need them to repeat commands, but no
+        authority could revoke them. They therefore execute nothing until their key opens a session with a valid grant.
+        """
+        self._suspended, self.has_unchecked_issuers = {}, False
+        for session in self:
+            session.is_suspended = False
+        for session in self._unlisted(authorities) if authorities else ():
+            session.is_suspended = True
+            self._suspended.setdefault(session.public_key, []).append(session.id)
+
+    def _unlisted(self, authorities: Authorities) -> list[Session]:
+        keys = {authority.name: authority.keys for authority in authorities}
+        found = (each for each in self if each.grant is None or each.grant.issuer not in keys.get(each.authority, ()))
+        return sorted(found, key=lambda each: each.id)
+
+    def _resume(self, public_key: bytes, holder: str, grant: SessionGrant, height: int) -> None:
+        """Move a key's suspended sessions to a valid grant, and into the budget of its holder."""
+        for session in filter(None, map(self.get, self._suspended.pop(public_key, ()))):
+            self._retire(session)
+            self._eviction.remove(session)
+            session.holder, session.authority = holder, authority_of(holder)
+            session.charged, session.is_suspended = 0, False
+            self._use_grant(session, grant)
+            self._charge(session)
+        self.enforce_budgets(height)
 
     def _use_grant(self, session: Session, grant: SessionGrant | None) -> None:
         session.grant = grant
@@ -329,11 +366,11 @@ class SessionTable:
 
     def use_authorities(self, authorities: Authorities, height: int) -> None:
         """Evict the sessions whose issuer is not in `authorities`, and delete the rows of removed authorities."""
-        keys = {authority.name: authority.keys for authority in authorities}
-        for session in sorted(self, key=lambda each: each.id):
-            if session.grant is None or session.grant.issuer not in keys.get(session.authority, ()):
-                self._evict(session, height)
-        for tombstone in [each for each in self._tombstones.values() if each.authority not in keys]:
+        for session in self._unlisted(authorities):
+            self._evict(session, height)
+        self.suspend_unlisted(authorities)  # the issuer of a suspended session may have been added
+        names = {authority.name for authority in authorities}
+        for tombstone in [each for each in self._tombstones.values() if each.authority not in names]:
             self._remove(tombstone)
         self.grants.use_authorities(authorities)
 
@@ -637,7 +674,7 @@ class SessionTable:
             self._eviction.charge(session, session.charged)
         for tombstone in tombstones.values():
             self._forgetting.charge(tombstone, TOMBSTONE_BYTES)
-        self._by_expiry = _expiries(sessions.values())
+        self._by_expiry, self.has_unchecked_issuers = _expiries(sessions.values()), True
         self._tombstones, self._sessions = tombstones, sessions  # last, because other threads call `owner_of`
 
 
