@@ -1,10 +1,13 @@
 """Commands that clients give to a simulated observer."""
 
+from unittest.mock import patch
+
 import msgspec
 from msgspec.structs import replace
 
 from bftkit.app.execution.requests import Busy, OpenSession, SignedCommands, request_statement, sign_opening
 from bftkit.core.ids import canonical
+from bftkit.replication.replica.batching.mempool import Mempool
 from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.testing.sim.authorities import make_holder
 from bftkit.testing.sim.signing import SimulatedKey
@@ -63,6 +66,15 @@ def test_a_member_orders_nothing_that_an_observer_has_forged():
     observer.machine.requests.pass_on([canonical(replace(request, signature=bytes(64))), canonical(unendorsed)])
     run(overlay, 1_000)
     assert (overlay.world.nodes[0].member.requests.refusals.total(), overlay.blocks) == (2, {})
+
+
+def test_a_member_counts_the_signatures_of_a_grant_in_its_batch():
+    overlay = started("raft", clients=0)
+    observer = overlay.add("n00")
+    run(overlay, 1_500)
+    with patch.object(Mempool, "admit", autospec=True, side_effect=Mempool.admit) as admit:
+        call(overlay, observer, canonical(opening(overlay)))
+    assert [each.args[1].weight for each in admit.call_args_list] == [3]
 
 
 def test_a_repeated_request_gets_around_observers_that_drop_it():
