@@ -17,13 +17,14 @@ import anyio
 import msgspec
 from msgspec.structs import replace
 
-from bftkit import BftkitError, Client, Node, encode_call
+from bftkit import BftkitError, Client, Node, SigningKey, encode_call, sign_transaction
 from bftkit.admin.backup.from_members import BackupOptions, save_backup
-from bftkit.admin.clients import add_client
+from bftkit.admin.clients import add_client, list_clients, revoke_client
 from bftkit.admin.observers import new_observer
 from bftkit.admin.operator import Operator
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.app.execution.blocks import BlockBody
+from bftkit.app.execution.grants import Revocation
 from bftkit.app.execution.requests import AnyReply
 from bftkit.client import admin_messages
 from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminOperation, AdminRequest, AdminResponse, GetEpochs
@@ -55,7 +56,7 @@ from tests.ports import base_port
 
 TIMEOUT_S = 120
 _LAST_ID = 2**40
-_IN_JSON = (NodeStatus, MachineReport, DryRun)
+_IN_JSON = (NodeStatus, MachineReport, DryRun, Revocation)
 _BODIES = (
     *(admin_messages.EpochHistory, admin_messages.BlockList, admin_messages.RowAnswer),
     admin_messages.FoundTransaction,
@@ -84,6 +85,7 @@ class Attack:
         plan = NewCluster(engine="raft", base_port=int(base_port()), limits=limits, application=application)
         genesis = write_testnet(net, plan)
         add_client(net, "plain")
+        add_client(net, "thief")
         self.observer = new_observer(net / "watcher", net, [genesis.members[0].client_address])
         async with AsyncExitStack() as stack:
             await self._start(stack)
@@ -140,6 +142,19 @@ class Attack:
                 lambda one: one.verify(self.directory) == 5,
             )
             await repeat(partial(admin.prove, receipt, timeout=TIMEOUT_S), lambda one: one.command.command == command)
+            signed = sign_transaction(SigningKey.generate(), client.cluster_id, Target.note, {"key": "a", "value": 6})
+            await calls.relay(Target.note, signed)
+            await repeat(
+                partial(client.find_transaction, signed.hash, timeout=TIMEOUT_S),
+                lambda one: (one.transaction, one.value(Target.note)) == (signed, 6),
+            )
+            await revoke_client(self.directory, "thief", timeout=TIMEOUT_S)
+            with anyio.fail_after(TIMEOUT_S):
+                while self.ambushes[Revocation]:  # a call can end before the hostile member answers
+                    await repeat(
+                        partial(list_clients, self.directory, timeout=TIMEOUT_S),
+                        lambda listed: [each.name for each in listed if each.is_revoked] == ["thief"],
+                    )
             await repeat(partial(admin.status, timeout=TIMEOUT_S), diagnose)
             await repeat(partial(admin.explain, timeout=TIMEOUT_S))
             await repeat(operator.refresh, lambda _: operator.history())
@@ -157,6 +172,10 @@ class Attack:
         for kind in _BODIES if is_admin else ():
             codec = msgspec.json if kind in _IN_JSON else msgspec.msgpack
             with suppress(*DECODE_ERRORS):
+                if kind is Revocation:
+                    for body in codec.decode(genuine.body, type=list[Revocation]):
+                        lies += [replace(genuine, body=codec.encode([each])) for each in self._lie(kind, body)]
+                    continue
                 self.corpus.add(body := codec.decode(genuine.body, type=kind))
                 lies += [replace(genuine, body=codec.encode(each)) for each in self._lie(kind, body)]
         for kind in [AdminResponse] if is_admin else get_args(AnyReply):

@@ -82,7 +82,7 @@ SETTINGS = {
     "typed": replace(_USUAL, workers=2),
     "swaps": replace(_USUAL, swaps=2, signers=4),
     "governed": replace(_USUAL, governs=True),
-    "absence": replace(_USUAL, crashes=2, down_ms=(200, 600)),
+    "absence": replace(_USUAL, crashes=2, down_ms=(200, 600), keeps_history=True),
     "hostile learner": _USUAL,
     "honest learner": _USUAL,
     "typed absence": replace(_USUAL, crashes=2, down_ms=(200, 600)),

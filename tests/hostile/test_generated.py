@@ -5,6 +5,8 @@ from random import Random
 import pytest
 from msgspec import inspect
 
+from bftkit.app.execution.grants import Revocation
+from bftkit.client.admin_messages import FoundTransaction
 from bftkit.node.snapshot_io import served_chunk
 from bftkit.replication.member.history.download import GapDownload
 from bftkit.replication.member.history.effects import HistoryGap
@@ -30,7 +32,6 @@ NOT_GENERATED = {
     "_Record": "a member writes it itself, and the state root covers it",
     "_ResultsRow": "a member writes it itself, and the sessions root covers it",
     "ReplayWindow": "a member writes it itself, and the sessions root covers it",
-    "Revocation": "it is a generated grant and a height, and counts only if f + 1 members agree",
     "ReplyHead": "it is another view of a Reply",
     "SnapshotManifest": "a node writes it itself, from parts that are generated",
     "_SavedGroups": "it only lists the backups in a directory",
@@ -64,6 +65,14 @@ def test_a_simulated_cluster_survives(engine, seed):
 def test_real_nodes_and_clients_survive():
     attack("nodes", 0, sent := Record(), 300)
     assert {route for route, _ in sent.sent} == set(nodes.ROUTES)
+
+
+@pytest.mark.slow
+@pytest.mark.network
+def test_false_transactions_and_revocations_reach_a_real_client():
+    drawn = draw(moves({"member to real client": (FoundTransaction, Revocation)}), 0, 40)
+    nodes.attack(0, drawn, sent := Record())
+    assert {kind for _, kind in sent.sent} == {"FoundTransaction", "Revocation"}
 
 
 def test_the_executor_survives_mutated_logs():
