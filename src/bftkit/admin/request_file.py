@@ -78,7 +78,7 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Raises:
             Rejected: Signatures are missing.
         """
-        return ProposeChange(self.genesis.config.epoch, ChangeRequest(self.change, self._authority()))
+        return ProposeChange(self.genesis.config.epoch, ChangeRequest(self.change, self._authorization()))
 
     def cancellation(self) -> CancelChange:
         """Return the command that cancels the change.
@@ -86,9 +86,9 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Raises:
             Rejected: Signatures are missing.
         """
-        return CancelChange(self.genesis.config.epoch, self.change.digest(), self._authority())
+        return CancelChange(self.genesis.config.epoch, self.change.digest(), self._authorization())
 
-    def _authority(self) -> QuorumCertificate:
+    def _authorization(self) -> QuorumCertificate:
         operators = self.genesis.config.operators
         if not operators.keys:
             raise Rejected("reconfiguration is disabled: this group has no operators")

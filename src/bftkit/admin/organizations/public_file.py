@@ -35,7 +35,7 @@ _HexSignature = Annotated[str, Meta(pattern=r"\A[0-9a-f]{128}\Z", max_length=128
 
 
 class PublishedMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A member in a public file, which cannot choose its weight."""
+    """A member in a public file, which cannot choose its leader share."""
 
     name: Name
     peer_address: Text

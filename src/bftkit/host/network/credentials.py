@@ -495,7 +495,7 @@ def _digest(certificate: x509.Certificate) -> bytes:
 _VERIFY_REASONS: Final = {
     9: "the other side's certificate is not valid yet; are both clocks right?",
     10: "the other side's certificate has expired; renew it (or set the clock)",
-    18: "the other side's certificate is self-signed, not issued by this cluster's authority",
+    18: "the other side's certificate is self-signed, not issued by an authority of this cluster",
     19: "the other side's certificate was issued by another authority",
     20: "the other side's certificate was issued by another authority",
     21: "the other side's certificate was issued by another authority",
