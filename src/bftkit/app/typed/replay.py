@@ -50,7 +50,7 @@ _KEYED = b"\x94" + _encode(_TAG)
 _NOT_EXECUTED = b"\xc1"  # no msgpack value, and thus no result of a method, starts with this byte
 
 
-class Claim(NamedTuple):
+class ReplayClaim(NamedTuple):
     """A request to execute a call unless its name has a record."""
 
     caller: bytes
@@ -73,10 +73,10 @@ class KeyedCall(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """The sender's wall clock, in milliseconds since 1970."""
     call: Payload
 
-    def claim(self) -> Claim:
+    def claim(self) -> ReplayClaim:
         """Return the current caller's claim to the key."""
         client, valid_ms = caller(), range(self.sent_ms - SKEW_MS, self.sent_ms + SKEW_MS)
-        return Claim(client, sha256(b"key" + client + self.key).digest(), sha256(self.call).digest(), valid_ms)
+        return ReplayClaim(client, sha256(b"key" + client + self.key).digest(), sha256(self.call).digest(), valid_ms)
 
 
 class ClaimState(IntEnum):
@@ -160,12 +160,12 @@ class ReplayRecords:
         self._counters: dict[tuple[str, bytes | None, bytes], list[bytes]] = {}
         """The keys in `_usage` for each holder, session key and caller."""
 
-    def find(self, claim: Claim) -> ClaimOutcome | None:
+    def find(self, claim: ReplayClaim) -> ClaimOutcome | None:
         """Return the outcome for a claim whose name has a record, or None if the name is unused."""
         return self._state.run(self._find, claim, may_write=False)
 
     def apply(
-        self, claim: Claim, relay: CommandContext, admit: Callable[[], None] | None, execute: Callable[[], bytes]
+        self, claim: ReplayClaim, relay: CommandContext, admit: Callable[[], None] | None, execute: Callable[[], bytes]
     ) -> bytes:
         """Execute a call at most once, and return its result or an encoded `ClaimOutcome`.
 
@@ -225,7 +225,7 @@ class ReplayRecords:
             self._generation = self._rows.generation
             self._new, self._usage, self._counters = {}, {}, {}
 
-    def _find(self, claim: Claim) -> ClaimOutcome | None:
+    def _find(self, claim: ReplayClaim) -> ClaimOutcome | None:
         self._load()
         data = self._new.get(claim.name)
         for period in self._periods:
@@ -237,7 +237,7 @@ class ReplayRecords:
             return ClaimOutcome(ClaimState.REUSED)
         return ClaimOutcome(ClaimState.REPEATED, record.height, record.result)
 
-    def _prepare(self, claim: Claim, relay: CommandContext, time_ms: int) -> ClaimOutcome | list[bytes]:
+    def _prepare(self, claim: ReplayClaim, relay: CommandContext, time_ms: int) -> ClaimOutcome | list[bytes]:
         """Return the keys of the counters to charge for a new call, or the outcome if the call must not run."""
         if (earlier := self._find(claim)) is not None:
             return earlier
@@ -253,7 +253,7 @@ class ReplayRecords:
             return ClaimOutcome(ClaimState.NO_ROOM)
         return counters
 
-    def _read_counters(self, claim: Claim, relay: CommandContext, period: int) -> list[bytes]:
+    def _read_counters(self, claim: ReplayClaim, relay: CommandContext, period: int) -> list[bytes]:
         owners = [authority_of(relay.holder).encode(), relay.holder.encode(), relay.client or b""]
         if claim.caller != relay.client:
             owners.append(claim.caller)
@@ -265,7 +265,7 @@ class ReplayRecords:
                 self._usage[key] = int.from_bytes(self._state.read(key) or b"")
         return keys
 
-    def _record(self, claim: Claim, header: BlockHeader, counters: list[bytes], result: Result) -> None:
+    def _record(self, claim: ReplayClaim, header: BlockHeader, counters: list[bytes], result: Result) -> None:
         is_kept = len(result) <= min(KEPT_RESULT_BYTES, self._state.limits.max_result_bytes - RECORD_BYTES)
         size = RECORD_BYTES + (len(result) if is_kept else 0)
         self._new[claim.name] = _encode(

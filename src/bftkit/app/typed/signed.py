@@ -15,7 +15,7 @@ from bftkit.app.execution.shard import shard
 from bftkit.app.typed.active_schema import Calls
 from bftkit.app.typed.json_values import call_for_shape, json_form, parse_json
 from bftkit.app.typed.procedures import Procedure, procedure_of
-from bftkit.app.typed.replay import PERIOD_MS, REPEAT_MS, Claim, ClaimState, decode_outcome
+from bftkit.app.typed.replay import PERIOD_MS, REPEAT_MS, ClaimState, ReplayClaim, decode_outcome
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import CommandFailed, NotReady, Overloaded, Rejected
 from bftkit.protocol.wire.auth import SigningKey, verify
@@ -87,11 +87,11 @@ def require_authentic(transaction: SignedTransaction, cluster_id: bytes) -> None
         raise Rejected("invalid signature: the transaction was not signed by its signer, or was altered")
 
 
-def claim_of(transaction: SignedTransaction) -> Claim:
+def claim_of(transaction: SignedTransaction) -> ReplayClaim:
     """Return a transaction's claim to its nonce."""
     name = sha256(b"nonce" + transaction.signer + transaction.nonce.encode()).digest()
     valid_ms = range(transaction.expires_ms - PERIOD_MS, transaction.expires_ms)
-    return Claim(transaction.signer, name, transaction.hash, valid_ms)
+    return ReplayClaim(transaction.signer, name, transaction.hash, valid_ms)
 
 
 def transaction_call(transaction: SignedTransaction, procedure: Procedure) -> bytes:
@@ -128,7 +128,7 @@ def shard_key_of(transaction: SignedTransaction, procedure: Procedure, call: byt
 
 def verified_call(
     command: bytes, commands: Calls, context: CommandContext
-) -> tuple[Claim, Procedure, bytes, msgspec.Struct]:
+) -> tuple[ReplayClaim, Procedure, bytes, msgspec.Struct]:
     """Verify an encoded transaction, and return its claim, its command, the encoded call and the arguments.
 
     Raises:

@@ -23,7 +23,7 @@ BYTES_PER_BLOCK = 1 << 20
 """Size of the rows and entries after which a block stops adding rows to new indexes."""
 
 
-class Backfill(msgspec.Struct, frozen=True, array_like=True):
+class IndexBackfill(msgspec.Struct, frozen=True, array_like=True):
     """The range of row keys that an index still lacks."""
 
     index: bytes
@@ -35,10 +35,10 @@ class Backfill(msgspec.Struct, frozen=True, array_like=True):
     """The end of the table at the upgrade, so that appending rows cannot prolong the backfill."""
 
 
-_decode = msgspec.msgpack.Decoder(list[Backfill]).decode
+_decode = msgspec.msgpack.Decoder(list[IndexBackfill]).decode
 
 
-def backfills_in(data: bytes | None) -> list[Backfill]:
+def backfills_in(data: bytes | None) -> list[IndexBackfill]:
     """Decode the value of `BACKFILL_ROW`."""
     return [] if data is None else _decode(data)
 
@@ -54,7 +54,7 @@ def change_indexes(rows: Rows, old: Mapping[bytes, TableIndexes], new: Mapping[b
     pending = [each for each in backfills_in(rows.get(BACKFILL_ROW)) if each.index in after]
     for index, table in sorted(after.items()):
         if index not in before and (last := rows.application.page(table, after_prefix(table), True)[0]):
-            pending.append(Backfill(index, table, table, last[-1] + b"\x00"))
+            pending.append(IndexBackfill(index, table, table, last[-1] + b"\x00"))
     rows.put({BACKFILL_ROW: canonical(pending) if pending else None}, sorted(before.keys() - after.keys()))
     fill_some(rows, new)
 
@@ -72,7 +72,7 @@ def fill_some(rows: Rows, indexes: Mapping[bytes, TableIndexes]) -> None:
             data = rows.get(key) or b""
             entry = indexes[first.table].entries(key, data)[first.index]
             entries[entry.key] = entry.value
-            pending[0] = Backfill(first.index, first.table, key + b"\x00", first.stop)
+            pending[0] = IndexBackfill(first.index, first.table, key + b"\x00", first.stop)
             size += len(data) + len(entry.key) + len(entry.value)
             if size >= BYTES_PER_BLOCK:
                 break

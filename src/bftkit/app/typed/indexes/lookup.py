@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from bftkit.app.typed.indexes.backfill import Backfill
+from bftkit.app.typed.indexes.backfill import IndexBackfill
 from bftkit.app.typed.indexes.declaration import Column, Columns
 from bftkit.app.typed.indexes.entries import SORTED_BYTES, IndexSchema, abbreviated
 from bftkit.app.typed.keys import NONE, KeyCodec, after_prefix, encode_prefix
@@ -38,7 +38,7 @@ class Lookup(NamedTuple):
             if self.equal.keys() == set(each.attributes[:count]) and each.attributes[count:][: len(order)] == order
         ]
 
-    def usable(self, active: Sequence[IndexSchema], backfills: Sequence[Backfill]) -> list[IndexSchema]:
+    def usable(self, active: Sequence[IndexSchema], backfills: Sequence[IndexBackfill]) -> list[IndexSchema]:
         """Return the complete indexes that can answer the lookup, shortest first.
 
         The result depends only on the replicated state, so that old and new programs return rows in the same order.
