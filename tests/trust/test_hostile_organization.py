@@ -18,12 +18,15 @@ from msgspec.structs import replace
 
 from bftkit import (
     Client,
+    EngineChoice,
     Node,
     Rejected,
     Replicated,
     SigningKey,
     Table,
     caller,
+    change_engine,
+    change_members,
     command,
     encode_call,
     query,
@@ -83,6 +86,14 @@ class Diaries(Replicated):
     def has_text(self, text: str) -> None:
         if not text:
             raise Rejected("the text is empty")
+
+    @command
+    def share(self, name: str, share: int) -> None:
+        change_members(leader_shares={name: share})
+
+    @command
+    def swap(self, engine: EngineChoice) -> None:
+        change_engine(engine)
 
     @query
     def read(self, author: bytes) -> str:
@@ -159,7 +170,7 @@ class Attack:
 
 
 @asynccontextmanager
-async def attacked(engine: str = "pbft") -> AsyncIterator[Attack]:
+async def attacked(engine: str = "pbft", *, governs: bool = False) -> AsyncIterator[Attack]:
     async with AsyncExitStack() as stack:
         root, port = Path(stack.enter_context(TemporaryDirectory())), int(base_port())
         files = [
@@ -167,7 +178,7 @@ async def attacked(engine: str = "pbft") -> AsyncIterator[Attack]:
             for index, name in enumerate(NAMES)
         ]
         limits = LimitsSection(authority_bytes=bytes_for_sessions(CAPACITY), checkpoint_interval=8)
-        plan = NewCluster(engine=engine, application=f"{__name__}:Diaries", limits=limits)
+        plan = NewCluster(engine=engine, application=f"{__name__}:Diaries", limits=limits, application_governs=governs)
         founded, nodes = assemble_genesis(files, root / "genesis.toml", plan), []
         stack.enter_context(
             patch.multiple(client_listener, client_limit=lambda most: CAPACITY, MAX_OPERATOR_CONNECTIONS=CAPACITY // 2)

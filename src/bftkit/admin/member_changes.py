@@ -16,7 +16,7 @@ from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.operator import Operator
 from bftkit.admin.organizations.risks import default_threshold
 from bftkit.admin.request_file import RequestFile
-from bftkit.client.reconfigure import ChangeConditions, ChangePending, EpochRecord, NextConfig
+from bftkit.client.reconfigure import LONG_LIFETIME, ChangeConditions, ChangePending, EpochRecord, NextConfig
 from bftkit.core.epoch import EpochConfig, Operators
 from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.membership import Member, sorted_by_name
@@ -39,12 +39,6 @@ LEARNING = ChangeConditions(allow_missing=True)
 """The change conditions for adding a learner.
 
 Because the voters stay the same, the group need not wait for members that are down.
-"""
-
-LEARNER_LASTS = 10_000_000
-"""Lifetime of a learner's promotion request, in blocks.
-
-The lifetime is long because the learner may have a large state to fetch.
 """
 
 
@@ -260,7 +254,7 @@ def _complete(operator: Operator, directory: ClusterDirectory, member: Member) -
 
 def for_learner(conditions: ChangeConditions) -> ChangeConditions:
     """Return the conditions for promoting a learner, with a lifetime long enough for state transfer."""
-    return msgspec.structs.replace(conditions, lasts=max(conditions.lasts, LEARNER_LASTS))
+    return msgspec.structs.replace(conditions, lasts=max(conditions.lasts or 0, LONG_LIFETIME))
 
 
 def prepare_joining(operator: Operator, directory: ClusterDirectory, member: Member) -> None:

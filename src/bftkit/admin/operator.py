@@ -45,6 +45,7 @@ from bftkit.client.reconfigure import (
     EpochRecord,
     NextConfig,
     SwapRequest,
+    allows_missing,
     cancel,
     change_to,
     date_of,
@@ -342,6 +343,8 @@ class Operator:
         histories = await self.refresh()
         height = self._confirmed([history.height for history in histories.values()])
         config = next_config(self.genesis.config)
+        if allows_missing(self.genesis.config, config):
+            conditions = msgspec.structs.replace(conditions, allow_missing=True)
         change = change_to(config, conditions, height, milliseconds(SystemClock().wall_time()))
         if config.application_version > self.genesis.config.application_version:
             change = msgspec.structs.replace(change, schema=await self._next_schema(change))
@@ -543,21 +546,24 @@ class Operator:
             timeout: Seconds to wait.
 
         Raises:
-            Rejected: A change is still in progress after the timeout.
+            Rejected: A change is still in progress after the timeout, unless the application requested it.
         """
         with anyio.move_on_after(timeout):
             while await self.is_changing():
                 await anyio.sleep(POLL_S)
             return
-        raise Rejected("another change is in progress; `bftkit engine cancel` can cancel it until its epoch is sealed")
+        if self._is_in_progress([each for each in (await self.refresh()).values() if not each.is_from_application]):
+            raise Rejected(
+                "another change is in progress; `bftkit engine cancel` can cancel it until its epoch is sealed"
+            )
 
     def _require_idle(self, change: Change, histories: Collection[EpochHistory]) -> None:
-        """Raise Rejected if another change is pending.
+        """Raise Rejected if operators have another change pending.
 
         In that case the signed request must not be sent, because a Byzantine member could keep the request and submit
         it when the operator no longer expects it.
         """
-        if self._pending(histories) not in (b"", change.digest()):
+        if self._pending([each for each in histories if not each.is_from_application]) not in (b"", change.digest()):
             raise Rejected(
                 "cannot submit the request: another change is in progress; wait for it to finish or run "
                 "`bftkit engine cancel`"
@@ -661,7 +667,8 @@ class Operator:
             other_first = not is_cancelled and self._pending(reports) not in (b"", change.digest())
             if histories and is_over and (is_cancelled or not self._is_in_progress(reports)):
                 return None
-            is_unready = any(_is_at(history, ChangeStep.NOT_READY) for history in reports) and not is_cancelled
+            unready = sum(_is_at(each, ChangeStep.NOT_READY) for each in reports if not each.is_from_application)
+            is_unready = unready > (change.config.quorum.faults if change.allow_missing else 0) and not is_cancelled
             unready_since = min(unready_since, now) if is_unready else math.inf
             ends_at = self._confirmed([history.ends_at for history in own]) if not is_cancelled else 0
             is_waiting = self._confirmed([_is_at(each, ChangeStep.WAITS_FOR_TIME) for each in own]) and not is_cancelled

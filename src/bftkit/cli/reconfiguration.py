@@ -140,7 +140,7 @@ _OPTIONS = (
         "--lasts",
         type=click.IntRange(1, 10**12),
         help="Number of blocks until the request expires.",
-        show_default="100000",
+        show_default="100000, or a billion with several organizations",
     ),
     click.option(
         "--out",
@@ -173,13 +173,13 @@ def reconfiguration_command(function: Callable[..., EpochChange]) -> Callable[..
         as_json: bool,
         **others: Any,
     ) -> int:
-        from bftkit.client.reconfigure import EXPIRES_AFTER, ChangeConditions
+        from bftkit.client.reconfigure import ChangeConditions
 
         if dry_run and out is not None:
             raise click.UsageError("--dry-run cannot be combined with --out")
         change = function(**others)
         change.where = cluster.directory
-        chosen: dict[str, Any] = {"allow_missing": allow_missing, "lasts": lasts or EXPIRES_AFTER, **change.conditions}
+        chosen: dict[str, Any] = {"allow_missing": allow_missing, "lasts": lasts, **change.conditions}
         return change.run(ChangeOptions(cluster, ChangeConditions(**chosen), timeout, dry_run, out, as_json))
 
     return add_options(verb, _OPTIONS)

@@ -373,6 +373,8 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """
     nonce: OptionalDigest = b""
     """The nonce of the request, if the node confirms that it is a member of `epoch`."""
+    is_from_application: bool = False
+    """Whether the application requested the pending reconfiguration, so that operators can displace it."""
 
 
 class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -28,6 +28,8 @@ from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 EXPIRES_AFTER = 100_000
 """Default number of heights after which a reconfiguration request expires, unless the epoch's end is ordered."""
+LONG_LIFETIME = 10**9
+"""Lifetime in heights of a request that must last for days, even while a member orders blocks at the peak rate."""
 MAX_HEIGHTS_PER_SECOND = 2_000
 """Assumed peak block rate, used to extend the expiry of a change that is scheduled for a future time."""
 LAST_HEIGHT = 10**15
@@ -59,8 +61,11 @@ class ChangeConditions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a crash-tolerant engine may replace a Byzantine fault-tolerant one."""
     allow_missing: bool = False
     """Whether the change may proceed although up to f members are not ready."""
-    lasts: int = EXPIRES_AFTER
-    """Number of heights until the request expires, counted from now or from the scheduled end of the epoch."""
+    lasts: int | None = None
+    """Number of heights until the request expires, counted from now or from the scheduled end of the epoch.
+
+    The default is 100,000, or a billion if several organizations share the cluster.
+    """
 
 
 class SwapRequest(ChangeConditions, frozen=True, kw_only=True):
@@ -137,6 +142,16 @@ def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
     return msgspec.structs.replace(config, epoch=config.epoch + 1, limits=raised, fallback=None)
 
 
+def allows_missing(old: EpochConfig, new: EpochConfig) -> bool:
+    """Return whether a change proceeds by default while up to f members are not ready.
+
+    Waiting for all members would give each organization a veto. It remains the default for new software, because a
+    correct member that has not installed it would halt.
+    """
+    software = {(each.engine, each.engine_version, each.application_version) for each in (old, new)}
+    return len(old.authorities) > 1 and len(software) == 1
+
+
 def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, now_ms: int) -> Change:
     """Build the `Change` that operators sign to switch to `config`.
 
@@ -149,7 +164,8 @@ def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, no
     elif not at and conditions.after:
         at = height + conditions.after
     # The request must not lapse before the height that was chosen for it.
-    expires = max(height, at) + conditions.lasts
+    default = LONG_LIFETIME if len(config.authorities) > 1 else EXPIRES_AFTER
+    expires = max(height, at) + (default if conditions.lasts is None else conditions.lasts)
     if max(at, expires) > LAST_HEIGHT:
         raise Rejected(
             f"expiry height {max(at, expires):,} exceeds the maximum height of {LAST_HEIGHT:,}; choose a lower height"

@@ -116,22 +116,33 @@ def shares_problem(shares: Sequence[int], faults: int, successive: int) -> str |
     Returns:
         An error message that suggests other shares, or None if the shares allow progress.
     """
-    if not _may_stop(shares, faults, successive):
+    capped = capped_shares(shares, faults, successive)
+    if capped == list(shares):
         return None
+    advice = "no choice of shares avoids this" if capped is None else f"use {_listed(capped)} instead"
     silent = f"{faults} silent member{'s' * (faults > 1)}"
     return (
         f"the leader shares {_listed(shares)} could let {silent} stall the group, "
-        f"which needs {successive} consecutive live leaders; {_suggestion(shares, faults, successive)}"
+        f"which needs {successive} consecutive live leaders; {advice}"
     )
 
 
-def _suggestion(shares: Sequence[int], faults: int, successive: int) -> str:
-    """Suggest shares for an error message, by capping the given shares until they allow progress."""
-    for highest in range(max(shares) - 1, 0, -1):
+def capped_shares(shares: Sequence[int], faults: int, successive: int) -> list[int] | None:
+    """Lower the highest shares until silent members cannot stall the schedule.
+
+    Args:
+        shares: The shares by member index.
+        faults: Number of members that may be silent.
+        successive: Number of consecutive live leaders that the engine needs.
+
+    Returns:
+        The shares under the highest cap that allows progress, or None if even equal shares do not.
+    """
+    for highest in range(max(shares), 0, -1):
         lower = [min(share, highest) for share in shares]
         if not _may_stop(lower, faults, successive):
-            return f"use {_listed(lower)} instead"
-    return "no choice of shares avoids this"
+            return lower
+    return None
 
 
 def _listed(shares: Sequence[int]) -> str:

@@ -18,7 +18,7 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
-from bftkit.protocol.reconfig.change import REQUEST_KIND, promoted_learners
+from bftkit.protocol.reconfig.change import promoted_learners
 from bftkit.replication.member.history.backfill import MAX_RETRY_MS
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.history import fillable_gap
@@ -471,8 +471,7 @@ def _expect_requests_to_end(world: World) -> None:
         change, config = node.replica.changes.open, node.replica.settings.genesis.config
         if change is None:
             return False
-        is_requested = change.request.authorization.statement.kind == REQUEST_KIND
-        needs_all = not is_requested or bool(promoted_learners(config, change.change.config))
+        needs_all = not change.request.is_from_application or bool(promoted_learners(config, change.change.config))
         lacks_member = needs_all and len(_correct_members(world)) < len(world.instances)
         # A change for a later height waits for commands, and one to an engine that cannot run waits to expire.
         return lacks_member or change.ends_at > 0 or bool(node.replica.readiness.problem)

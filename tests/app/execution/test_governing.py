@@ -18,7 +18,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Genesis, Governed
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
-from bftkit.protocol.reconfig.change import Change, ChangeRequest, current_engine_fallback
+from bftkit.protocol.reconfig.change import Change, ChangeRequest, current_engine_fallback, request_statement
 from bftkit.protocol.reconfig.commands import (
     AnyControl,
     CancelChange,
@@ -244,6 +244,25 @@ def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():
     assert (group.change.config.epoch, group.change.config.engine, group.outcomes) == (3, "scripted", [])
     group.carry_out()
     assert group.outcomes == ["done with 4"]
+
+
+def test_only_a_valid_request_of_the_operators_displaces_that_of_the_application():
+    def request(change: Change) -> None:
+        group.order(
+            ProposeChange(0, ChangeRequest(change, replace(UNSIGNED, statement=request_statement(change.digest()))))
+        )
+
+    group = Group()
+    group.call(Council.change, [], ["n4"])
+    first, theirs, cancelled = group.change, change_of(group.genesis), change_of(group.genesis, expires=500)
+    request(first)
+    group.order(CancelChange(0, cancelled.digest(), UNSIGNED))
+    group.propose(cancelled)
+    group.propose(replace(theirs, expires=1))
+    request(replace(first, expires=500))
+    assert group.change == first
+    group.carry_out(theirs)
+    assert (group.change.config.epoch, group.change.config.engine, group.outcomes) == (2, "other", [])
 
 
 def test_evidence_runs_once_for_a_member_and_epoch_also_after_a_snapshot():

@@ -211,5 +211,29 @@ MUTANTS = (
         "",
         _GUILT,
     ),
+    *(
+        _mutant(
+            name,
+            breaks,
+            "bftkit.protocol.reconfig.commands:ChangeStateMachine._apply",
+            old,
+            new,
+            by_the_log.test_only_a_valid_request_of_the_operators_displaces_that_of_the_application,
+        )
+        for name, breaks, old, new in (
+            (
+                "the application blocks operators",
+                "A stuck change keeps operators out.",
+                "not pending.request.is_from_application",
+                "True",
+            ),
+            (
+                "the application displaces itself",
+                "An old request closes the pending one.",
+                "(request.is_from_application or",
+                "(False or",
+            ),
+        )
+    ),
 )
 """All of them."""

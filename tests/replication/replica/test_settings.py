@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import Genesis, Governed
 from bftkit.core.leader_schedule import schedule_of
 from bftkit.replication.replica.settings import InstalledApplication, ReplicaSettings
 from tests.replication.replica.parts import Options, genesis_of, scripted_spec
@@ -49,3 +49,11 @@ def test_the_application_leaves_the_rest_of_the_settings_as_it_is():
     settings.context = msgspec.structs.replace(settings.context, leaders=schedule_of([1, 2, 1, 1]))
     assert vars(settings.running(installed)) == vars(settings) | {"application": installed}
     assert settings.application is None
+
+
+def test_a_governed_group_caps_the_shares_that_its_engine_cannot_run():
+    spec = msgspec.structs.replace(scripted_spec(), consecutive_leaders_needed=lambda options: 2)
+    config = genesis_of(spec=spec).config
+    heavy = (*config.members[1:], msgspec.structs.replace(config.members[0], leader_share=8))
+    genesis = Genesis(msgspec.structs.replace(config, members=heavy, governed=Governed()), EMPTY_CHECKPOINT)
+    assert ReplicaSettings(0, spec, genesis, Options()).context.leaders == schedule_of([3, 1, 1, 1])

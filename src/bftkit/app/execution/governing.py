@@ -278,7 +278,7 @@ class GovernedBlock:
             self._finish("the request expired before enough members were ready")
         elif log.state.over and log.is_closed(change.digest()):
             if isinstance(command, ProposeChange) and before.open is not None:
-                self._change = None  # a change of the operators came first; the next attempt has another digest
+                self._change = None  # the operators' change takes precedence; the next attempt has another digest
             else:
                 self._finish("the operators cancelled the request")
 

@@ -23,6 +23,7 @@ from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.change import Change, change_problem
 from bftkit.replication.replica.epochs.readiness import check_engines_build, engines_of
 from bftkit.replication.replica.replica import Replica
+from bftkit.replication.replica.settings import with_runnable_shares
 
 ROUNDS = 3
 """Approximate number of consensus rounds for which a reconfiguration pauses the group.
@@ -125,7 +126,7 @@ def engine_problem(config: EpochConfig) -> str | None:
         options = msgspec.msgpack.decode(config.options, type=spec.options_type)
     except (EngineError, *DECODE_ERRORS):
         return None
-    membership = config.membership()
+    membership = with_runnable_shares(config, spec, options).membership()
     return spec.leaders_problem(membership, options) or spec.window_problem(
         EngineContext(0, membership, options, config.limits)
     )

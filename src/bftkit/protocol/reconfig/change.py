@@ -122,6 +122,11 @@ class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     The bitmap indexes the `authorizing_keys` of the current configuration.
     """
 
+    @property
+    def is_from_application(self) -> bool:
+        """Whether the members signed the change on behalf of the application."""
+        return self.authorization.statement.kind == REQUEST_KIND
+
 
 def config_after(config: EpochConfig, spec: EngineSpec, options: Any, fallback: Fallback | None = None) -> EpochConfig:
     """Return a copy of `config` for the next epoch, with the given engine, options and fallback."""

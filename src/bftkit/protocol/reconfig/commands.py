@@ -276,7 +276,8 @@ class ChangeStateMachine:
     """Applies control commands to a `ChangeState` to track the pending change and the end of the epoch.
 
     The first `ProposeChange` wins. A change proposed while another is pending is closed immediately. Its operators are
-    told that it was rejected, so no member may be able to replay it later.
+    told that it was rejected, so no member may be able to replay it later. As an exception, the operators' change
+    displaces the application's, because clients could otherwise block the operators with changes that never complete.
 
     The first `CommitChange` for the pending change ends the epoch, at the height in `Change.at` or at the command's own
     height, whichever is later. No replica acts on the change before that height, so it can be cancelled until then.
@@ -324,12 +325,14 @@ class ChangeStateMachine:
         state = self.state
         match command:
             case ProposeChange(_, request):
-                change = request.change
-                # Two members may order the same request. The second copy changes nothing.
-                if state.open is not None and state.open.change != change:
+                change, pending = request.change, state.open
+                if pending is not None and pending.change == change:
+                    return  # two members may order the same request
+                if pending is not None and (request.is_from_application or not pending.request.is_from_application):
                     self._rule_out(height, change.digest(), change.expires)
-                elif state.open is None and not self.is_closed(change.digest()) and height < change.expires:
-                    self.state = msgspec.structs.replace(state, open=OpenChange(request, height))
+                elif not self.is_closed(change.digest()) and height < change.expires:
+                    self._close(height)
+                    self.state = msgspec.structs.replace(self.state, open=OpenChange(request, height))
             case CancelChange(_, digest, _):
                 if state.open is not None and state.open.change.digest() == digest:
                     self._close(height)

@@ -12,6 +12,7 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import ConsensusEngine, EngineContext, EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import ReplicaIndex
+from bftkit.core.leader_schedule import capped_shares
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel
 from bftkit.core.skip import BATCH
@@ -142,8 +143,11 @@ class ReplicaSettings:
         self.application = application
         """The installed application, or None if not yet known, in which case compatibility is not checked."""
         self.membership: Membership = genesis.config.membership()
+        scheduled = with_runnable_shares(genesis.config, spec, options)
         problem = (
-            bounds_problem(genesis) or self._application_problem() or spec.leaders_problem(self.membership, options)
+            bounds_problem(genesis)
+            or self._application_problem()
+            or spec.leaders_problem(scheduled.membership(), options)
         )
         if problem is not None:
             raise ValueError(problem)
@@ -158,7 +162,7 @@ class ReplicaSettings:
         self.epoch: int = genesis.config.epoch
         self.start: int = genesis.start.position
         """Last position of the previous epoch."""
-        leaders = genesis.config.leaders()
+        leaders = scheduled.leaders()
         self.context: EngineContext = EngineContext(
             own, self.membership, options, self.limits, leaders=leaders, start=genesis.start, domain=self.domain
         )
@@ -292,6 +296,21 @@ class ReplicaSettings:
             raise ValueError(f"{name} is not a member of epoch {genesis.config.epoch}")
         options = msgspec.msgpack.decode(genesis.config.options, type=spec.options_type)
         return cls(own, spec, genesis, options, tuning, application)
+
+
+def with_runnable_shares(config: EpochConfig, spec: EngineSpec, options: Any) -> EpochConfig:
+    """Return the configuration from which an engine's leader schedule is built.
+
+    An application does not know which shares an engine can run, so a governed group caps them. Refusing them would let
+    a client choose shares that block later changes, such as the removal of a member.
+    """
+    if not config.is_governed:
+        return config
+    members, replace = config.membership().members, msgspec.structs.replace
+    shares = [each.leader_share for each in members]
+    shares = capped_shares(shares, config.quorum.faults, spec.consecutive_leaders_needed(options)) or shares
+    capped = (replace(each, leader_share=share) for each, share in zip(members, shares, strict=True))
+    return replace(config, members=tuple(capped))
 
 
 def engine_problem(config: EpochConfig, spec: EngineSpec) -> str | None:

@@ -57,6 +57,8 @@ class Command(NamedTuple):
     """The height at which a SEAL command schedules the epoch to end."""
     prepared_at: int = 0
     """The height of the PREPARE command that a SEAL command refers to."""
+    is_from_application: bool = False
+    """Whether a PREPARE command is the application's, which an operators' command displaces."""
 
 
 class EpochInLog(NamedTuple):
@@ -92,7 +94,11 @@ def read_log(log: Iterable[Command]) -> list[EpochInLog]:
         if command.epoch != len(epochs) - 1:
             continue
         if command.what == "prepare":
-            if open_change is None and command.change not in over and command.height < command.expires:
+            is_valid = command.change not in over and command.height < command.expires
+            if is_valid and open_change is not None and _displaces(command, open_change):
+                over.add(open_change.change)
+                open_change = None
+            if open_change is None and is_valid:
                 open_change = command
                 epochs[-1].prepared.add((command.change, command.height))
             elif open_change is not None and command.change != open_change.change:
@@ -107,6 +113,10 @@ def read_log(log: Iterable[Command]) -> list[EpochInLog]:
         elif command.what == "cancel":
             over.add(command.change)
     return epochs
+
+
+def _displaces(command: Command, pending: Command) -> bool:
+    return pending.is_from_application and not command.is_from_application and command.change != pending.change
 
 
 class ModelStep(NamedTuple):

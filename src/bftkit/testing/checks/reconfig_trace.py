@@ -195,7 +195,14 @@ def _command(height: int, command: ProposeChange | CancelChange | CommitChange) 
     match command:
         case ProposeChange(epoch, request):
             change = request.change
-            return Command(height, "prepare", epoch, _name(change.digest()), change.expires)
+            return Command(
+                height,
+                "prepare",
+                epoch,
+                _name(change.digest()),
+                change.expires,
+                is_from_application=request.is_from_application,
+            )
         case CancelChange(epoch, digest, _):
             return Command(height, "cancel", epoch, _name(digest))
         case CommitChange(epoch, change, ready):
