@@ -3,13 +3,15 @@
 from functools import partial
 from unittest.mock import patch
 
+import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import EngineChoice, load_engine
+from bftkit import EngineChoice, Rejected, load_engine
 from bftkit.admin.member_changes import with_leader_share
 from bftkit.admin.operator import Operator
 from bftkit.admin.request_file import read_operator_keys
+from bftkit.cli.main import FINE, run
 from bftkit.client.admin_messages import ChangePhase, ChangeStep
 from bftkit.client.reconfigure import MAX_HEIGHTS_PER_SECOND, ChangeConditions, with_limits
 from bftkit.protocol.reconfig.commands import ProposeChange
@@ -57,3 +59,17 @@ async def test_it_cannot_block_changes_with_leader_shares_that_the_engine_cannot
         assert [each.replica.readiness.problem for each in attack.honest] == [""] * 3
         async with Operator.open(attack.root / "acme", timeout=TIMEOUT_S) as operator:
             await operator.plan(partial(with_limits, limits={"max_answer_bytes": 1 << 25}), ChangeConditions())
+
+
+async def test_it_cannot_invalidate_a_request_with_new_epochs_during_a_pause():
+    async with attacked(governs=True) as attack, Operator.open(attack.root / "acme", timeout=TIMEOUT_S) as operator:
+        for name in ("acme", "bolt"):
+            assert await anyio.to_thread.run_sync(run, ["org", "pause", "--cluster", str(attack.root / name)]) == FINE
+        with pytest.raises(Rejected, match="its own organization"):
+            await operator.pause_governing("bolt", 0)
+        command = await signed_by_three(attack, operator)
+        await attack.calls.call(Diaries.share, "dune-1", 2)
+        await until(lambda: len(attack.member.replica.governing._votes) >= 2)
+        assert (await operator.carry_out(command, timeout=TIMEOUT_S)).epoch == 1
+        await operator.pause_governing("acme", 0)
+        await until(lambda: all(each.settings.epoch == 2 for each in attack.honest))

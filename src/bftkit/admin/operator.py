@@ -33,6 +33,7 @@ from bftkit.client.admin_messages import (
     GetMachine,
     IsChangeClosed,
     OperatorsCommand,
+    PauseGoverning,
     SubmitChange,
     TryChange,
 )
@@ -401,6 +402,24 @@ class Operator:
         if result is None and answers[name].is_final:
             raise Rejected(f"cannot check whether {name} has its new key: {problem}")
         return result is not None and result.lacks_key
+
+    async def pause_governing(self, organization: str, seconds: float) -> None:
+        """Ask an organization's members not to sign the application's reconfiguration requests for a while.
+
+        Args:
+            organization: The operator's own organization.
+            seconds: The length of the pause, or 0 to end it.
+
+        Raises:
+            Rejected: The organization has no members, or one of them has not confirmed the pause.
+        """
+        await self.refresh()
+        own = [each.name for each in self.genesis.config.members if each.authority == organization]
+        request, deadline = PauseGoverning(round(1_000 * seconds)), anyio.current_time() + CANCEL_TIMEOUT_S
+        answers = await self._replicas.ask_until(own, request, deadline)
+        refusals = [f"{name}: {each.refusal.text}" for name, each in answers.items() if each.refusal]
+        if refusals or not own:
+            raise Rejected("; ".join(refusals) or f"nothing to pause: {organization} has no members in this group")
 
     async def draft(self, next_config: NextConfig, conditions: ChangeConditions) -> RequestFile:
         """Plan a change and sign it with the local operator keys, without submitting it.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import rich_click as click
 
-from bftkit.cli.cluster.location import ClusterLocation
+from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.cluster.moves import inform_standbys
 from bftkit.cli.cluster.new import genesis_options, member_option
 from bftkit.cli.main import CommandGroup
@@ -15,6 +15,8 @@ from bftkit.cli.options import EXISTING_FILE, Decorator, authority_option, emit,
 from bftkit.cli.reconfiguration import (
     ChangeOptions,
     EpochChange,
+    Printed,
+    for_each_group,
     print_problems,
     reconfiguration_command,
     selects_all_groups,
@@ -158,6 +160,29 @@ def rotate(finish: bool, authority: Path | None) -> EpochChange:
     This adds a second key. Then run `certs renew`, install the new certificates, and repeat the command with --finish.
     """
     return _KeyReplacement(authority, finish=finish)
+
+
+@org.command("pause")
+@click.option(
+    "--hours", default=24, show_default=True, type=click.IntRange(0, 8_760), help="Length of the pause; 0 ends it."
+)
+@cluster_option
+@json_option
+def pause(hours: int, cluster: ClusterLocation, as_json: bool) -> None:
+    """Stop your members from signing the reconfigurations that the application requests.
+
+    Each new epoch invalidates the requests that operators are signing. Once f + 1 members pause, the application cannot
+    start further epochs. A restart ends a member's pause.
+    """
+    from bftkit.admin.cluster_dir import ClusterDirectory
+
+    async def in_group(operator: "Operator") -> Printed:
+        await operator.refresh()
+        name = ClusterDirectory(cluster.directory).organization(operator.genesis.config)
+        await operator.pause_governing(name, 3_600 * hours)
+        return {"hours": hours}, f"paused for {hours} h" if hours else "resumed"
+
+    for_each_group(cluster, in_group, as_json=as_json, keep_going=True)
 
 
 async def _group_configs(cluster: ClusterLocation) -> list["EpochConfig"]:

@@ -148,6 +148,13 @@ class TryChange(_Operation, frozen=True, tag=9):
     change: Change
 
 
+class PauseGoverning(_Operation, frozen=True, tag=27):
+    """A request that a member of the operator's own organization sign no reconfiguration for the application."""
+
+    duration_ms: Number
+    """The length of the pause, which replaces any earlier pause."""
+
+
 class IsChangeClosed(_Operation, frozen=True, tag=10):
     """A request to check whether the reconfiguration with this digest can no longer start."""
 
@@ -263,6 +270,7 @@ NodeOperation = (
     | ProveRow
     | SubmitChange
     | TryChange
+    | PauseGoverning
     | IsChangeClosed
     | GetRevocations
     | GetSnapshot

@@ -235,5 +235,13 @@ MUTANTS = (
             ),
         )
     ),
+    _mutant(
+        "a paused member signs",
+        "The application keeps invalidating the requests of operators.",
+        "bftkit.replication.replica.epochs.governing:Governing.on_timer",
+        "self._context.now >= self._paused_until",
+        "True",
+        by_members.test_a_paused_member_signs_no_request,
+    ),
 )
 """All of them."""

@@ -201,6 +201,8 @@ class AdminHandler:
             case admin_messages.SubmitChange():
                 node.changes.order(operation.command, asker)
                 return b""
+            case admin_messages.PauseGoverning():
+                return node.changes.pause_governing(operation.duration_ms, asker)
             case admin_messages.OfferEpochs():
                 return node.changes.take_offer(operation)
             case admin_messages.TryChange():

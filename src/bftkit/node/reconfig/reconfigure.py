@@ -38,7 +38,7 @@ from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.replica.batching.dissemination import NO_VOTE
 from bftkit.replication.replica.epochs.readiness import check_engines_build
 from bftkit.replication.replica.epochs.skip_epochs import path_after_replacement
-from bftkit.replication.replica.inputs import ChainProvided, EngineLoaded, OrderControlCommand
+from bftkit.replication.replica.inputs import ChainProvided, EngineLoaded, GoverningPaused, OrderControlCommand
 from bftkit.replication.replica.outputs import EnterEpoch
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.settings import ReplicaSettings
@@ -189,6 +189,18 @@ class Changes:
         self._require_effect(command, asker)
         self._audit.asked(command, None, asker)
         self._handle(OrderControlCommand(self._parts.clock.now_ms(), command))
+
+    def pause_governing(self, duration_ms: int, asker: ClientConnection | None) -> bytes:
+        """Stop signing the application's reconfiguration requests for a while, and return an empty response body.
+
+        Raises:
+            Rejected: The operator belongs to another organization.
+        """
+        settings = self.replica.settings
+        if asker is not None and asker.authority != settings.membership.replicas[settings.own].authority:
+            raise Rejected("cannot pause this member: it accepts the request only from its own organization")
+        self._handle(GoverningPaused(self._parts.clock.now_ms(), duration_ms))
+        return b""
 
     def take_offer(self, offer: OfferEpochs) -> bytes:
         """Pass an operator's epoch chain to the worker that runs this node.

@@ -71,6 +71,12 @@ PERMISSIONS = (
     ),
     Permission("try a reconfiguration or move a group", (SenderRole.OPERATOR,), ("TryChange", "OfferEpochs")),
     Permission(
+        "pause the application's reconfigurations",
+        (SenderRole.OPERATOR,),
+        ("PauseGoverning",),
+        "the member's own authority",
+    ),
+    Permission(
         "follow the group",
         (SenderRole.OBSERVER,),
         ("BeginVisit", "ClaimSlot", "FetchSupply", "FetchConfirmations", "WantRoot", "PassOn"),

@@ -160,6 +160,13 @@ class EngineLoaded(msgspec.Struct, frozen=True):
     """Why this node cannot use the engine, or an empty string if the engine was loaded."""
 
 
+class GoverningPaused(msgspec.Struct, frozen=True):
+    """The member's operator has asked it not to sign the application's reconfiguration requests for a while."""
+
+    now: int
+    duration_ms: int
+
+
 class ChainProvided(msgspec.Struct, frozen=True):
     """An operator provided the chain of epochs, with all signatures verified.
 
@@ -250,6 +257,7 @@ ReplicaInput = (
     | OrderControlCommand
     | EngineLoaded
     | ChainProvided
+    | GoverningPaused
     | RootWanted
     | TimeWanted
     | ConfirmationsWanted

@@ -330,6 +330,7 @@ class Replica:
             inputs.TrimWanted: self.log_budget.on_trim_wanted,
             inputs.SnapshotFetched: lambda event: self.commits.note_fetched(),
             inputs.ChainProvided: self.next_epoch.on_chain_given,
+            inputs.GoverningPaused: self.governing.on_paused,
             # results of earlier outputs
             inputs.Executed: self._on_executed,
             inputs.SnapshotSaved: self.checkpointing.on_snapshot_saved,

@@ -13,6 +13,7 @@ from bftkit.protocol.reconfig.commands import AnyControl, CancelChange, ProposeC
 from bftkit.protocol.reconfig.epoch_chain import link_claims, link_problem
 from bftkit.protocol.reconfig.governance import Agenda
 from bftkit.protocol.wire.auth import verify
+from bftkit.replication.replica.inputs import GoverningPaused
 from bftkit.replication.replica.message_validation import _control_problem
 from bftkit.replication.replica.messages import ChangeVote
 from bftkit.replication.replica.settings import ReplicaSettings
@@ -99,6 +100,16 @@ def test_a_member_signs_only_the_change_that_its_own_state_requests():
     net[0].replica.governing.agenda = Agenda(1, replace(change, config=replace(change.config, epoch=2)), (), False)
     net[0].replica.governing.on_timer()
     assert [own for own in range(4) if ChangeVote in map(type, messages_of(net, own))] == [1, 2]
+
+
+def test_a_paused_member_signs_no_request():
+    net = Journey()
+    for own, duration_ms in enumerate((1_000, 0)):
+        net[own].step(GoverningPaused(net[own].now, duration_ms))
+        net[own].replica.governing.enter_epoch()
+        net[own].replica.governing.agenda = Agenda(0, change_of(net.genesis), (), takes_evidence=False)
+        net[own].replica.governing.on_timer()
+    assert [ChangeVote in map(type, messages_of(net, own)) for own in range(2)] == [False, True]
 
 
 def messages_of(net: Journey, own: int) -> list[object]:

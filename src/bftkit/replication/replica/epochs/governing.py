@@ -16,6 +16,7 @@ from bftkit.replication.replica.batching.body_index import BodyIndex
 from bftkit.replication.replica.batching.dissemination import Dissemination
 from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.engine_io import EngineHost
+from bftkit.replication.replica.inputs import GoverningPaused
 from bftkit.replication.replica.messages import ChangeVote
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
@@ -40,6 +41,7 @@ class Governing:
 
         The value is None if the application neither governs the group nor accepts evidence.
         """
+        self._paused_until = 0
         self._forget()
 
     def _forget(self) -> None:
@@ -64,6 +66,14 @@ class Governing:
             self.agenda = agenda
             self._schedule_work()
 
+    def on_paused(self, event: GoverningPaused) -> None:
+        """Stop signing the application's requests for a while, in this and later epochs.
+
+        Each new epoch invalidates the signatures that operators are collecting. If too few members remain for a quorum,
+        the application cannot start one.
+        """
+        self._paused_until = self._context.now + event.duration_ms
+
     def on_evidence(self, evidence: Evidence) -> None:
         """Queue the engine's evidence for the log, if the application accepts evidence."""
         if self.agenda is None or not self.agenda.takes_evidence or evidence.signer in self._evidence:
@@ -81,7 +91,8 @@ class Governing:
     def on_timer(self) -> None:
         """Resend the vote for the requested reconfiguration, and submit any command that is not in the log yet."""
         if (change := self._unordered_change()) is not None:
-            self._host.broadcast_signed(ChangeVote(change.digest()))
+            if self._context.now >= self._paused_until:
+                self._host.broadcast_signed(ChangeVote(change.digest()))
             self._propose(change, immediately=True)
         if self._lacks_block() and not self._bodies.is_undecided(self._proposal):
             ref = self._dissemination.order_empty()
