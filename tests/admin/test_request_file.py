@@ -156,3 +156,9 @@ def test_a_change_of_any_configuration_field_is_listed():
             continue
         change = change_of(GENESIS, replace(GENESIS.config, **{field.name: other}))
         assert f"{field.name}: {value} -> {other}" in describe_request(RequestFile(GENESIS, change))
+
+
+def test_cancellations_of_similar_requests_can_be_told_apart():
+    config = REQUEST.change.config
+    twin = replace(REQUEST, change=replace(REQUEST.change, config=replace(config, members=config.members[::-1])))
+    assert describe_request(replace(REQUEST, cancels=True)) != describe_request(replace(twin, cancels=True))

@@ -101,6 +101,21 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         signatures = {bytes.fromhex(key): signature for key, signature in self.signatures.items()}
         return certificate_of(self.genesis, self.statement(), signatures)
 
+    def unconfirmed_owners(self) -> list[str]:
+        """Return the organizations that would get a new key, and have an operator but have not signed.
+
+        The request's author may hold such a key. It could then act for that organization, even after its own
+        expulsion.
+        """
+        old, new = self.genesis.config, self.change.config
+        return [
+            each.name
+            for each in (() if self.cancels else old.authorities)
+            if each.operators
+            and _keys_under(new, each.name) - _keys_under(old, each.name)
+            and not any(key.hex() in self.signatures for key in each.operators)
+        ]
+
     def problem(self) -> str | None:
         """Return the reason why the group would refuse this request, or None if the request is valid."""
         keys = [key.hex() for key in self.genesis.config.operators.keys]
@@ -111,6 +126,11 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             if not verify(bytes.fromhex(key), content, signature):
                 return f"the signature of {key[:16]} is not valid"
         return change_problem(self.genesis, self.change)
+
+
+def _keys_under(config: EpochConfig, name: str) -> set[bytes]:
+    keys = {key for each in config.authorities if each.name == name for key in each.keys + each.operators}
+    return keys | {each.public_key for each in config.members + config.learners if each.authority == name}
 
 
 def read_request(path: Path) -> RequestFile:
@@ -172,7 +192,7 @@ def _lines(request: RequestFile) -> list[str]:
     old, change = request.genesis.config, request.change
     lines = [f"cluster {old.cluster}, group {old.group}: epoch {change.config.epoch} after epoch {old.epoch}"]
     if request.cancels:
-        return [*lines, "cancels this change:", *_differences(old, change.config)]
+        lines.append("cancels this change:")
     lines += _differences(old, change.config)
     if change.schema:
         lines.append(f"the schema becomes {short_schema_digest(unpack_schema(change.schema))}, as `check-app` names it")
@@ -186,7 +206,9 @@ def _lines(request: RequestFile) -> list[str]:
         lines.append("as many members as may be faulty need not be ready")
     if change.allow_downgrade:
         lines.append("the next engine need not tolerate Byzantine faults")
-    return lines + trust_warnings(change.config)
+    # Requests can look alike, and a cancellation applies to exactly one of them.
+    lines.append(f"the change has the digest {change.digest().hex()}")
+    return lines if request.cancels else lines + trust_warnings(change.config)
 
 
 def _differences(old: EpochConfig, new: EpochConfig) -> Iterator[str]:

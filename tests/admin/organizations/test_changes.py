@@ -5,17 +5,19 @@ from msgspec.structs import replace
 
 from bftkit.admin.certificates import renew
 from bftkit.admin.cluster_dir import ClusterDirectory
-from bftkit.admin.member_changes import with_operators
+from bftkit.admin.member_changes import with_key, with_operators
 from bftkit.admin.organizations import changes
 from bftkit.admin.organizations.founding import create_organization
 from bftkit.admin.organizations.public_file import read_public_file
 from bftkit.admin.organizations.risks import trust_risks
 from bftkit.admin.request_file import RequestFile, describe_request
+from bftkit.cli.main import FINE, run
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Genesis
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.host.network.credentials import read_grant
+from bftkit.host.storage.plain_file import write_json
 from bftkit.protocol.reconfig.change import Change
 from bftkit.protocol.wire.auth import SigningKey
 from tests.admin.organizations.parties import assemble, contents, found, publish
@@ -128,3 +130,19 @@ def test_another_organization_cannot_block_an_address(tmp_path):
     assert directory.planned["acme-2"] == claimed
     with pytest.raises(Rejected, match="already in use"):
         directory.new_member(config, "acme-2", claimed[0], others={"acme-1": claimed})
+
+
+def test_an_organization_signs_first_for_a_new_key_under_its_name(tmp_path):
+    def signs(name: str, *options: str) -> bool:
+        return run(["engine", "sign", str(file), "--yes", "--cluster", str(tmp_path / name), *options]) == FINE
+
+    config, key, file = found(tmp_path).configs[0], SigningKey.generate().public_key, tmp_path / "request.json"
+    acme, *others = config.authorities
+    for forged in (
+        with_key(config, "acme-1", key),
+        with_operators(config, [("acme", key), *(("", each.operators[0]) for each in others)]),
+        replace(config, epoch=1, authorities=(replace(acme, keys=(*acme.keys, key)), *others)),
+    ):
+        write_json(file, RequestFile(Genesis(config, EMPTY_CHECKPOINT), Change(forged, 100)))
+        assert signs("dune", "--on-behalf-of", "acme")
+        assert [signs(name) for name in ("bolt", "acme", "bolt")] == [False, True, True]

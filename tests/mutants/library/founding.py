@@ -22,6 +22,13 @@ MUTANTS = (
         fails(_in_directory, test_sharded.test_false_failure_domains_give_an_organization_no_second_seat),
     ),
     Mutant(
+        "founding: a request plants a key on another organization",
+        "An organization signs first for a new key under its name.",
+        "bftkit.admin.request_file:RequestFile.unconfirmed_owners",
+        rewriting("key.hex() in self.signatures", "self.signatures"),
+        fails(_in_directory, test_changes.test_an_organization_signs_first_for_a_new_key_under_its_name),
+    ),
+    Mutant(
         "founding: a key is claimed without proof",
         "Every key in a public file signs the file.",
         "bftkit.admin.organizations.public_file:_signature_problem",

@@ -44,10 +44,25 @@ CANCEL_INTERRUPTED = "the cancellation may still take effect"
     type=EXISTING_FILE,
     help="An operator's private key (default: the keys in the cluster directory).",
 )
+@click.option(
+    "--on-behalf-of",
+    "absent",
+    multiple=True,
+    metavar="NAME",
+    help="Accept new keys for this organization without its signature.",
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @cluster_option
 @json_option
-def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: ClusterLocation, as_json: bool) -> int:
+def sign_change(
+    *,
+    file: Path,
+    key_files: tuple[Path, ...],
+    absent: tuple[str, ...],
+    yes: bool,
+    cluster: ClusterLocation,
+    as_json: bool,
+) -> int:
     """Show what the request in FILE would change, and sign the request as an operator.
 
     This works offline. The summary is decoded from the exact bytes that you sign.
@@ -57,6 +72,11 @@ def sign_change(*, file: Path, key_files: tuple[Path, ...], yes: bool, cluster: 
     request = _request_of_group(file, cluster)
     signed = request.signed(operator_keys(cluster, key_files, request.genesis))
     print_progress("\n".join(describe_request(request)))
+    if owners := [name for name in signed.unconfirmed_owners() if name not in absent]:
+        raise click.UsageError(
+            f"unconfirmed key: the request adds a key for {owners[0]}, which must sign first; if it cannot, confirm "
+            f"the key with it directly and pass --on-behalf-of {owners[0]}"
+        )
     if not yes:
         click.confirm("Sign this?", abort=True, err=True)
     # Read the file again: another operator may have signed it meanwhile.
