@@ -31,6 +31,7 @@ NOT_GENERATED = {
     "ClaimOutcome": "it is a result, on which f + 1 members agree",
     "_Record": "a member writes it itself, and the state root covers it",
     "_ResultsRow": "a member writes it itself, and the sessions root covers it",
+    "PeriodHeights": "a member writes it itself, and the sessions root covers it",
     "ReplayWindow": "a member writes it itself, and the sessions root covers it",
     "ReplyHead": "it is another view of a Reply",
     "SnapshotManifest": "a node writes it itself, from parts that are generated",

@@ -40,7 +40,14 @@ from bftkit.admin.organizations.founding import assemble_genesis, create_organiz
 from bftkit.admin.request_file import read_operator_keys
 from bftkit.admin.testnet import AUTHORITY_DIR, NewCluster
 from bftkit.app.execution.budget import bytes_for_sessions
-from bftkit.app.execution.requests import CloseSession, SignedCommands, request_statement, sign_opening, sign_revocation
+from bftkit.app.execution.requests import (
+    CloseSession,
+    SignedCommands,
+    request_statement,
+    request_weight,
+    sign_opening,
+    sign_revocation,
+)
 from bftkit.client.admin_messages import SubmitChange
 from bftkit.client.config import client_parts
 from bftkit.client.reconfigure import prepare
@@ -145,7 +152,9 @@ class Attack:
 
     async def order(self, *requests: Any) -> None:
         """Make the attacker's member order requests unchecked, and wait until the other members have executed them."""
-        submissions = tuple(Submission(0, secrets.token_bytes(8), canonical(each), 1) for each in requests)
+        submissions = tuple(
+            Submission(0, secrets.token_bytes(8), canonical(each), 1, weight=request_weight(each)) for each in requests
+        )
         replica, before = self.member.replica, self.member.replica.commits.height
         self.member.driver.handle(Submitted(0, submissions))
         await until(lambda: replica.commits.height > before and not replica.mempool.known_requests)

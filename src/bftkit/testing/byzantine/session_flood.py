@@ -9,6 +9,7 @@ from bftkit.app.execution.requests import (
     AnyRequest,
     OpenSession,
     decode_batch,
+    request_weight,
     sign_opening,
     sign_revocation,
 )
@@ -50,7 +51,10 @@ class SessionFlood:
         """Refill the member's mempool."""
         node = self._node
         requests = [self._request() for _ in range(BURST - node.replica.mempool.waiting_requests)]
-        submissions = tuple(Submission(0, self._random.randbytes(16), canonical(each), 1) for each in requests)
+        submissions = tuple(
+            Submission(0, self._random.randbytes(16), canonical(each), 1, weight=request_weight(each))
+            for each in requests
+        )
         if submissions:
             node.turn(Submitted(node.clock.now_ms(), submissions))
 
