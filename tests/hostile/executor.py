@@ -162,7 +162,7 @@ def scripts() -> Iterator[bytes]:
             [
                 (0, OPENED[:1]),
                 *(
-                    (FROM_SNAPSHOT * (index % 10 == 0), [envelope(2 * index + 1, each, each)])
+                    (FROM_SNAPSHOT * (index % 10 == 0), [envelope(2 * index + copy, each) for copy in (1, 2)])
                     for index, each in enumerate(relayed)
                 ),
             ]

@@ -24,6 +24,7 @@ from bftkit.core.ids import canonical
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.protocol.reconfig.commands import ChangeState
 from bftkit.protocol.wire.auth import verify
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 from tests.replication.replica.parts import (
     CLIENT,
     KEYS,
@@ -62,6 +63,14 @@ def test_a_session_is_opened_and_used():
     (answer,) = runner.run(envelope(session, 1, [b"a", b"b"]))
     assert answer.reply == Reply(session, 1, 2, 2, (b"1:a", b"2:b"))
     assert answer.public_key == open_session().public_key
+
+
+def test_a_transaction_must_be_alone_in_its_envelope():
+    runner = Runner()
+    session = runner.session()
+    contents = {1: [TRANSACTION_LABEL], 2: [b"a", b"b" + TRANSACTION_LABEL], 4: [b"a", TRANSACTION_LABEL]}
+    answers = runner.run(*(envelope(session, first, commands) for first, commands in contents.items()))
+    assert [type(answer.reply) for answer in answers] == [Reply, Reply, Refusal]
 
 
 def test_opening_and_using_many_in_one_batch_keeps_their_order():

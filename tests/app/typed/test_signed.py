@@ -258,6 +258,15 @@ def test_invalid_arguments_have_one_result(members):
     assert Member().refusal(signed(method="pay_later", arguments=f"{{{members}}}")) == "invalid arguments"
 
 
+def test_the_number_of_values_is_limited():
+    def run(note: str) -> list[str]:
+        return Member().run(signed(method="pay_later", arguments=f'{{"to": "", "amount": 1, "note": {note}}}'))
+
+    assert run(str([0] * 253)) == run('"' + r"\":,[{" * 1_000 + '"') == ["EXECUTED"]
+    for note in (str([0] * 254), rf'["\\", {[0] * 300}, ""]', '{"' + r"0\u002c" * 300 + '" : 0}'):
+        assert run(note) == ["invalid arguments"]
+
+
 def test_the_digit_limit_of_the_interpreter_does_not_matter():
     data = signed(method="pay_later", arguments='{"to": "", "amount": 1, "tip": ' + "9" * 700 + "}")
     expected, limit = Member().run(data), sys.get_int_max_str_digits()

@@ -1,5 +1,6 @@
 """Idempotency keys and signed transactions, broken on purpose."""
 
+from tests.app.execution import test_executor
 from tests.app.typed import test_replay as keys, test_signed as signed
 from tests.mutants.runner import Mutant, fails, rewriting
 
@@ -171,5 +172,19 @@ MUTANTS = (
         "bftkit.app.typed.signed:verified_call",
         rewriting("getattr(arguments, procedure.shard_by)", "procedure.key_in(call)"),
         fails(signed.test_a_new_program_reads_the_arguments_like_the_old_one),
+    ),
+    Mutant(
+        "transactions: any number of values is converted",
+        "An unknown key causes little work (decision 0118).",
+        "bftkit.app.typed.signed:transaction_call",
+        rewriting("_count_values(transaction.arguments)", "0"),
+        fails(signed.test_the_number_of_values_is_limited),
+    ),
+    Mutant(
+        "transactions: an envelope carries many",
+        "A batch is charged for each transaction (decision 0118).",
+        "bftkit.app.execution.requests:contents_problem",
+        rewriting("envelope.count > 1", "False"),
+        fails(test_executor.test_a_transaction_must_be_alone_in_its_envelope),
     ),
 )

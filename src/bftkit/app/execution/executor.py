@@ -37,9 +37,9 @@ from bftkit.app.execution.requests import (
     SessionRefused,
     SignedCommands,
     client_domain,
+    contents_problem,
     decode_batch,
     is_overweight,
-    length_problem,
     open_batch,
     request_claims,
 )
@@ -497,7 +497,7 @@ class Executor:
     def _commands_problem(self, envelope: SignedCommands, commands: list[bytes]) -> Reason | None:
         if len(commands) != envelope.count:
             return Reason.invalid("the envelope's command count does not match its contents")
-        return length_problem(envelope, commands, self._limits)
+        return contents_problem(envelope, commands, self._limits)
 
     def _apply(
         self,

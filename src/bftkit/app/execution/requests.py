@@ -23,6 +23,7 @@ from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, canonical
 from bftkit.core.limits import excess
 from bftkit.core.statement import PrivateKey, SignedBytes
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
 NONCE_BYTES = 16
 """Length of the nonces in client requests."""
@@ -577,8 +578,12 @@ def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> 
     return list(zip(requests, commands, strict=True)) if held == count and is_one_kind else []
 
 
-def length_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:
-    """Return a refusal reason if any command in the envelope is too long, and None otherwise."""
+def contents_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:
+    """Return a refusal reason if a command is too long or a transaction is not alone, and None otherwise."""
+    # A batch is charged for one signature per request, and not for one per command.
+    may_mix = envelope.count > 1 and TRANSACTION_LABEL in bytes(envelope.commands)
+    if may_mix and any(command.startswith(TRANSACTION_LABEL) for command in commands):
+        return Reason.invalid("a signed transaction must be the only command in its request")
     # Fast path: if the whole envelope is within the limit, so is every command.
     if len(envelope.commands) <= limits.max_command_bytes:
         return None

@@ -223,6 +223,8 @@ def _number(value: int | Decimal, kinds: set[str]) -> Any:
 def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str, in_hex: bool) -> dict[Any, Any]:
     if shape is None or shape.kind == "dict":
         keys, items = (ANY, ANY) if shape is None else shape.items
+        if keys.kind in ("Any", "str"):
+            return {name: _plain(item, items, f"{path}[...]", in_hex) for name, item in value.items()}
         names = [_plain(parse_bare(key, keys), keys, f"{path}[...]", in_hex) for key in value]
         limit = None if shape is None else shape.max_keys
         if (limit and len(names) > limit) or sum(map(_may_collide, names)) > MAX_COLLIDING_KEYS:

@@ -1,5 +1,6 @@
 """Sign, verify and route the transactions that call open commands (decision 0118)."""
 
+import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
@@ -24,6 +25,12 @@ from bftkit.protocol.wire.signed_transaction import SignedTransaction
 DEFAULT_LIFETIME = timedelta(minutes=10)
 NO_ROOM_S = 60
 """Seconds after which a relay whose budget is exhausted should retry."""
+
+MAX_VALUES = 256
+"""Maximum number of JSON values in a transaction's arguments, which every replica converts even for an unknown key."""
+
+_STRING = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"?([ \t\r]*:)?')
+_VALUE_MARKS = ",", "[", "{", "\\u00"
 
 REFUSALS = {
     ClaimState.REUSED: "nonce reused: the signer has already used this nonce in a different transaction",
@@ -102,10 +109,19 @@ def transaction_call(transaction: SignedTransaction, procedure: Procedure) -> by
     """
     if transaction.method != procedure.name:
         raise Rejected(f"wrong method: the transaction does not call {procedure.name}")
+    if _count_values(transaction.arguments) > MAX_VALUES:
+        raise Rejected(f"invalid arguments: a transaction may contain at most {MAX_VALUES} JSON values")
     try:
         return call_for_shape(procedure.name, procedure.schema.arguments, parse_json(transaction.arguments))
     except (TypeError, ArithmeticError, *DECODE_ERRORS) as error:
         raise _invalid_arguments(procedure) from error
+
+
+def _count_values(text: str) -> int:
+    """Return an upper bound on the number of values inside a JSON object, without parsing it."""
+    # Names are kept, because a dictionary key may itself be JSON, whose punctuation may be escaped.
+    text = _STRING.sub(lambda string: string[0] if string[1] else "", text, 2 * MAX_VALUES)
+    return sum(map(text.count, _VALUE_MARKS))
 
 
 def _invalid_arguments(procedure: Procedure) -> Rejected:

@@ -35,9 +35,9 @@ from bftkit.app.execution.requests import (
     SessionRefused,
     SignedCommands,
     authority_claims,
+    contents_problem,
     decode_commands,
     decode_request,
-    length_problem,
     missing_session_problem,
     request_claims,
     request_key,
@@ -414,7 +414,7 @@ class ClientRequests(ABC):
             return Reason.invalid("the commands are not a list of byte strings")
         if len(commands) != envelope.count:
             return Reason.invalid(f"the request declares {envelope.count} commands, but contains {len(commands)}")
-        problem = length_problem(envelope, commands, limits) or check_problem(self._check, commands)
+        problem = contents_problem(envelope, commands, limits) or check_problem(self._check, commands)
         if problem:
             return problem
         # Read the height before the owner: the executor's thread may open the session in between.
