@@ -108,6 +108,18 @@ def test_gaps_in_the_middle_are_filled_even_below_a_gap_that_no_source_can_fill(
     assert kept(late.store) == kept(BlockStore(late.disk, None)) == ALL[:60] + ALL[70:]
 
 
+@pytest.mark.parametrize("delay_ms", [1_900, 10**9])
+def test_a_slow_source_of_newer_gaps_holds_up_neither_older_gaps_nor_readers(delay_ms):
+    chain = chain_of(500)
+    slow = source(chain, lambda page: replace(page, summaries=page.summaries[:1]), delay_ms)
+    late = Late(slow, source(chain[:20]), own=chain[20:30] + chain[40:50] + chain[60:70], chain=chain)
+    late.store._segment_bytes = 1 << 20
+    assert heights_in(late.run(300).store)[:30] == ALL[:30]
+    assert not any(late.run(10).backfill.may_fetch() for _ in range(20))
+    late.sources[1] = source(chain)
+    assert late.run(200).log[-1] == "complete"
+
+
 def test_sources_that_keep_less_are_asked_rarely_but_forever():
     late = Late(source(CHAIN[90:])).run(600)
     assert kept(late.store) == ALL[90:]

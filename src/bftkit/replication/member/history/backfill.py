@@ -27,11 +27,15 @@ RETRY_MS, MAX_RETRY_MS = 1_000, 64_000
 STALL_MS = 10_000
 """Time without progress after which readers stop waiting, provided that every source has been asked."""
 
+SLOW_MS = 128_000
+"""Time to wait for the pages of one segment, after which readers stop waiting and the other gaps get a turn."""
+
 MAX_SOURCES = 1_024
 """Number of sources whose record is kept, so that reconnecting does not clear it."""
 
 FORGED_PAGE = "invalid history page: a block does not match its hash"
 UNAVAILABLE = "no reachable node supplies them"
+TOO_SLOW = "the other nodes respond too slowly"
 
 Senders = Mapping[Hashable, Callable[[FetchHistory], None]]
 """For each reachable source, the function that sends it a request."""
@@ -71,7 +75,9 @@ class Backfill:
         self._asked: _Request | None = None
         self._last_source: Hashable = None
         self._update: UpdateHistory | None = None
-        self._progress_at = self._scanned_at = self._resume_at = context.now
+        self._progress_at = self._scanned_at = self._resume_at = self._begun_at = context.now
+        self._waited_ms = 0
+        """The time spent on requests since the last complete download or new gap."""
         self._problem = ""
         """Why the backfill has stalled, or an empty string."""
         self._reported = False, ""
@@ -119,7 +125,8 @@ class Backfill:
         download = self._download
         # New blocks can push a gap beyond the retention limit, so old results expire.
         is_outdated = download is None and bool(self._gaps) and now >= self._scanned_at + MAX_RETRY_MS
-        if self._store.is_scan_due or is_outdated or (download is not None and download.is_complete):
+        is_overdue = download is not None and not download.request.offset and now >= self._begun_at + SLOW_MS
+        if self._store.is_scan_due or is_outdated or is_overdue or (download is not None and download.is_complete):
             self._flush()
         elif self._gaps and now >= self._resume_at and not self._is_busy():
             self._ask()
@@ -132,17 +139,23 @@ class Backfill:
     def _ask(self) -> None:
         now, senders = self._context.now, self._senders()
         self._register(senders)
+        # The source is chosen before the gap, so that a slow source of one gap cannot hold up the other gaps.
+        able: dict[Hashable, HistoryGap] = {}
         for gap in (self._download.gap,) if self._download else self._gaps:
-            if able := [name for name in senders if self._sources[name].retries.get(gap.first, (now,))[0] <= now]:
-                download = self._download = self._download or GapDownload(gap)
-                # All pieces of a body come from one source. Otherwise one liar could spoil every attempt.
-                if not download.request.offset or self._last_source not in able:
-                    download.drop_pieces()
-                    self._last_source = min(able, key=lambda name: self._sources[name].spent_ms)
-                self._asked = _Request(self._last_source, now, download)
-                senders[self._last_source](download.request)
-                return
-        if self._download is not None:
+            for name in senders:
+                if self._sources[name].retries.get(gap.first, (now,))[0] <= now:
+                    able.setdefault(name, gap)
+        if able:
+            chosen = min(able, key=lambda name: self._sources[name].spent_ms)
+            if self._download is None:
+                self._download, self._begun_at = GapDownload(able[chosen]), now
+            # All pieces of a body come from one source. Otherwise one liar could spoil every attempt.
+            if not self._download.request.offset or self._last_source not in able:
+                self._download.drop_pieces()
+                self._last_source = chosen
+            self._asked = _Request(self._last_source, now, self._download)
+            senders[self._last_source](self._download.request)
+        elif self._download is not None:
             self._flush()
         elif now >= self._progress_at + STALL_MS:
             self._report(UNAVAILABLE)
@@ -177,6 +190,9 @@ class Backfill:
         now, source, download = self._context.now, self._sources[asked.name], asked.download
         self._asked = None
         source.spent_ms += now - asked.sent_at
+        self._waited_ms = 0 if download.is_complete else self._waited_ms + now - asked.sent_at
+        if self._waited_ms >= SLOW_MS:
+            self._report(self._problem or TOO_SLOW)
         if not is_useful:
             backoff_ms = min(max(RETRY_MS, 2 * source.retries.get(download.gap.first, (0, 0))[1]), MAX_RETRY_MS)
             source.retries[download.gap.first] = now + backoff_ms, backoff_ms
@@ -193,7 +209,9 @@ class Backfill:
         if result.problem:
             self._resume_at = now + MAX_RETRY_MS
         elif not result.gaps or any(gap.last not in ends for gap in result.gaps):
-            self._progress_at, problem = now, ""
+            if not (result.gaps and self._update and self._update.blocks):
+                self._waited_ms = 0
+            self._progress_at, problem = now, "" if self._waited_ms < SLOW_MS else TOO_SLOW
         self._gaps, self._update, self._scanned_at = result.gaps, None, now
         for source in self._sources.values():
             source.retries = {first: retry for first, retry in source.retries.items() if first in firsts}
