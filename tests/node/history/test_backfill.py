@@ -277,6 +277,12 @@ def test_a_flood_of_requests_is_paced_and_starves_no_other_node():
     assert 3 << 20 < sent["other"] <= sent["flooding"] < 5 << 20
 
 
+def test_a_file_of_small_blocks_is_charged_like_a_full_segment():
+    store = filled(new_disk(), None, chain_of(100))
+    first, cached = (read_page(store, ReadHistory(FetchHistory(1, 1, 0))).loaded_bytes for _ in range(2))
+    assert (first >= SEGMENT, cached) == (True, 0)
+
+
 def with_absence(seed: int, profile: Profile, **options) -> World:
     """Return a world in which one member is down for long enough to need a snapshot."""
     small = {"snapshot_positions": 8, "checkpoint_interval": 4, "served_log_bytes": 0}

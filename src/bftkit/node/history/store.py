@@ -367,7 +367,7 @@ class BlockStore:
     # -- backfill ---------------------------------------------------------------------------------
 
     def ending_at(self, height: int, limit: int) -> tuple[list[StoredBlock], int]:
-        """Return up to `limit` consecutive blocks that end at `height`, and the number of bytes read from disk."""
+        """Return up to `limit` consecutive blocks that end at `height`, and the cost of loading them in bytes."""
         with self._lock:
             segment = next((each for each in (*self._newest, *self._loaded) if each.starting_at(height, 1)), None)
             place = bisect_right(self._firsts, height)
@@ -375,6 +375,7 @@ class BlockStore:
             loaded = self._sizes[firsts[0]] if firsts else 0
         if firsts:
             segment = self._load(firsts[0], firsts[1] if len(firsts) > 1 else None)
+            loaded += BLOCK_OVERHEAD_BYTES * len(segment.blocks)
         if segment is None or not segment.starting_at(height, 1):
             return [], loaded
         return segment.blocks[: height + 1 - segment.first][-limit:], loaded

@@ -55,7 +55,7 @@ class HistoryRead(msgspec.Struct, frozen=True):
 
     page: HistoryPage
     loaded_bytes: int
-    """The number of bytes that had to be read from disk."""
+    """The number of bytes that had to be read from disk, plus an overhead for each decoded block."""
 
 
 class BackfillProgress(msgspec.Struct, frozen=True):
