@@ -1,11 +1,12 @@
 """Who is admitted, with which rights."""
 
+import anyio
 import pytest
 from starlette.requests import HTTPConnection
 
 from bftkit import ConfigurationError
 from bftkit.web import GatewaySettings, Right, Tokens
-from bftkit.web.guard import RATES_KEPT, Guard
+from bftkit.web.guard import RATES_KEPT, Admission, AnonymousTurns, ConcurrencyLimit, Guard
 from bftkit.web.problems import HttpProblem
 
 
@@ -46,6 +47,33 @@ def test_requests_without_any_right_take_no_place_of_a_token():
     text, guard = tokens.add("eve", [Right.READ]), guard_of(tokens, calls=2)
     assert [outcome(guard, peer) for peer in "abc"] == [[], [], 503]
     assert outcome(guard, "d", authorization=f"Bearer {text}") == ["read"]
+
+
+def test_an_ipv6_network_counts_as_one_address():
+    guard = guard_of(calls=2)
+    assert [outcome(guard, peer) for peer in ("2001:db8::1", "2001:db8::2", "2001:db8:0:1::1")] == [[], 429, []]
+
+
+@pytest.mark.anyio
+async def test_a_flood_without_a_token_waits_behind_other_users():
+    turns, tokens, served, done = AnonymousTurns(2, 600), Tokens(), [], anyio.Event()
+    token = tokens.find(tokens.add("eve", [Right.RELAY]))
+
+    async def request(user: str) -> None:
+        async with turns.turn(Admission(user, token if user == "T" else None, frozenset(), ConcurrencyLimit(2, ""))):
+            served.append(user)
+            await done.wait()
+
+    async with anyio.create_task_group() as tasks:
+        for user in "aaabbcT":
+            tasks.start_soon(request, user)
+            await anyio.wait_all_tasks_blocked()
+        assert served == list("abT")
+        turns._timeout_s = 0
+        with pytest.raises(HttpProblem, match="without a token"):
+            await request("d")
+        done.set()
+    assert (len(served), turns._by_user) == (7, {})
 
 
 def test_another_name_is_refused():

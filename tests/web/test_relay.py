@@ -32,6 +32,9 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
         token = bearer(Tokens.of_client(tmp_path).add("relay", [Right.RELAY]))
         again = await private.http.post("/transactions", content=payment.encode(), headers=token)
         assert (again.json(), again.headers["Idempotent-Replayed"]) == (first, "true")
+        height = await client.newest_height(timeout=60)
+        assert (await public.http.post("/transactions", content=payment.encode())).json() == first
+        assert await client.newest_height(timeout=60) == height
         (shown,) = (await public.http.get(f"/blocks/{first['height']}")).json()["commands"]
         assert shown == {
             "caller": ANN.public_key.hex(),

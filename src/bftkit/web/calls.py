@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, get_args, get_origin
 from urllib.parse import unquote
 
@@ -28,14 +29,17 @@ from bftkit.protocol.wire.signed_transaction import SignedTransaction
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
 from bftkit.web.groups import at_height, group_for, group_for_call
-from bftkit.web.guard import require
+from bftkit.web.guard import AnonymousTurns, require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
-from bftkit.web.tokens import Right
+from bftkit.web.tokens import Right, Token
 
 HASH_PATTERN = "^[0-9a-f]{64}$"
 KEY_PATTERN = "^[!-~]{1,255}$"
 """Pattern that an `Idempotency-Key` header must match."""
+
+ANONYMOUS_RELAYS, ANONYMOUS_LOOKUPS = 64, 4
+"""Maximum number of transactions per group, and of lookups, that are in flight for requests without a token."""
 
 
 def json_response(document: Any) -> Response:
@@ -81,6 +85,8 @@ class CallRoutes:
         self._calls = calls
         self._documents = documents
         self._settings = settings
+        self._relays = {each: AnonymousTurns(ANONYMOUS_RELAYS, settings.timeout_s) for each in client.groups}
+        self._lookups = AnonymousTurns(ANONYMOUS_LOOKUPS, settings.timeout_s)
         self._newest = dict.fromkeys(client.groups, 0)
         """The highest known block height of each group."""
 
@@ -109,7 +115,7 @@ class CallRoutes:
 
         The gateway refuses invalid transactions itself only to spare the members, which verify them again.
         """
-        token = require(request, Right.RELAY).token
+        admission = require(request, Right.RELAY)
         data = await self._raw_body(request)
         try:
             transaction = SignedTransaction.decode(data)
@@ -128,19 +134,29 @@ class CallRoutes:
         check_call_size(data, group)
         await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         with self._traced(request):
-            receipt = await self.clients[group].submit(token, data)
-        outcome = decode_outcome(receipt.result, receipt.height)
+            async with self._relays[group].turn(admission):
+                outcome = await self._outcome_of(data, group, admission.token)
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise Rejected(REFUSALS[outcome.state])
         return _command_response(calls, outcome, group, hash=transaction.hash.hex())
 
+    async def _outcome_of(self, transaction: bytes, group: Client, token: Token | None) -> ClaimOutcome:
+        # Anonymous users could otherwise create blocks for free, by repeating any transaction. The stale read is only a
+        # hint, which spares new transactions a linearizable read.
+        read = partial(group.read, transaction, timeout=self._settings.timeout_s)
+        if token is None and (await read(stale_ok=True)).answer and (first := (await read()).answer):
+            return decode_outcome(first)
+        receipt = await self.clients[group].submit(token, transaction)
+        return decode_outcome(receipt.result, receipt.height)
+
     async def transaction(self, request: Request) -> Response:
         """Return the executed transaction whose hash is in the request path."""
-        require(request, Right.RELAY)
+        admission = require(request, Right.RELAY)
         text, timeout = request.path_params["hash"], self._settings.timeout_s
         if not re.fullmatch(HASH_PATTERN, text):
             raise HttpProblem(ProblemCode.MALFORMED, "the hash must be 64 lowercase hexadecimal digits")
-        found = await self._client.find_transaction(bytes.fromhex(text), timeout=timeout)
+        async with self._lookups.turn(admission):
+            found = await self._client.find_transaction(bytes.fromhex(text), timeout=timeout)
         if found is None:
             raise HttpProblem(
                 ProblemCode.NOT_FOUND, "unknown transaction: it has not been executed, or its block is no longer kept"

@@ -2,9 +2,12 @@
 
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from ipaddress import IPv6Address, IPv6Network
 from urllib.parse import urlsplit
 
+import anyio
 from starlette.requests import HTTPConnection
 
 from bftkit.host.config.hosts import address_key, host_key, ip_of, is_loopback
@@ -88,6 +91,45 @@ class Admission:
         self._limit.release(self.user)
 
 
+class AnonymousTurns:
+    """Limits how many requests without a token reach the members at once, of which one address gets at most half.
+
+    A member serves each connection in order, so a flood must wait at the gateway, where other users can overtake it.
+    """
+
+    def __init__(self, most: int, timeout_s: float) -> None:
+        self._share, self._timeout_s = most // 2, timeout_s
+        self._all = anyio.Semaphore(most)
+        self._by_user: dict[str, anyio.Semaphore] = {}
+        self._requests: Counter[str] = Counter()
+
+    @asynccontextmanager
+    async def turn(self, admission: Admission) -> AsyncIterator[None]:
+        """Wait for a request's turn, unless the request has a token.
+
+        Raises:
+            HttpProblem: The turn did not come in time.
+        """
+        async with AsyncExitStack() as held:
+            if admission.token is None:
+                own = self._by_user.setdefault(admission.user, anyio.Semaphore(self._share))
+                self._requests[admission.user] += 1
+                held.callback(self._leave, admission.user)
+                with anyio.move_on_after(self._timeout_s) as wait:
+                    await held.enter_async_context(own)
+                    await held.enter_async_context(self._all)
+                if wait.cancelled_caught:
+                    raise HttpProblem(
+                        ProblemCode.TOO_MANY, "too many requests without a token; retry later", retry_after=1
+                    )
+            yield
+
+    def _leave(self, user: str) -> None:
+        self._requests[user] -= 1
+        if not self._requests[user]:
+            del self._requests[user], self._by_user[user]
+
+
 def require(request: HTTPConnection, right: Right) -> Admission:
     """Check that a request has `right`, and return its `Admission`.
 
@@ -146,7 +188,7 @@ class Guard:
         text = _token_in(request)
         token = None if text is None else self._tokens.find(text)
         peer = request.client.host if request.client else ""
-        user = f"the address {peer}" if token is None else f"the token {token.name}"
+        user = f"the address {_subscriber_of(peer)}" if token is None else f"the token {token.name}"
         self._count(user)
         if text is not None and token is None:
             raise HttpProblem(ProblemCode.UNAUTHORIZED, "invalid token: unknown or withdrawn")
@@ -181,6 +223,12 @@ class Guard:
         self._paid_until.move_to_end(user)
         if len(self._paid_until) > RATES_KEPT:
             self._paid_until.popitem(last=False)
+
+
+def _subscriber_of(peer: str) -> str:
+    """Return a peer's address or, for IPv6, its /64 network, in which one machine can use any address."""
+    address = ip_of(peer)
+    return str(IPv6Network((int(address), 64), strict=False)) if isinstance(address, IPv6Address) else peer
 
 
 def _token_in(request: HTTPConnection) -> str | None:

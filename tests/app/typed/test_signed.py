@@ -197,6 +197,8 @@ def test_a_nonce_belongs_to_one_transaction_of_one_signer():
     member = Member()
     assert member.run(signed(), signed(6), signed(key=BOB)) == ["EXECUTED", "REUSED", "EXECUTED"]
     assert member.check(signed(6)) == "nonce reused"
+    assert decode_outcome(member.machine.query(signed())).result == canonical(95)
+    assert member.machine.query(signed(6)) == member.machine.query(signed(nonce="2")) == b""
 
 
 def test_a_transaction_is_never_valid_for_longer_than_its_record():

@@ -24,7 +24,7 @@ from bftkit.app.typed.replay import ClaimState, ReplayRecords, keyed_call_in
 from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.app.typed.samples import random_call
 from bftkit.app.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
-from bftkit.app.typed.signed import REFUSALS, verified_call
+from bftkit.app.typed.signed import REFUSALS, claim_of, verified_call
 from bftkit.app.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.app.typed.transaction import STATE, ObjectState, ReportLargeField
 from bftkit.app.typed.values import ValueCodec
@@ -32,7 +32,7 @@ from bftkit.core.shard_router import group_of
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.protocol.state.rows import Rows, StateFailure
 from bftkit.protocol.state.stream import Trees, whole_stream
-from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL, SignedTransaction
 
 Application = StateMachine | Replicated
 """An application that a node can run: an instance of a typed class, or a bytes state machine."""
@@ -305,8 +305,15 @@ class TypedMachine:
             return self.schema.encoded()
         procedure, arguments = binding.queries.decode(request)
         if procedure is None or procedure.is_internal:
+            if request.startswith(TRANSACTION_LABEL):
+                return self._first_outcome(SignedTransaction.decode(request))
             raise Rejected(self.interface.queries.problem)
         return self._run(procedure, arguments)
+
+    def _first_outcome(self, transaction: SignedTransaction) -> bytes:
+        """Return the result that repeating a transaction would have, or empty bytes if it has no record."""
+        earlier = self.records.find(claim_of(transaction))
+        return earlier.encode() if earlier is not None and earlier.state is ClaimState.REPEATED else b""
 
     def _find_command(self, call: bytes) -> tuple[Procedure | None, Any]:
         return self.schema.binding().commands.decode(call)
