@@ -191,6 +191,22 @@ MUTANTS = (
         "single blocks",
     ),
     _mutant(
+        "a slow download never ends",
+        "A peer keeps a node from filling its other gaps.",
+        "replication.member.history.backfill:Backfill.advance",
+        rewriting(" or is_overdue", ""),
+        test_backfill.test_a_slow_source_of_newer_gaps_holds_up_neither_older_gaps_nor_readers,
+        1_900,
+    ),
+    _mutant(
+        "readers wait for a silent source",
+        "A peer blocks every lookup of an unknown transaction.",
+        "replication.member.history.backfill:Backfill._finish",
+        rewriting("self._waited_ms >= SLOW_MS", "False"),
+        test_backfill.test_a_slow_source_of_newer_gaps_holds_up_neither_older_gaps_nor_readers,
+        10**9,
+    ),
+    _mutant(
         "a source without blocks is asked again at once",
         "Members that keep less are flooded.",
         "replication.member.history.backfill:Backfill._finish",
