@@ -269,6 +269,12 @@ def test_the_number_of_values_is_limited():
         assert run(note) == ["invalid arguments"]
 
 
+def test_the_unicode_version_of_the_interpreter_does_not_matter():
+    for digit in ("\u0661", "\U00011f51"):  # the second is a digit since Python 3.12
+        data = signed(method="pay_later", arguments=f'{{"to": "", "amount": 1, "tip": "{digit}"}}')
+        assert Member().refusal(data) == "invalid arguments"
+
+
 def test_the_digit_limit_of_the_interpreter_does_not_matter():
     data = signed(method="pay_later", arguments='{"to": "", "amount": 1, "tip": ' + "9" * 700 + "}")
     expected, limit = Member().run(data), sys.get_int_max_str_digits()

@@ -187,4 +187,11 @@ MUTANTS = (
         rewriting("envelope.count > 1", "False"),
         fails(test_executor.test_a_transaction_must_be_alone_in_its_envelope),
     ),
+    Mutant(
+        "transactions: a decimal may have any Unicode digit",
+        "All Python versions read a transaction alike (decision 0118).",
+        "bftkit.app.typed.json_values:scalar_from_json",
+        rewriting("not value.isascii()", "False"),
+        fails(signed.test_the_unicode_version_of_the_interpreter_does_not_matter),
+    ),
 )

@@ -180,6 +180,8 @@ def scalar_from_json(value: Any, shape: Shape, path: str, *, in_hex: bool) -> An
                 return int(value)
             if "float" in kinds and not takes_text(shape, value) and re.fullmatch(NOT_FINITE_PATTERN, value):
                 return float(value)
+            if "Decimal" in kinds and not value.isascii():  # each version of Unicode adds digits
+                raise ValueError("Invalid decimal string: expected ASCII digits")
             if kinds & {"datetime", "time", "timedelta"} and BELOW_A_MICROSECOND.search(value):
                 raise ValueError("Time precision is limited to microseconds")
             if kinds - {"NoneType"} == {"enum"} and not takes_text(shape, value):
