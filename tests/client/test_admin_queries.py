@@ -9,11 +9,17 @@ import anyio
 import msgspec
 import pytest
 
+from bftkit.app.execution.blocks import BlockHeader, BlockSummary
 from bftkit.app.execution.requests import OVERLOADED, STILL_READING, Reason, RefusalCode
 from bftkit.client import admin_queries
 from bftkit.client.admin import STILL_HEARD, ClientAdmin, explanations, status_reports
 from bftkit.client.admin_messages import (
+    BLOCK_LISTS,
+    MAX_SUMMARIES,
     AdminResponse,
+    BlockList,
+    FindTransaction,
+    GetBlocks,
     GetStatus,
     LinearizableQuery,
     StaleQuery,
@@ -21,6 +27,7 @@ from bftkit.client.admin_messages import (
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.client.connector import NO_ANSWER, Reachability
 from bftkit.client.status.node_status import Silence, SilentNode
+from bftkit.core.bounds import MAX_NAME
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ClientError
 from tests.cli.node_statuses import replica
@@ -389,3 +396,27 @@ async def test_a_long_answer_is_kept_only_once_a_correct_replica_has_sent_it():
         for member in (1, 2, 3):
             queries.on_answer(member, AdminResponse(1, true))
     assert (retained, accepted) == (0, [AdminResponse(1, true)])
+
+
+@pytest.mark.parametrize("operation", [GetStatus(), GetBlocks(0), FindTransaction(bytes(32), 0)])
+async def test_a_huge_response_is_not_kept_while_other_replicas_are_awaited(operation):
+    async def ask() -> None:
+        responses.update(
+            await queries.gather(
+                operation, lambda *_: True, lambda: None, lambda some: math.inf if len(some) < 3 else 0
+            )
+        )
+
+    queries, responses = AdminQueries(Quorum.of(FaultModel.BYZANTINE, 4), NAMES), dict[int, AdminResponse]()
+    longest = BlockSummary(BlockHeader(2**62, 2**62, bytes(32), "\U0010ffff" * MAX_NAME), bytes(32), 2**62)
+    true, false = BLOCK_LISTS.encode(BlockList(2**62, (longest,) * MAX_SUMMARIES)), bytes(16 << 20)
+    references = sys.getrefcount(false)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(ask)
+        await anyio.wait_all_tasks_blocked()
+        queries.on_answer(0, AdminResponse(1, false))
+        retained = sys.getrefcount(false) - references
+        for member in (1, 2):
+            queries.on_answer(member, AdminResponse(1, true))
+    assert retained == 0
+    assert responses[1].body == responses[2].body == true

@@ -17,7 +17,19 @@ from bftkit.client.admin_messages import (
     AdminResponse,
     AnyQuery,
     AwaitChange,
+    FindTransaction,
+    GetBlocks,
+    GetEpochs,
+    GetExplanation,
+    GetMachine,
+    GetRevocations,
+    GetSnapshot,
+    GetStatus,
+    IsChangeClosed,
+    OfferEpochs,
     StaleQuery,
+    SubmitChange,
+    TryChange,
 )
 from bftkit.client.equal_answers import EqualAnswers
 from bftkit.client.retry_policy import AvoidedReplicas, ContactTrials, ReplicaSelector
@@ -39,6 +51,18 @@ MAX_RETRY_S = 1.0
 KEPT_BYTES = 1_024
 """Length above which an answer to a query is replaced by a digest until a correct replica has confirmed it."""
 
+MAX_BODY_BYTES: dict[type[AdminOperation], int] = {
+    **dict.fromkeys((SubmitChange, IsChangeClosed, OfferEpochs), 16 << 10),
+    GetBlocks: 320 << 10,
+    **dict.fromkeys((GetStatus, GetMachine, GetExplanation, TryChange), 1 << 20),
+    **dict.fromkeys((GetEpochs, GetSnapshot), 2 << 20),
+    GetRevocations: 4 << 20,
+}
+"""Maximum size of the responses that are kept in full while the client waits for other replicas.
+
+All other responses are shortened, or come from the only replica that was asked.
+"""
+
 SendQuery = Callable[[int, AdminRequest], bool]
 """A function that sends an admin request to one replica and returns False if the replica is unreachable."""
 
@@ -55,7 +79,8 @@ class _PendingQuery:
         self.timeout_scope: anyio.CancelScope | None = None
         """The timeout for the current replica, extended whenever the replica reports progress."""
         self.on_refusal: Callable[[Reason], None] = lambda reason: None
-        self.only_compares = isinstance(operation, AwaitChange)
+        self.max_body_bytes = MAX_BODY_BYTES.get(type(operation), math.inf)
+        self.only_compares = isinstance(operation, AwaitChange | FindTransaction)
         """Whether long bodies are shortened in `responses`, because no single replica's body is used."""
         self.confirmed: dict[bytes, bytes] = {}
         """The long bodies that a correct replica has sent, keyed by their short forms."""
@@ -67,6 +92,10 @@ class _PendingQuery:
         if 1 + sum(each.body == short for each in self.responses.values()) >= weak:
             self.confirmed[short] = answer.body
         return replace(answer, body=short)
+
+    def restored(self, answer: AdminResponse) -> AdminResponse:
+        """Undo `shortened` if a correct replica has sent the body."""
+        return replace(answer, body=self.confirmed.get(answer.body, answer.body)) if self.confirmed else answer
 
     def extend_timeout(self) -> None:
         """Restart the timeout for the current replica."""
@@ -129,7 +158,10 @@ class AdminQueries:
             query.extend_timeout()
         else:
             query.missing.discard(replica)
-            if query.only_compares and len(answer.body) > KEPT_BYTES:
+            if len(answer.body) > query.max_body_bytes:
+                problem = f"response too large: {len(answer.body):,} bytes, but the limit is {query.max_body_bytes:,}"
+                answer = AdminResponse(answer.id, refusal=Reason.invalid(problem))
+            elif query.only_compares and len(answer.body) > KEPT_BYTES:
                 answer = query.shortened(answer, self.quorum.weak)
             query.responses[replica] = answer
             query.notify()
@@ -210,15 +242,19 @@ class AdminQueries:
         """
         number, query = self._open(operation)
         began, end_at, send_at = anyio.current_time(), math.inf, dict[int, float]()
+        weak = self.quorum.weak
         try:
             while True:
                 require_open()
+                if query.only_compares and weak != self.quorum.weak:
+                    # Ask again: the new threshold might accept a short form whose body was not kept.
+                    weak, end_at, query.responses = self.quorum.weak, math.inf, {}
                 now, members = anyio.current_time(), range(self.quorum.members)
                 query.responses = {
                     replica: each for replica, each in query.responses.items() if each.is_final and replica in members
                 }
                 if now >= (end_at := min(end_at, now + wait_s(query.responses))):
-                    return query.responses
+                    return {replica: query.restored(each) for replica, each in query.responses.items()}
                 wake_at = end_at
                 for replica in (each for each in members if each not in query.missing and each not in query.responses):
                     if now >= send_at.get(replica, now):
