@@ -42,6 +42,7 @@ class Channel:
 
     sender_role = SenderRole.OPERATOR
     authorized_requests = ClientConnection.authorized_requests
+    _quota = None
 
     def __init__(self, public_key: bytes) -> None:
         self.public_key = public_key

@@ -139,7 +139,7 @@ class Authenticator:
 
         OpenSSL cannot drop a trust anchor, so the set may include removed keys, which `grant_problem` refuses.
         """
-        self._digest = b""
+        self._digest = self._authority = b""
         self._own_certificate = ""
         """Certificate details to append to TLS errors, because OpenSSL does not identify the rejected certificate."""
         if credentials is not None:
@@ -149,6 +149,10 @@ class Authenticator:
     def is_secure(self) -> bool:
         """Return whether connections use TLS."""
         return self._client is not None
+
+    def is_foreign(self, authority: bytes) -> bool:
+        """Return whether `authority` names an authority other than the one that issued the local certificate."""
+        return authority not in (b"", self._authority)
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
         """Reload the credentials for new connections.
@@ -162,6 +166,7 @@ class Authenticator:
         # Not `credentials.digest`: a client dials with the same paths after its files were renewed.
         digest, grant = certificate_file_digest(credentials.certificate), read_grant(credentials.certificate)
         self._client, self._server, self._digest = client, server, digest
+        self._authority = grant.authority.encode()
         self._issuers.clear()
         issuer, until = grant.issuer.hex()[:16], f"{credentials.expires_at:%Y-%m-%d %H:%M} UTC"
         self._own_certificate = f" (the certificate of {grant.holder} is from key {issuer} and expires on {until})"

@@ -4,6 +4,7 @@ import math
 import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import anyio
@@ -16,6 +17,7 @@ from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.host.network.addresses.record import RECORDS, AddressRecord
 from bftkit.host.network.outbox import OUTBOX_BYTES, OUTBOX_MESSAGES, WRITE_BYTES, Outbox
+from bftkit.host.network.quotas import InputQuota
 from bftkit.host.network.tls_stream import CONNECTION_ERRORS, ByteStream, linger
 from bftkit.protocol.wire.framing import Frame, FrameDecoder, FrameType, frame_header
 from bftkit.protocol.wire.handshake import Handshake, PeerIdentity, refuse_frame
@@ -41,6 +43,8 @@ Large frames cost more because decoding them can take milliseconds.
 """
 MAX_SIGNAL_PAUSE_S: Final = 1.0
 """Maximum pause, in seconds, after a read that contains PING, PONG or ADDRESSES frames."""
+STEP_BYTES: Final = 16 * 1024
+"""Number of bytes that a connection with a quota decodes in one turn."""
 FAREWELL_TIMEOUT_S: Final = 0.5
 """Timeout, in seconds, for sending the final frames before closing a connection."""
 _PING: Final = (frame_header(FrameType.PING, 0),)
@@ -164,6 +168,11 @@ class FramedConnection:
         """Frames that arrived together with the end of the handshake."""
         self._unread = b""
         """Bytes that the stream delivered after reading stopped."""
+        self._quota: InputQuota | None = None
+        self._held_bytes = 0
+        """The memory that is charged to the quota."""
+        self._largest_bytes = 0
+        """The largest frame buffer since the last pause. The owner may keep that frame during the next pause."""
         self._on_frames: OnFrames = self._keep
         self._on_addresses: OnAddresses | None = None
         self._failure: BaseException | None = None
@@ -195,6 +204,11 @@ class FramedConnection:
         """The refusal code with which the peer closed the connection, or an empty string."""
         failure = self._handshake.failure
         return (failure.key or "") if isinstance(failure, HandshakeRefused) else ""
+
+    def use_quota(self, quota: InputQuota) -> None:
+        """Charge the input of this connection to `quota`. Call this method before `run`."""
+        self._quota = quota
+        self._charge_memory()
 
     def push_back(self, frames: list[Frame]) -> None:
         """Queue frames that arrived with the end of the handshake, so that they are delivered first."""
@@ -248,6 +262,7 @@ class FramedConnection:
         if self._resumed is None:
             self._resumed = anyio.Event()
             self._stop_reading()
+            self._charge_memory()
 
     def resume_reading(self) -> None:
         """Resume reading if paused.
@@ -256,7 +271,8 @@ class FramedConnection:
         """
         if self._resumed is not None:
             self._resumed.set()
-            self._resumed = None
+            self._resumed, self._largest_bytes = None, 0
+            self._charge_memory()
 
     async def receive(self) -> list[Frame]:
         """Wait for at least one frame and return all received frames.
@@ -295,7 +311,8 @@ class FramedConnection:
         self.outbox.close()
         # Free the buffer of a partial frame now: the garbage collector may take long to find this connection.
         self._decoder.end(WireError(reason))
-        self._arrived, self._unread = [], b""
+        self._arrived, self._unread, self._largest_bytes = [], b"", 0
+        self._charge_memory()
         self._stop_reading()
         self._ended.set()
         if self._written is not None:
@@ -334,12 +351,16 @@ class FramedConnection:
 
         Under asyncio, this task wakes only when a pause starts or ends.
         """
+        quota = self._quota
+        on_bytes = self._on_bytes if quota is None else partial(self._on_bytes_within, quota)
         while self.reason is None:
             if self._resumed is not None:
                 await self._resumed.wait()
             elif self._pause_s:
                 await anyio.sleep(self._pause_s)
                 self._pause_s = 0.0
+            elif quota is not None and (self._unread or self._arrived):
+                await quota.run_in_turn(self._decode_some)
             else:
                 self._extend_reading(self._uptime.now_ms() - self._stopped_at)
                 with anyio.CancelScope() as self._reading:
@@ -348,7 +369,7 @@ class FramedConnection:
                     self._on_bytes(unread)
                     try:
                         if self._reading is not None:
-                            await self._stream.deliver(self._on_bytes)
+                            await self._stream.deliver(on_bytes)
                     except CONNECTION_ERRORS as error:
                         # Bytes that came before the end of the stream go first; the next delivery raises again.
                         if not self._unread:
@@ -360,12 +381,44 @@ class FramedConnection:
             self._reading.cancel()
             self._reading, self._stopped_at = None, self._uptime.now_ms()
 
-    def _on_bytes(self, data: bytes) -> None:
+    def _on_bytes_within(self, quota: InputQuota, data: bytes) -> None:
+        """Decode as many received bytes as the quota allows, and stop reading if any are left."""
+        if self.reason is None:
+            self._unread += data
+            quota.run_now(self._decode_some)
+            if self._unread:
+                self._stop_reading()
+                self._charge_memory()
+
+    def _decode_some(self) -> bool:
+        """Decode up to `STEP_BYTES` unless reading is paused, and return whether to continue."""
+        if self.reason is not None or self._resumed is not None or self._pause_s:
+            return False
+        if self._reading is None:
+            now = self._uptime.now_ms()
+            self._extend_reading(now - self._stopped_at)
+            self._stopped_at = now
+        data, self._unread = self._unread[:STEP_BYTES], self._unread[STEP_BYTES:]
+        self._on_bytes(data, has_turn=True)
+        self._charge_memory()
+        return bool(self._unread)
+
+    def _charge_memory(self) -> None:
+        """Report the size of the unprocessed input to the quota, and close the connection if it does not fit."""
+        if self._quota is None:
+            return
+        reserved, before = self._decoder.reserved_bytes, self._held_bytes
+        self._largest_bytes = max(self._largest_bytes, reserved)
+        self._held_bytes = len(self._unread) + (reserved if self._resumed is None else self._largest_bytes)
+        if not self._quota.hold(self._held_bytes - before):
+            self.close("the clients of this authority have too much unprocessed input", tell=True)
+
+    def _on_bytes(self, data: bytes, has_turn: bool = False) -> None:
         """Decrypt and decode received bytes, and deliver the resulting frames.
 
         The event loop calls this method directly.
         """
-        if self._reading is None:
+        if self._reading is None and not has_turn:
             self._unread += data
             return
         try:

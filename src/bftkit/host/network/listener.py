@@ -3,7 +3,7 @@
 import errno
 import logging
 import socket
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -22,6 +22,7 @@ from bftkit.host.log_lines import log_event
 from bftkit.host.network.authenticator import ADDRESSES_KEPT, HANDSHAKE_BYTES, Authenticator, NoHandshake
 from bftkit.host.network.claim import CLAIM_WITHIN_BYTES, NO_ROOM_ALERT, Claim, claim_in
 from bftkit.host.network.connection import FramedConnection, NetworkTuning, loss_reason
+from bftkit.host.network.quotas import SHARE, TimeQuota
 from bftkit.host.platform import HAS_DEFERRED_ACCEPT
 
 _LOGGER = logging.getLogger("bftkit.node")
@@ -49,6 +50,8 @@ FREE_ATTEMPTS: Final = 128
 
 The value exceeds the number of handshake slots.
 """
+HANDSHAKE_S: Final = 0.0025
+"""Estimated cost of a successful handshake, which limits another organization to 100 handshakes per second."""
 REFUSED_CLAIM_MS: Final = 600_000
 """How long a refused role claim is remembered, unless a connection with the same claim authenticates."""
 REFUSED_CLAIMS_KEPT: Final = 4_096
@@ -172,11 +175,17 @@ class UnauthenticatedConnections:
         return len(self._slots)
 
     def admit(
-        self, host: str, *, is_known: bool = False, has_sent: bool = False, authority: bytes = b""
+        self,
+        host: str,
+        *,
+        is_known: bool = False,
+        has_sent: bool = False,
+        authority: bytes = b"",
+        is_foreign: bool = False,
     ) -> HandshakeSlot:
         """Reserve a handshake slot for a new connection.
 
-        The caller must `release` the slot.
+        The caller must `release` the slot. `is_foreign` is true if `authority` belongs to another organization.
 
         If the pool is full, the oldest connection of the lowest rank is evicted. A connection of equal rank is evicted
         only after `unauthenticated_grace_ms`. An attacker therefore cannot lock out members by holding connections
@@ -193,6 +202,10 @@ class UnauthenticatedConnections:
         # All nodes and clients on one machine share a loopback address.
         if host not in self._exempt and hosts.count(host) >= self._tuning.max_unauthenticated_per_address:
             raise HandshakeRefused("too many unauthenticated connections from this address")
+        # Known addresses outrank new ones, so an organization that held every slot would lock out all new addresses.
+        held = sum(slot.authority == authority for slot in self._slots) if is_foreign else 0
+        if held >= SHARE * self._tuning.max_unauthenticated:
+            raise HandshakeRefused("too many unauthenticated connections from the addresses of this authority")
         turn = max(now, self._paid_at.get(host, now) - FREE_FAILURES * FAILURE_PAUSE_MS)
         if len(self._slots) >= self._tuning.max_unauthenticated:
             self._make_room(now, rank, authority, must_wait=turn > now)
@@ -323,6 +336,8 @@ class Listener:
         self._endpoint = endpoint
         self._refusals = refusals
         self._pools = HandshakePools(endpoint.tuning, endpoint.clock)
+        self._quotas = defaultdict[bytes, TimeQuota](partial(TimeQuota, endpoint.clock))
+        """The time for other organizations' handshakes, by the authority of the address. New addresses share one."""
         self._port = AsyncExitStack()
         self._listeners: Sequence[SocketListener] = ()
         self.address: str = listen_address
@@ -403,8 +418,12 @@ class Listener:
         claim = claim_in(sent) if self._reads_claims else None
         pool = self._pools.choose(host, claim)
         known = self._endpoint.known_hosts
+        authority = known.get(host, b"")
+        is_foreign = self._reads_claims and self._endpoint.is_foreign(authority)
         try:
-            slot = pool.admit(host, is_known=host in known, has_sent=bool(sent), authority=known.get(host, b""))
+            slot = pool.admit(
+                host, is_known=host in known, has_sent=bool(sent), authority=authority, is_foreign=is_foreign
+            )
         except HandshakeRefused as refusal:
             self._refusals.note(host, str(refusal))
             if claim is not None:
@@ -428,6 +447,8 @@ class Listener:
         try:
             with slot.scope:
                 await pool.wait_for_turn(slot)
+                if delay_s := self._quotas[slot.authority].delay_s:
+                    await anyio.sleep(delay_s)
                 stream = await stream_of(accepted)
                 connection = await self._endpoint.authenticate(stream, address, initiator=False, on_failed=charge)
             # `admit` has cancelled the scope for a newer connection, and the scope does not pass on its own
@@ -447,6 +468,9 @@ class Listener:
                 accepted.close()
         if connection is not None:
             self._pools.on_authenticated(slot.host, claim)
+            grant = connection.peer.grant
+            if self._reads_claims and grant is not None and self._endpoint.is_foreign(grant.authority.encode()):
+                self._quotas[slot.authority].charge(HANDSHAKE_S)
             await serve(connection)
 
 

@@ -3,6 +3,7 @@
 Each connection has its own bounded outbox.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
@@ -12,7 +13,7 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.app.execution.requests import Reason
-from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse
+from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, AnyQuery
 from bftkit.core.authority import Grant
 from bftkit.core.channel import CLIENTS
 from bftkit.core.fair_share import Usage
@@ -23,6 +24,7 @@ from bftkit.host.network.authenticator import Authenticator, HelloFactory
 from bftkit.host.network.connection import FramedConnection, NetworkTuning
 from bftkit.host.network.credentials import CredentialFiles
 from bftkit.host.network.listener import Listener, OnRefused, Refusals, host_and_port
+from bftkit.host.network.quotas import InputQuota
 from bftkit.node.safety.data_dir import client_limit
 from bftkit.protocol.wire.framing import Frame, FrameType, message_header
 from bftkit.protocol.wire.handshake import REVOKED, PeerIdentity, peer_trust_problem, revocation_problem
@@ -55,6 +57,8 @@ The capacity exceeds `CLIENT_UNREAD_BYTES` plus the largest possible reply.
 """
 UNREAD_STEP_BYTES: Final = 256 * 1024
 """Growth of one outbox after which the total size of all outboxes is checked."""
+ADMIN_REQUEST_S: Final = 0.000_05
+"""Time charged to a quota for each admin request that a task answers later, where the quota cannot measure it."""
 
 _SENDER_ROLES: Final = {
     "client": SenderRole.CLIENT,
@@ -74,6 +78,7 @@ class ClientConnection:
         "__weakref__",
         "_connection",
         "_on_backlog",
+        "_quota",
         "address",
         "authority",
         "grant",
@@ -85,10 +90,18 @@ class ClientConnection:
         "sender_role",
     )
 
-    def __init__(self, connection: FramedConnection, on_backlog: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        connection: FramedConnection,
+        on_backlog: Callable[[], None] = lambda: None,
+        quota: InputQuota | None = None,
+    ) -> None:
         """Wrap a connection; `on_backlog` is called whenever its outbox has grown by `UNREAD_STEP_BYTES`."""
         self._connection = connection
         self._on_backlog = on_backlog
+        self._quota = quota
+        if quota is not None:
+            connection.use_quota(quota)
         self.role: str = connection.peer.role
         """The role of the remote side.
 
@@ -145,6 +158,8 @@ class ClientConnection:
         """
         for frame in frames:
             request = ADMIN_REQUESTS.decode(frame.payload)
+            if self._quota is not None and not isinstance(request.operation, AnyQuery):
+                self._quota.time.charge(ADMIN_REQUEST_S)
             if (asked := (self.sender_role, type(request.operation).__name__)) in ALLOWED:
                 yield request
             else:
@@ -277,6 +292,7 @@ class ClientListener:
         self._counted: dict[ClientConnection, None] = {}
         """The connections that count towards the limits, oldest first."""
         self._usage = {role: Usage() for role in CLIENT_ROLES}
+        self._quotas = defaultdict[bytes, InputQuota](partial(InputQuota, self._endpoint.clock))
         self._announcements: dict[int, bytes] = {}
 
     @property
@@ -360,7 +376,9 @@ class ClientListener:
         on_refused: OnRefused,
         connection: FramedConnection,
     ) -> None:
-        client = ClientConnection(connection, self._limit_unread)
+        authority = b"" if connection.peer.grant is None else connection.peer.grant.authority.encode()
+        quota = self._quotas[authority] if self._endpoint.is_foreign(authority) else None
+        client = ClientConnection(connection, self._limit_unread, quota)
         # The grant may have become invalid during the handshake.
         fault = revocation_problem(self._revoked, client.grant)
         if is_observer := client.role == "observer":

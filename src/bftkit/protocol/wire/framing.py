@@ -222,6 +222,11 @@ class FrameDecoder:
             return HEADER_BYTES + self._filled + held
         return len(self._rest) + held
 
+    @property
+    def reserved_bytes(self) -> int:
+        """Return the size of the buffer for the incomplete frame."""
+        return len(self._buffer or b"")
+
     def accept(self, accepted: Iterable[FrameType]) -> list[Frame]:
         """Set the allowed frame types, and return the frames that arrived after the handshake."""
         self._kinds = _kinds_of(frozenset(accepted))
