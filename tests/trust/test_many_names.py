@@ -23,7 +23,7 @@ from bftkit.replication.member.history.server import HistoryServer
 from bftkit.replication.member.requests import MAX_OBSERVER_QUEUES, PER_TURN
 from bftkit.replication.replica.batching.client_queue import RequestQueue
 from bftkit.replication.replica.inputs import Submission
-from bftkit.replication.replica.sync.read_index import ReadQueue
+from bftkit.replication.replica.sync.read_index import MAX_READERS, ReadQueue
 from tests.replication.member.parts import Driven, Line
 from tests.replication.member.test_requests import Rig, flood
 from tests.replication.observer.test_server import visitor
@@ -62,15 +62,12 @@ def test_room_and_turns_in_the_mempool():
     assert served[:40].count(HONEST) == 20
 
 
-def test_room_and_turns_for_reads():
+def test_room_for_reads():
     queue = ReadQueue[bytes](1)
     for holder in (*HOSTILE, HONEST):
         while queue.has_room_for(holder):
             queue.add_with_index(holder, 0, holder, 5)
-    waiting = len(queue)
-    assert [queue.due(5, 1) for _ in range(10)].count([HONEST]) == 5
-    assert queue.due(4) == []
-    assert len(queue.due(5, waiting)) == waiting - 10
+    assert queue.due(5).count(HONEST) == MAX_READERS // 4
 
 
 def test_relayed_confirmations():

@@ -54,7 +54,7 @@ def _at_once(original: Any) -> Any:
 
 
 def _before_execution(original: Any) -> Any:
-    return lambda self, executed, *most: original(self, 1 << 62, *most)
+    return lambda self, executed: original(self, 1 << 62)
 
 
 def _joins_late(original: Any) -> Any:

@@ -1,7 +1,10 @@
 """The protections against a hostile organization, broken on purpose (decision 0120)."""
 
+from bftkit.client.admin_messages import GetBlocks
 from tests.client import test_admin_queries
+from tests.host.network import test_quotas
 from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
+from tests.node.frontend import test_local_reads
 from tests.node.groups import test_arrival
 from tests.trust import test_hostile_organization as hostile, test_many_names as names
 
@@ -67,7 +70,7 @@ MUTANTS = (
         "An authority at its limit leaves room for the others.",
         "bftkit.core.fair_share:Usage.left",
         rewriting("// 2", "// 1"),
-        fails(names.test_room_and_turns_for_reads),
+        fails(names.test_room_for_reads),
     ),
     Mutant(
         "isolation: turns are shared by name",
@@ -96,5 +99,47 @@ MUTANTS = (
         "bftkit.client.admin_queries:_PendingQuery.shortened",
         rewriting(">= weak", ">= 1"),
         fails(test_admin_queries.test_a_long_answer_is_kept_only_once_a_correct_replica_has_sent_it),
+    ),
+    Mutant(
+        "isolation: input takes unlimited time",
+        "More connections give an authority no more of the event loop.",
+        "bftkit.host.network.quotas:InputQuota._run",
+        rewriting("thread_time() - began", "0"),
+        fails(test_quotas.test_more_connections_get_no_more_time),
+    ),
+    Mutant(
+        "isolation: input takes unlimited memory",
+        "The frame buffers of one authority are limited together.",
+        "bftkit.host.network.quotas:InputQuota.hold",
+        rewriting("amount <= 0", "True"),
+        fails(test_quotas.test_unprocessed_frames_are_limited_for_each_authority, False),
+    ),
+    Mutant(
+        "isolation: successful handshakes are free",
+        "The handshakes of another organization are rate-limited.",
+        "bftkit.host.network.listener:Listener._authenticate",
+        rewriting("charge(HANDSHAKE_S)", "charge(0)"),
+        fails(test_quotas.test_successful_handshakes_of_other_organizations_are_rate_limited),
+    ),
+    Mutant(
+        "isolation: known addresses lock out new ones",
+        "Another organization holds only a part of the handshake slots.",
+        "bftkit.host.network.listener:UnauthenticatedConnections.admit",
+        rewriting("if is_foreign else", "if False else"),
+        fails(test_quotas.test_another_organization_leaves_handshake_slots_for_new_addresses),
+    ),
+    Mutant(
+        "isolation: all queries cost the same",
+        "Authorities share the time for queries.",
+        "bftkit.node.frontend.local_reads:LocalReads._run_some",
+        rewriting("+ took_s", "+ 1"),
+        fails(test_local_reads.test_authorities_share_the_time_for_queries),
+    ),
+    Mutant(
+        "isolation: a client keeps huge block lists",
+        "A response cannot be larger than its operation allows.",
+        "bftkit.client.admin_queries:AdminQueries.on_answer",
+        rewriting("> query.max_body_bytes", "< 0"),
+        fails(test_admin_queries.test_a_huge_response_is_not_kept_while_other_replicas_are_awaited, GetBlocks(0)),
     ),
 )

@@ -159,14 +159,14 @@ MUTANTS = (
     ),
     Mutant(
         "member: readers pile up behind slow queries",
-        "Readers stay in the bounded queue while many wait for the state machine.",
+        "Readers count towards the limit while they wait for the state machine.",
         "bftkit.replication.member.reads:Readers.end_turn",
-        rewriting("MAX_RUNNING - len(self._running)", "MAX_RUNNING"),
+        rewriting("count_running(read.client, 1)", "count_running(read.client, 0)"),
         fails(test_reads.test_readers_do_not_pile_up_behind_slow_queries),
     ),
     Mutant(
         "member: finished queries are not counted",
-        "Waiting readers are released when earlier ones have left the state machine.",
+        "New readers are admitted when earlier ones have left the state machine.",
         "bftkit.replication.member.reads:Readers.on_queried",
         doing_nothing,
         fails(test_reads.test_readers_do_not_pile_up_behind_slow_queries),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from functools import partial
+from unittest.mock import patch
 
 import anyio
 import msgspec
@@ -33,7 +34,7 @@ from bftkit.node.frontend.local_reads import MAX_READS_PER_CALL, LocalReads, Rea
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import HEADER_BYTES, Frame, FrameType
 from bftkit.replication.member.effects import RefuseRead, RunQueries, StillReading
-from bftkit.replication.member.reads import NO_READ_INDEX
+from bftkit.replication.member.reads import NO_READ_INDEX, Read
 from bftkit.replication.replica.sync import read_index as read_queue
 from bftkit.testing.sim.workload import Sum
 from tests.node.parts import Channel, admin_answer
@@ -127,6 +128,7 @@ async def test_a_query_does_not_begin_after_its_caller_has_left():
 
 async def test_reads_of_an_executed_position_are_answered_together(monkeypatch):
     monkeypatch.setattr(reads, "MAX_READS_PER_CALL", 8)
+    monkeypatch.setattr(reads, "CALL_S", 3_600)
     async with Running() as rig:
         for _ in range(21):
             rig.read()
@@ -191,6 +193,24 @@ async def test_a_client_that_does_not_read_gets_no_further_answers(monkeypatch):
         await anyio.wait_all_tasks_blocked()
         tasks.cancel_scope.cancel()
     assert [outcome.refusal for outcome in rig.outcomes] == [None, *[OVERLOADED] * (MAX_READS_PER_CALL - 1), None]
+
+
+async def test_authorities_share_the_time_for_queries():
+    def query(request):
+        took_ms.append(int(request))
+        return b""
+
+    rig, took_ms = Rig(), list[int]()
+    rig.machine.query = query
+    for holder, cost in [(b"evil/%d" % number, b"100") for number in range(300)] + [(b"good/shop", b"1")] * 150:
+        rig.stage.read(cost, rig.outcomes.append, Read(None, holder))
+    with patch.object(local_reads, "perf_counter", lambda: sum(took_ms) / 1_000):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(rig.stage.run)
+            rig.release()
+            await rig.until(450)
+            tasks.cancel_scope.cancel()
+    assert took_ms[:152].count(1) == 150
 
 
 async def test_readers_behind_a_slow_query_are_sent_elsewhere_and_do_not_run():

@@ -10,7 +10,6 @@ from bftkit.core.outputs import Commit, ReadIndexReady
 from bftkit.core.quorum import FaultModel
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading, TransmitFrame
 from bftkit.replication.member.reads import (
-    MAX_RUNNING,
     NO_READ_INDEX,
     NOTICE_MS,
     ORDER_AFTER_MS,
@@ -74,10 +73,12 @@ def test_readers_do_not_pile_up_behind_slow_queries():
         driven.turn()
         ready(driven, 0)
         ready(driven, 0)
-    running = sum(len(effect.readers) for effect in driven.of(RunQueries))
-    assert running == MAX_RUNNING
+    running = [reader for effect in driven.of(RunQueries) for reader in effect.readers]
+    assert len(running) == most // 2
     assert {refused.reason for refused in driven.of(RefuseRead)} == {OVERLOADED}
-    assert only(RunQueries, driven.turn(Queried(running)))
+    driven.turn(Queried(running[::-1]))
+    driven.member.read(Read("next", is_stale=True))
+    assert only(RunQueries, driven.turn())
 
 
 def test_the_read_index_is_requested_again_until_the_read_times_out():
@@ -134,7 +135,7 @@ def test_clients_hear_that_slow_queries_are_running():
     driven.turn()
     ready(driven, 1)
     assert only(StillReading, driven.wait(2 * NOTICE_MS)) == [StillReading(["slow", "behind it"])] * 2
-    driven.turn(Queried(1))
+    driven.turn(Queried(["slow"]))
     assert not only(StillReading, driven.wait(3 * NOTICE_MS))
 
 
@@ -248,7 +249,7 @@ def test_a_thousand_reads_cause_no_decision_no_signature_and_no_write(engine, do
         members[number % 3].member.read(Read("own"))
         group.settle()
         for driven in members:
-            driven.member.done(Queried(1 + (driven is members[number % 3])))
+            driven.member.done(Queried([number, "own"] if driven is members[number % 3] else [number]))
         group.wait(1)
     assert sum(len(effect.readers) for one in members for effect in one.of(RunQueries)) == 500 * (len(members) + 1)
     assert work() == before

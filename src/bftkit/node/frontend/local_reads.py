@@ -1,9 +1,12 @@
 """Serve reads without a log entry.
 
-The member determines when the state is recent enough for each read.
+The member determines when the state is recent enough for each read. Authorities then share the time of the
+application's thread equally, so expensive queries mainly delay the authority that sends them.
 """
 
+from collections import defaultdict
 from collections.abc import Callable
+from time import perf_counter
 
 import anyio
 import msgspec
@@ -13,6 +16,7 @@ from bftkit.app.execution.ordered_queries import MAX_ANSWERS_BYTES, answer_probl
 from bftkit.app.execution.requests import OVERLOADED, Reason, RefusalCode, encode_result
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.replies import answer_in
+from bftkit.core.fair_share import FairQueue, authority_of
 from bftkit.errors import NotReady, Rejected
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading
@@ -26,6 +30,9 @@ Reads are refused because the state may be older than the state that clients saw
 
 MAX_READS_PER_CALL = 64
 """Maximum number of reads per call into the application's thread."""
+
+CALL_S = 0.005
+"""Duration after which a call into the application's thread starts no further query."""
 
 _OWN = Read(None)
 """The template for a linearizable read by the embedding program."""
@@ -74,7 +81,19 @@ class _Reader(msgspec.Struct, eq=False):
     request: bytes
     done: Done
     remote: RemoteReader | None
+    holder: bytes = b""
     has_run: bool = False
+
+
+class _DueReaders:
+    """The readers of one authority that are ready to run."""
+
+    def __init__(self) -> None:
+        self.queue = FairQueue[_Reader]((), b"")
+        self.chosen: list[_Reader] = []
+        """The readers that have left `queue` for the next call."""
+        self.start_s = 0.0
+        """The virtual start time of the next call (start-time fair queueing: Goyal et al., SIGCOMM 1996)."""
 
 
 class LocalReads:
@@ -86,12 +105,13 @@ class LocalReads:
     def __init__(self, application: ApplyLoop, wait: Callable[[Read], None], done: Callable[[Queried], None]) -> None:
         """Initialize the service.
 
-        `wait` submits a read to the member, and `done` tells the member how many queries have finished.
+        `wait` submits a read to the member, and `done` tells the member which queries have finished.
         """
         self._application = application
         self._wait, self._done = wait, done
         self._open: dict[_Reader, None] = {}
-        self._due: list[_Reader] = []
+        self._due = defaultdict[bytes, _DueReaders](_DueReaders)
+        self._virtual_s = 0.0
         self._running: _Reader | None = None
         """The reader whose query is currently running in the application's thread."""
         self._noticed: _Reader | None = None
@@ -106,7 +126,7 @@ class LocalReads:
 
         `read` specifies the consistency level and the client.
         """
-        self._add(_Reader(request, done, remote), read)
+        self._add(_Reader(request, done, remote, read.client), read)
 
     def _add(self, reader: _Reader, read: Read) -> None:
         if self._closed is not None:
@@ -162,7 +182,8 @@ class LocalReads:
 
     def on_due(self, effect: RunQueries) -> None:
         """Queue the reads that are now ready to run."""
-        self._due += effect.readers
+        for reader in effect.readers:
+            self._due[authority_of(reader.holder)].queue.append(reader)
         self._wake.set()
 
     def on_refused(self, effect: RefuseRead) -> None:
@@ -193,31 +214,39 @@ class LocalReads:
         while True:
             await self._wake.wait()
             self._wake = anyio.Event()
-            while self._due and self._closed is None:
-                readers = self._due[:MAX_READS_PER_CALL]
-                # A client that is refused before its query has run loses nothing: it asks again.
-                for reader in readers:
-                    if reader.remote is not None and reader.remote.is_backlogged():
-                        self._finish(reader, _REFUSED)
-                outcomes = await self._application.call(self._answer, readers)
-                del self._due[: len(outcomes)]
-                self.count += sum(outcome is not _REFUSED for outcome in outcomes)
-                self._done(Queried(len(outcomes)))
-                for reader, outcome in zip(readers, outcomes, strict=False):
-                    self._finish(reader, outcome)
+            while self._closed is None and (busy := [each for each in self._due.values() if each.chosen or each.queue]):
+                await self._run_some(min(busy, key=lambda each: each.start_s))
 
-    def _answer(self, readers: list[_Reader]) -> list[ReadOutcome]:
-        """Run queries in order until their answers total `MAX_ANSWERS_BYTES`."""
-        outcomes, room = list[ReadOutcome](), MAX_ANSWERS_BYTES
+    async def _run_some(self, due: _DueReaders) -> None:
+        """Make one call into the application's thread, and charge its duration to the authority."""
+        readers = due.chosen
+        while due.queue and len(readers) < MAX_READS_PER_CALL:
+            readers.append(due.queue.popleft())
+        # A client that is refused before its query has run loses nothing: it asks again.
+        for reader in readers:
+            if reader.remote is not None and reader.remote.is_backlogged():
+                self._finish(reader, _REFUSED)
+        outcomes, took_s = await self._application.call(self._answer, readers)
+        self._virtual_s = max(self._virtual_s, due.start_s)  # an idle authority saves no time for later
+        due.start_s, due.chosen = self._virtual_s + took_s, readers[len(outcomes) :]
+        self.count += sum(outcome is not _REFUSED for outcome in outcomes)
+        self._done(Queried(readers[: len(outcomes)]))
+        for reader, outcome in zip(readers, outcomes, strict=False):
+            self._finish(reader, outcome)
+
+    def _answer(self, readers: list[_Reader]) -> tuple[list[ReadOutcome], float]:
+        """Run queries in order, up to `MAX_ANSWERS_BYTES` or `CALL_S`, and return the outcomes and the duration."""
+        outcomes, room, began = list[ReadOutcome](), MAX_ANSWERS_BYTES, perf_counter()
         for reader in readers:
             self._running, reader.has_run = reader, True
             is_open = reader in self._open
             outcomes.append(query_state(self._application.executor, reader.request) if is_open else _REFUSED)
             room -= len(outcomes[-1].body)
-            if room <= 0 or (is_open and outcomes[-1].refusal):  # the answer was too long to send
+            was_too_long = is_open and outcomes[-1].refusal
+            if room <= 0 or was_too_long or perf_counter() - began >= CALL_S:
                 break
         self._running = None
-        return outcomes
+        return outcomes, perf_counter() - began
 
     def close(self, reason: str) -> None:
         """Refuse all pending and future reads.

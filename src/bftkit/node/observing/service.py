@@ -90,7 +90,7 @@ class ObserverService:
 
         self._reading.add(client, weight)
         remote = None if asker is None else RemoteReader(lambda: None, lambda: asker.is_backlogged)
-        self.reads.read(query.query, done, remote=remote)
+        self.reads.read(query.query, done, Read(None, client, is_stale=True), remote)
 
     def _problem_of(self, query: admin_messages.AnyQuery | admin_messages.AwaitChange) -> Reason | None:
         limits = self._machine.chain.newest.config.limits

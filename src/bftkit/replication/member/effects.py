@@ -220,10 +220,10 @@ class Verified(msgspec.Struct, frozen=True):
     valid: list[SignedBytes]
 
 
-class Queried(msgspec.Struct, frozen=True, gc=False):
-    """The result of `RunQueries`: the oldest `count` readers have been answered."""
+class Queried(msgspec.Struct, frozen=True):
+    """The result of `RunQueries`: these readers have been answered, in any order."""
 
-    count: int
+    readers: list[Any]
 
 
 class RunChecks(msgspec.Struct, frozen=True):

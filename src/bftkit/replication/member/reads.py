@@ -8,8 +8,8 @@
 | any, if a stale answer is acceptable | none |
 """
 
-from collections import deque
 from collections.abc import Callable
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -24,12 +24,6 @@ from bftkit.replication.replica.sync.read_index import READ_TIMEOUT_MS, ReadQueu
 
 TICK_MS = 50
 """Interval between checks for timed-out reads."""
-
-MAX_RUNNING = 256
-"""Maximum number of reads that have been passed to the state machine, which answers them in order.
-
-Further reads stay in the queue, where clients take turns.
-"""
 
 NOTICE_MS = 200
 """Interval between keepalive notices for running queries, which stop clients from retrying at another member."""
@@ -51,7 +45,7 @@ class Read(msgspec.Struct, frozen=True):
     """A pending read and its consistency requirements."""
 
     reader: Any
-    """The driver's opaque handle for the read, which is passed back in effects."""
+    """The driver's opaque, hashable handle for the read, which is passed back in effects."""
     client: bytes = b""
     """The client's identity for fair queueing, which is empty for a local read by the embedding program."""
     epoch: int | None = None
@@ -75,8 +69,8 @@ class Readers:
         self._context = context
         self._replica = replica
         self._queue: ReadQueue[Read] = ReadQueue(first_token)
-        self._running: deque[Read] = deque()
-        """Reads that have been passed to the state machine but have not been answered yet."""
+        self._running: dict[Any, list[Read]] = {}
+        """The unanswered reads that have been passed to the state machine, by reader. Readers may be equal."""
         self.has_readers: bool = False
         """Whether any reads may be queued.
 
@@ -130,28 +124,31 @@ class Readers:
         self._ask(self._queue.ready(answer, self._context.now))
 
     def end_turn(self) -> None:
-        """Run the reads whose read index has been executed, unless too many queries are already running."""
+        """Run the reads whose read index has been executed."""
         context = self._context
         position = self._replica.readable_position(context.settings.epoch)
-        room = MAX_RUNNING - len(self._running)
-        due = self._queue.due(position, room) if room > 0 else []
+        due = self._queue.due(position)
         for read in due:
             if read.then is not None:
                 read.then(None)
         if reads := [read for read in due if read.then is None]:
-            self._running += reads
+            for read in reads:
+                self._running.setdefault(read.reader, []).append(read)
+                self._queue.count_running(read.client, 1)
             context.effects.append(RunQueries([read.reader for read in reads]))
             context.call_later(NOTICE_MS, self._notify)
 
     def on_queried(self, result: Queried) -> None:
-        """Record that the state machine has answered the oldest running reads."""
-        for _ in range(result.count):
-            self._running.popleft()
+        """Record that the state machine has answered some running reads."""
+        for reader in result.readers:
+            self._queue.count_running(self._running[reader].pop().client, -1)
+            if not self._running[reader]:
+                del self._running[reader]
         if not self._running:
             self._context.timers.cancel(self._notify)
 
     def _notify(self) -> None:
-        reads = *self._running, *self._queue.with_index()
+        reads = chain(*self._running.values(), self._queue.with_index())
         readers = [read.reader for read in reads if read.client and read.then is None]
         self._context.effects.append(StillReading(readers))
         self._context.call_later(NOTICE_MS, self._notify)

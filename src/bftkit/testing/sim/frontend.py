@@ -117,7 +117,7 @@ class SimulatedFrontend:
     def _run_queries(self, effect: effects.RunQueries) -> None:
         for client, number, query in effect.readers:
             self._links.answer_read(self._node.index, client, query_state(self.executor, query).answer(number))
-        self._member.done(effects.Queried(len(effect.readers)))
+        self._member.done(effects.Queried(effect.readers))
 
     def _run_checks(self, effect: effects.RunChecks) -> None:
         self._member.done(effects.Checked(check_requests(self.executor, effect.requests)))

@@ -12,12 +12,12 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from bftkit.core.fair_share import Usage, fair_choice
+from bftkit.core.fair_share import Usage
 from bftkit.core.inputs import ReadIndexRequest
 from bftkit.core.outputs import ReadIndexReady
 
 MAX_READERS = 2_048
-"""Maximum number of waiting readers of one authority.
+"""Maximum number of waiting and running readers of one authority.
 
 A single client may use at most half of this capacity.
 """
@@ -74,10 +74,10 @@ class ReadQueue(Generic[R]):
         self._answers = 0
         """Counter that breaks ties between heap entries."""
         self._usage = Usage()
-        self._served_last = b""
+        self._running = 0
 
     def __len__(self) -> int:
-        return self._usage.total
+        return self._usage.total - self._running
 
     def has_room_for(self, client: bytes) -> bool:
         """Return whether a client may add a reader, which must leave room for other clients."""
@@ -136,19 +136,17 @@ class ReadQueue(Generic[R]):
         self._await_execution(answer.position, query.readers)
         return self._start_query(now)
 
-    def due(self, executed: int, most: int = MAX_READERS) -> list[R]:
-        """Remove and return up to `most` readers whose read index has been executed, taking turns between clients."""
-        entries = []
+    def due(self, executed: int) -> list[R]:
+        """Remove and return the readers whose read index has been executed."""
+        readers = []
         while self._ready and self._ready[0][0] <= executed:
-            entries.append(heappop(self._ready))
-        readers = [one for _, _, group in entries for one in group]
-        if len(readers) > most:
-            readers = fair_choice(readers, most, self._served_last)
-            chosen, self._served_last = set(readers), readers[-1].holder
-            for position, number, group in entries:
-                if rest := [one for one in group if one not in chosen]:
-                    heappush(self._ready, (position, number, rest))
+            readers += heappop(self._ready)[2]
         return self._release(readers)
+
+    def count_running(self, client: bytes, change: int) -> None:
+        """Adjust the number of a client's readers that have left the queue but still use its capacity."""
+        self._running += change
+        self._usage.add(client, change)
 
     def _release(self, waiting: list[_Waiting[R]]) -> list[R]:
         """Release the capacity held by removed readers, and return the readers."""
