@@ -69,7 +69,10 @@ def test_organizations_change_their_own_members_and_restore_a_backup(shell):
 def test_a_sole_owner_replaces_its_authority_key_and_admits_a_partner(shell):
     shell("bftkit testnet new net --replicas 1 --engine raft && bftkit up net --detach")
     shell("bftkit clients add idle && bftkit clients add thief --out thief && bftkit submit put color blue")
-    shell("bftkit org rotate && bftkit certs renew && bftkit org rotate --finish")
+    shell("mv net/n0/bftkit.toml hidden.toml")  # as if the member were on another machine
+    shell("bftkit org rotate && bftkit certs renew")
+    assert "would disconnect n0" in shell("bftkit org rotate --finish --allow-missing  # exits with 1")
+    shell("cp net/renewed/n0/* net/n0/keys && mv hidden.toml net/n0/bftkit.toml && bftkit org rotate --finish")
     assert shell("bftkit query get color --cluster net/clients/idle --timeout 60") == BLUE
     shell("bftkit query get color --cluster thief --timeout 2  # exits with 3")
     shell("bftkit down net && bftkit up net --detach")

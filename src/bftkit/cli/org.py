@@ -297,7 +297,7 @@ class _KeyReplacement(_OrganizationChange):
     """A reconfiguration that adds the second key of the local authority, or drops its first key."""
 
     def __init__(self, authority: Path | None, *, finish: bool) -> None:
-        self._authority, self._finish = authority, finish
+        self._authority, self._finish, self._allow_missing = authority, finish, False
         self.what = "without the old authority key" if finish else "second authority key"
         if not finish:
             self.following = "bftkit certs renew; install the certificates; bftkit org rotate --finish"
@@ -309,6 +309,13 @@ class _KeyReplacement(_OrganizationChange):
         authority = self._authority or self.where / AUTHORITY_DIR
         if self._finish:
             self.next_config = dropping_old_key(self.directory, authority)
+            self._allow_missing = options.conditions.allow_missing
         else:
             self.next_config = adding_next_key(self.directory, authority, is_dry_run=options.dry_run)
         return super().run(options)
+
+    async def prepare(self, operator: "Operator") -> None:
+        from bftkit.admin.organizations.changes import require_installed
+
+        if self._finish:
+            await require_installed(operator, self.next_config, allow_missing=self._allow_missing)

@@ -3,11 +3,13 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+import anyio
 from msgspec.structs import replace
 
 from bftkit.admin.certificates import issued_by_another_key, valid_authority
 from bftkit.admin.cluster_dir import ClusterDirectory
-from bftkit.admin.member_changes import next_epoch, require_faults
+from bftkit.admin.member_changes import KEY_RETRY_S, next_epoch, require_faults
+from bftkit.admin.operator import Operator
 from bftkit.admin.organizations.next_key import NEXT_KEY_FILE
 from bftkit.admin.organizations.public_file import Organization
 from bftkit.admin.organizations.risks import default_threshold
@@ -15,10 +17,14 @@ from bftkit.admin.testnet import size_problem
 from bftkit.client.reconfigure import AlreadyDone, NextConfig
 from bftkit.core.authority import Authority
 from bftkit.core.epoch import EpochConfig, Operators
+from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.host.network.credentials import AUTHORITY_FILE, read_signing_key, write_signing_key
 from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SigningKey
+
+RELOAD_S = 5.0
+"""How long to wait for running members to load their renewed certificates."""
 
 
 def with_organization(config: EpochConfig, organization: Organization, threshold: int = 0) -> EpochConfig:
@@ -180,7 +186,10 @@ def dropping_old_key(cluster: ClusterDirectory, authority: Path) -> NextConfig:
         ConfigurationError: The change would invalidate the certificate of a local node or operator.
     """
     if (authority / NEXT_KEY_FILE).is_file():
-        raise ConfigurationError("the second key has issued no certificates yet: first run `bftkit certs renew`")
+        raise ConfigurationError(
+            "the second key has issued no certificates yet: complete the change that `bftkit org rotate` requests, "
+            "and then run `bftkit certs renew`"
+        )
     own = valid_authority(authority)
     if stale := issued_by_another_key(cluster.where, own):
         raise ConfigurationError(
@@ -194,6 +203,34 @@ def dropping_old_key(cluster: ClusterDirectory, authority: Path) -> NextConfig:
         return _with_authority(next_epoch(config, config.members), replace(entry, keys=(own.key.public_key,)))
 
     return next_config
+
+
+async def require_installed(operator: Operator, next_config: NextConfig, *, allow_missing: bool) -> None:
+    """Check that dropping an authority's key would not disconnect its running members.
+
+    Members get a few seconds to load renewed files. Only that authority's members count, so another organization cannot
+    block the change. With `allow_missing`, up to f members may be disconnected or silent.
+
+    Raises:
+        Rejected: Too many members report a certificate from the dropped key.
+    """
+    await operator.refresh()
+    config = operator.genesis.config
+    kept = {key for each in next_config(config).authorities for key in each.keys}
+    dropped = {(each.name, key.hex()) for each in config.authorities for key in each.keys if key not in kept}
+    spare = Quorum.of(config.fault_model, len(config.members)).faults if allow_missing else 0
+    deadline = anyio.current_time() + RELOAD_S
+    while True:
+        issuers = {name: report.certificate_issuer for name, report in (await operator.machines()).items()}
+        stale = [each.name for each in config.members if (each.authority, issuers.get(each.name)) in dropped]
+        if not stale or len(stale) + sum(each.name not in issuers for each in config.members) <= spare:
+            return
+        if anyio.current_time() >= deadline:
+            raise Rejected(
+                f"dropping the old key would disconnect {', '.join(stale)}: first install the files from "
+                "`bftkit certs renew` on each machine"
+            )
+        await anyio.sleep(KEY_RETRY_S)
 
 
 def has_organization(config: EpochConfig, name: str) -> bool:

@@ -26,6 +26,8 @@ class MachineReport(msgspec.Struct, frozen=True, kw_only=True):
     """The node's `failure_domain` setting, or empty if unset."""
     certificate_days: Integer | None
     """Whole days until the certificate in use expires, or None without TLS."""
+    certificate_issuer: LongText = ""
+    """The authority key that issued the certificate in use, in hex, or empty without TLS."""
     max_log_bytes: Integer | None
     """The node's `max_log_bytes` setting, or None if it is automatic."""
     disk: DiskUse | None

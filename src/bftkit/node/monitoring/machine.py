@@ -32,6 +32,7 @@ def machine_report(parts: NodeComponents, replica: Replica) -> MachineReport:
         host=host_digest(),
         failure_domain=parts.failure_domain,
         certificate_days=None if parts.certificate is None else parts.certificate.days_left(),
+        certificate_issuer="" if parts.certificate is None else parts.certificate.files.grant.issuer.hex(),
         max_log_bytes=replica.settings.tuning.max_log_bytes,
         disk=disk,
     )
