@@ -1,7 +1,7 @@
 """Renew the TLS certificates of nodes and clients, either in place or for copying to other machines."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -105,9 +105,10 @@ def renew(
     directory = authority or cluster / AUTHORITY_DIR
     activate_next_key(cluster, directory, newest_configs(cluster, epochs))
     issuer = valid_authority(directory)
-    owners = _without_revoked(
-        _chosen(_owners(cluster, epochs, issuer.name), names, role, cluster), names, read_revoked(directory)
-    )
+    known, revoked = _owners(cluster, epochs, issuer.name), read_revoked(directory)
+    if known and _owner_of(cluster) is None:
+        known += _recorded_owners(directory, revoked, {owner.name for owner in known})
+    owners = _without_revoked(_chosen(known, names, role, cluster), names, revoked)
     issued = [
         (owner, issue(issuer, owner.role, owner.name, valid_days=days, is_reader=_is_reader(owner, directory)))
         for owner in owners
@@ -185,10 +186,11 @@ def issuer_problem(
 def _is_reader(owner: _Owner, authority: Path) -> bool:
     """Return whether a client's certificate grants access to blocks and proofs.
 
-    If the current certificate is not available locally, all of the client's recorded certificates must grant access.
+    If the current certificate is not available locally, all of the client's unrevoked certificates must grant access.
     """
     own = [owner.files[1]] if owner.files and owner.files[1].is_file() else []
-    files = own or sorted((authority / ISSUED_DIR / owner.name).glob("*.pem"))
+    recorded, revoked = sorted((authority / ISSUED_DIR / owner.name).glob("*.pem")), read_revoked(authority)
+    files = own or [file for file in recorded if read_grant(file).digest() not in revoked] or recorded
     return owner.role == "client" and (all(map(is_reader_certificate, files)) if files else owner.name == CLIENT_NAME)
 
 
@@ -288,6 +290,13 @@ def _owners(cluster: Path, epochs: Sequence[EpochConfig], authority: str) -> lis
     # In a single node's or client's directory, do not renew the other members listed in the genesis file.
     members = () if _owner_of(cluster) is not None else _members(cluster, epochs, authority)
     return here + [_Owner(name, "node") for name in members if name not in nodes]
+
+
+def _recorded_owners(authority: Path, revoked: frozenset[bytes], known: Collection[str]) -> list[_Owner]:
+    """Return the clients, observers and operators that have an unrevoked certificate and are not in `known`."""
+    grants = [read_grant(file) for file in (authority / ISSUED_DIR).glob("*/*.pem") if file.parent.name not in known]
+    grants.sort(key=lambda grant: (grant.name, grant.expires_ms))
+    return list({each.name: _Owner(each.name, each.role) for each in grants if each.digest() not in revoked}.values())
 
 
 def _owner_of(directory: Path) -> _Owner | None:

@@ -39,7 +39,7 @@ def renew(
 ) -> int:
     """Issue new certificates and TLS keys for the nodes and clients NAMES (default: all).
 
-    Local files are replaced. Files for a remote member are written to `renewed/NAME`: copy them into its key directory.
+    Local files are replaced. Other files are written to `renewed/NAME`: copy them into their owner's key directory.
     A running node loads them within seconds, without a restart.
     """
     from bftkit.admin import certificates

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.admin.certificates import renew
+from bftkit.admin.clients import add_client
 from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.member_changes import with_key, with_operators
 from bftkit.admin.organizations import changes
@@ -16,6 +17,7 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Genesis
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError, Rejected
+from bftkit.host.config.revoked_file import add_revoked
 from bftkit.host.network.credentials import read_grant
 from bftkit.host.storage.plain_file import write_json
 from bftkit.protocol.reconfig.change import Change
@@ -146,3 +148,13 @@ def test_an_organization_signs_first_for_a_new_key_under_its_name(tmp_path):
         write_json(file, RequestFile(Genesis(config, EMPTY_CHECKPOINT), Change(forged, 100)))
         assert signs("dune", "--on-behalf-of", "acme")
         assert [signs(name) for name in ("bolt", "acme", "bolt")] == [False, True, True]
+
+
+def test_a_renewal_covers_remote_clients_unless_they_are_revoked(tmp_path):
+    found(tmp_path)
+    acme = tmp_path / "acme"
+    for name in ("shop", "thief"):
+        add_revoked(acme / "authority", [bytes.fromhex(add_client(acme, name, out=tmp_path / name).certificate)])
+    add_client(acme, "shop", out=tmp_path / "second-shop", is_reader=True)
+    assert [(each.role, each.name) for each in renew(acme) if not each.in_place] == [("client", "shop")]
+    assert read_grant(acme / "renewed/shop/certificate.pem").is_reader

@@ -15,6 +15,13 @@ def _in_directory(test: Callable[[Path], None]) -> None:
 
 MUTANTS = (
     Mutant(
+        "founding: a revoked remote client is renewed",
+        "A renewal does not restore a revoked client's access.",
+        "bftkit.admin.certificates:_recorded_owners",
+        rewriting("each.digest() not in revoked", "True"),
+        fails(_in_directory, test_changes.test_a_renewal_covers_remote_clients_unless_they_are_revoked),
+    ),
+    Mutant(
         "founding: an organization chooses its failure domains",
         "Group moves treat each organization as one failure domain.",
         "bftkit.admin.groups.moves:Mover.plan",
