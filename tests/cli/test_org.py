@@ -48,6 +48,7 @@ def test_organizations_change_their_own_members_and_restore_a_backup(shell):
     shell("bftkit submit put color blue --cluster acme --timeout 60")
     assert "no node found" in shell("bftkit keys rotate acme-1 --cluster bolt --out never.json  # exits with 2")
     approve(shell, "keys rotate bolt-1")
+    assert "outdated" in shell("bftkit org add bolt/public.json --cluster acme --out never.json  # exits with 1")
     shell("bftkit org new bolt --id trade --member bolt-2=127.0.0.1:27100")
     approve(shell, "org add bolt/public.json")
     shell("bftkit engine history --export chain.json --cluster acme")

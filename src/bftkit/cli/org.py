@@ -256,12 +256,17 @@ class _Admission(_OrganizationChange):
         return super().run(options)
 
     async def prepare(self, operator: "Operator") -> None:
+        from msgspec.structs import replace
+
         from bftkit.admin.cluster_dir import check_addresses
+        from bftkit.admin.organizations.changes import require_current_file
         from bftkit.host.config.addresses import next_port
 
-        if self.directory.genesis.groups:
-            return
         await operator.refresh()
+        if self.directory.genesis.groups:  # this change adds no machines, which may leave a group and return
+            require_current_file(operator.configs, replace(self._new, members=()))
+            return
+        require_current_file(operator.configs, self._new)
         if new := [each for each in self._new.members if each.name not in operator.genesis.config.names()]:
             taken = [address for pair in operator.addresses().values() for address in pair if address]
             for member in new:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from bftkit.admin.certificates import renew
 from bftkit.admin.clients import add_client
 from bftkit.admin.cluster_dir import ClusterDirectory
-from bftkit.admin.member_changes import with_key, with_operators
+from bftkit.admin.member_changes import with_key, with_operators, without_member
 from bftkit.admin.organizations import changes
 from bftkit.admin.organizations.founding import create_organization
 from bftkit.admin.organizations.public_file import read_public_file
@@ -158,3 +158,12 @@ def test_a_renewal_covers_remote_clients_unless_they_are_revoked(tmp_path):
     add_client(acme, "shop", out=tmp_path / "second-shop", is_reader=True)
     assert [(each.role, each.name) for each in renew(acme) if not each.in_place] == [("client", "shop")]
     assert read_grant(acme / "renewed/shop/certificate.pem").is_reader
+
+
+def test_an_old_public_file_cannot_bring_back_a_removed_key(tmp_path):
+    config, dune = assemble(tmp_path).configs[0], read_public_file(tmp_path / "dune/public.json")
+    changes.require_current_file([config, without_member(config, "acme-1")], dune)
+    with pytest.raises(Rejected, match="key of dune-1 was removed"):
+        changes.require_current_file([config, without_member(config, "dune-1")], dune)
+    with pytest.raises(Rejected, match="key of its authority was removed"):
+        changes.require_current_file([config, changes.without_organization(config, "dune")], dune)

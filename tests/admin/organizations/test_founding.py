@@ -189,3 +189,14 @@ def test_a_chain_must_start_from_the_genesis(tmp_path):
     write_chain(chain, Genesis(assemble(tmp_path / "other").configs[0], EMPTY_CHECKPOINT), ())
     with pytest.raises(ConfigurationError, match="genesis that differs"):
         founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", founded.fingerprint, chains=[chain])
+
+
+def test_a_member_on_another_machine_is_not_created_again(tmp_path):
+    fingerprint = found(tmp_path).fingerprint
+    shutil.rmtree(tmp_path / "acme/acme-1")
+    before = contents(tmp_path)
+    with pytest.raises(ConfigurationError, match="acme-1 has already joined"):
+        publish(tmp_path, ["acme"])
+    with pytest.raises(ConfigurationError, match="cluster replace"):
+        founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", fingerprint)
+    assert contents(tmp_path) == before

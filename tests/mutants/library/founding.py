@@ -15,6 +15,13 @@ def _in_directory(test: Callable[[Path], None]) -> None:
 
 MUTANTS = (
     Mutant(
+        "founding: a removed key is admitted again",
+        "A public file cannot bring back a removed key.",
+        "bftkit.admin.organizations.changes:require_current_file",
+        rewriting("if key in removed", "if False"),
+        fails(_in_directory, test_changes.test_an_old_public_file_cannot_bring_back_a_removed_key),
+    ),
+    Mutant(
         "founding: a revoked remote client is renewed",
         "A renewal does not restore a revoked client's access.",
         "bftkit.admin.certificates:_recorded_owners",

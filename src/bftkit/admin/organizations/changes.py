@@ -86,6 +86,29 @@ def _with_operator(config: EpochConfig, organization: Organization, threshold: i
     return _with_authority(replace(config, operators=Operators(keys, threshold or needed)), authority)
 
 
+def require_current_file(epochs: Sequence[EpochConfig], organization: Organization) -> None:
+    """Check that a public file would not bring back a key that was removed during a group's `epochs`.
+
+    A removed member's key may be stolen, and a removed authority key has lost its revocations.
+
+    Raises:
+        Rejected: The file lists a removed key.
+    """
+
+    def keys_in(config: EpochConfig) -> set[str]:
+        replicas = {each.public_key.hex() for each in config.members + config.learners}
+        return replicas | {key.hex() for each in config.authorities for key in each.keys}
+
+    removed = {key for config in epochs for key in keys_in(config)} - keys_in(epochs[-1])
+    listed = {organization.authority_key: "its authority"} | {one.public_key: one.name for one in organization.members}
+    if names := [name for key, name in listed.items() if key in removed]:
+        where = "with only its new members" if has_organization(epochs[-1], organization.name) else "in a new directory"
+        raise Rejected(
+            f"outdated public file: the key of {names[0]} was removed from the cluster; {organization.name} must run "
+            f"`bftkit org new` {where}"
+        )
+
+
 def _admission_problem(config: EpochConfig, organization: Organization) -> str | None:
     name, replicas = organization.name, {each.name: each for each in config.members + config.learners}
     if organization.cluster != config.cluster:

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from bftkit.admin.backup.initial_state import move_start_files, repeat_import
+from bftkit.admin.certificates import newest_configs
 from bftkit.admin.node_dir import consensus_key, has_run
 from bftkit.admin.organizations.public_file import (
     PUBLIC_FILE,
@@ -81,9 +82,10 @@ def create_organization(directory: Path, cluster_id: str, machines: Mapping[str,
     else:
         require_empty(directory)
         authority = create_authority(cluster_id, name or directory.resolve().name.lower())
+    joined = _joined_members(directory)
     for member in machines:
-        if (directory / member / NODE_FILE).is_file() or has_run(directory / member):
-            raise ConfigurationError(f"{member} has already joined: list only new members")
+        if member in joined or (directory / member / NODE_FILE).is_file() or has_run(directory / member):
+            raise ConfigurationError(f"{member} has already joined: list only new members, under new names")
     file = directory / OPERATOR_DIR / OPERATOR_KEY_FILE
     operator = read_private_key(file) if file.is_file() else SigningKey.generate()
     keys = OwnKeys(authority, [operator], {member: consensus_key(directory / member) for member in machines})
@@ -93,6 +95,14 @@ def create_organization(directory: Path, cluster_id: str, machines: Mapping[str,
     write_keys(directory, keys)
     write_public_file(directory / PUBLIC_FILE, organization, [authority.key, operator, *keys.members.values()])
     return directory / PUBLIC_FILE
+
+
+def _joined_members(directory: Path) -> set[str]:
+    """Return the founding and current members as far as the directory shows, including those on other machines."""
+    if not (directory / GENESIS_FILE).is_file():
+        return set()
+    founders = {each.name for each in load_genesis(directory / GENESIS_FILE, load_engines()).members}
+    return founders | {each.name for config in newest_configs(directory, ()) for each in config.members}
 
 
 def assemble_genesis(
@@ -157,6 +167,11 @@ def join_cluster(
     has_joined = (directory / GENESIS_FILE).is_file()
     if (earlier := directory / CLIENT_NAME / GENESIS_FILE).is_file() and earlier.read_bytes() != content:
         raise ConfigurationError(f"{directory} has already joined with another genesis: create a new organization")
+    if absent := [each.name for each in own.members if not (directory / each.name).is_dir()]:
+        raise ConfigurationError(
+            f"{directory / absent[0]} is missing: join before you move a member's directory to its machine; if the "
+            "machine is lost, use `bftkit cluster replace`"
+        )
     with TemporaryDirectory(dir=directory) as name:
         # Parse a private copy, because the original may have changed since its fingerprint was checked.
         (copy := Path(name) / GENESIS_FILE).write_bytes(content)
