@@ -131,3 +131,22 @@ def test_a_sharded_cluster_admits_rotates_and_expels(shell):
     for name in ("acme", "eden"):
         assert shell(f"bftkit query get color --cluster {name} --timeout 60") == BLUE
     shell("bftkit query get color --cluster dune --timeout 2  # exits with 3")
+
+
+def test_an_organization_replaces_its_lost_machine_and_revokes_its_client(shell):
+    found(shell)
+    start(shell)
+    shell("bftkit submit put color blue --cluster acme --timeout 60 && bftkit down bolt && rm -r bolt/bolt-1")
+    assert "repeat this command" in shell("bftkit cluster replace bolt-1 bolt-2 --cluster bolt --out one.json")
+    assert "(cora)" in shell("bftkit engine submit one.json --cluster bolt  # exits with 1")
+    sign = "for org in cora dune; do bftkit engine sign {} --cluster $org --yes; done".format
+    assert "epoch 1: live" in shell(sign("one.json") + " && bftkit engine submit one.json --cluster bolt")
+    assert "already taken effect" in shell("bftkit engine submit one.json --cluster bolt")
+    assert "by repeating the command" in shell("bftkit up bolt  # exits with 2")
+    assert "start bolt/bolt-2" in shell("bftkit cluster replace bolt-1 bolt-2 --cluster bolt --out two.json")
+    assert '"bolt"' in shell("grep ^failure_domain bolt/bolt-2/bftkit.toml && bftkit up bolt --detach")
+    assert "epoch 2: live" in shell(sign("two.json") + " && bftkit engine submit two.json --cluster bolt")
+
+    assert "only its own" in shell("bftkit clients revoke acme/client --cluster bolt  # exits with 2")
+    shell("bftkit clients revoke bolt/client --cluster bolt")
+    assert "its certificate is revoked" in shell("bftkit doctor bolt --json  # exits with 1")

@@ -172,6 +172,9 @@ async def revoke_client(
         NotReady: A group does not answer within `timeout` seconds.
     """
     authority, model = authority or cluster / AUTHORITY_DIR, find_client_file(cluster)
+    organization, _, name = name.rpartition("/")  # as `list_clients` shows it
+    if organization and organization != (local := valid_authority(authority).name):
+        raise ConfigurationError(f"cannot revoke {organization}/{name}: {local} can revoke only its own certificates")
     grants, own = _grants_of(name, authority, files), valid_authority(authority)
     _require_revocable(cluster, own.name, grants)
     keys = {key.public_key: key for key in (own.key, *map(read_signing_key, authority.glob(PREVIOUS_KEY_FILE)))}

@@ -202,6 +202,8 @@ class ClusterDirectory:
     def write_node(self, name: str, operator: Operator) -> Path:
         """Complete and return the directory of a member that has been added to the group."""
         write_chain(self.where / name / CHAIN_FILE, operator.first, operator.links, operator.addresses())
+        if len(operator.genesis.config.authorities) > 1 and not self.domains.get(name):
+            self.domains[name] = organization_of(self.where)
         return self._write_files(name, CHAIN_FILE)
 
     def write_machine(self, name: str, failure_domain: str) -> Path:

@@ -93,7 +93,10 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if not operators.keys:
             raise Rejected("reconfiguration is disabled: this group has no operators")
         if self.missing:
-            others = ", ".join(key.hex()[:16] for key in operators.keys if key.hex() not in self.signatures)
+            authorities = self.genesis.config.authorities
+            owners = {key: f" ({each.name})" for each in authorities for key in each.operators if len(authorities) > 1}
+            unsigned = [key for key in operators.keys if key.hex() not in self.signatures]
+            others = printable(", ".join(key.hex()[:16] + owners.get(key, "") for key in unsigned))
             raise Rejected(
                 f"not enough signatures: got {len(self.signatures)} of {operators.threshold}; collect {self.missing} "
                 f"more from {others} with `--out FILE` and `engine sign FILE`"

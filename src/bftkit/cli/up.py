@@ -108,6 +108,8 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
         ended = [node for node in nodes if not node.is_running]
         for node in ended:
             print_progress(node.exit_summary())
+        if detach and not all_joined and len(ended) < len(nodes):
+            print_progress(f"the started nodes keep running; stop them with `bftkit down {directory}`")
         if detach or not nodes:
             return FINE if all_joined else UNREACHABLE
         if not ended:

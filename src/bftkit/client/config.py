@@ -38,7 +38,7 @@ from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.host.config.file_format import FORMAT_KEY, toml_format_problem
 from bftkit.host.config.groups import GroupGenesis, group_address, group_dir, group_genesis
 from bftkit.host.config.hosts import address_key
-from bftkit.host.config.loader import GenesisConfig, first_genesis, load_genesis
+from bftkit.host.config.loader import GenesisConfig, first_genesis, load_genesis, refuse_unjoined
 from bftkit.host.config.revoked_file import read_revoked
 from bftkit.host.config.schema import address_rule, optional_address_rule
 from bftkit.host.network.addresses.book import AddressBook, Hints
@@ -192,6 +192,7 @@ def find_client_file(where: Path) -> Path:
     for path in (where, where / CLIENT_FILE, where / CLIENT_DIR / CLIENT_FILE):
         if path.is_file():
             return path
+    refuse_unjoined(where)
     raise ConfigurationError(
         f"cannot find {CLIENT_FILE} in {where} or {where / CLIENT_DIR}; specify the cluster directory with --cluster "
         "or $BFTKIT_CLUSTER (or with --client if --cluster is HOST:PORT)"

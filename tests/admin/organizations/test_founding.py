@@ -200,3 +200,10 @@ def test_a_member_on_another_machine_is_not_created_again(tmp_path):
     with pytest.raises(ConfigurationError, match="cluster replace"):
         founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", fingerprint)
     assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("words", ["up", "doctor", "clients add shop --cluster"])
+def test_commands_name_the_missing_step_before_an_organization_has_joined(tmp_path, capsys, words):
+    publish(tmp_path, ["acme"])
+    assert run([*words.split(), str(tmp_path / "acme")]) != FINE
+    assert "bftkit org join" in capsys.readouterr().err

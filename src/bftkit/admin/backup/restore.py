@@ -246,8 +246,8 @@ def _genesis_of_unused(directory: Path) -> Path:
     config = load_node_config(directory, load_engines())
     if group_dirs(Path(config.node.data)) or open_existing(config.node.data) is not None:
         raise ConfigurationError(
-            f"cannot restore: the node in {directory} has run before; create a new cluster with `bftkit cluster new` "
-            "or `testnet new`"
+            f"cannot restore: the node in {directory} has run before; create a new cluster with `bftkit cluster new`, "
+            "`testnet new` or `org new`"
         )
     return Path(config.node.genesis)
 

@@ -15,11 +15,13 @@ from bftkit.admin.certificates import REFRESH_CHAIN, issuer_problem
 from bftkit.admin.config_check import checked_machine, may_know_later_epochs, node_issuer_problem
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry
 from bftkit.admin.doctor.site import LocalNode, Site
+from bftkit.admin.testnet import AUTHORITY_DIR
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.errors import Problem
 from bftkit.host.config.loader import NODE_FILE, load_genesis
 from bftkit.host.config.node_schema import UNIX
+from bftkit.host.config.revoked_file import read_revoked
 from bftkit.host.network.credentials import (
     CERTIFICATE_FILE,
     certificate_expiry,
@@ -219,12 +221,15 @@ def client(site: Site) -> Iterator[Observation]:
         raise CannotCheck("TLS is off")
     path = directory / file.keys / CERTIFICATE_FILE
     try:
-        problem = issuer_problem(read_grant(path), directory / file.genesis, [directory])
+        problem = issuer_problem(grant := read_grant(path), directory / file.genesis, [directory])
+        revoked = read_revoked(site.require_cluster() / AUTHORITY_DIR)
     except ConfigurationError as error:
         yield _failure(error, RENEW)
         return
     if problem:
         yield Observation("FAIL", problem, UNKNOWN_ISSUER, subject="its authority")
+    elif grant.digest() in revoked:
+        yield Observation("FAIL", "its certificate is revoked", f"Run `bftkit certs renew {grant.name}`.")
     else:
         yield judge_expiry(_days_until(certificate_expiry(path)), RENEW)
 

@@ -25,7 +25,7 @@ from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.host.config.addresses import OwnAddresses, own_addresses
 from bftkit.host.config.groups import group_genesis
 from bftkit.host.config.hosts import is_loopback
-from bftkit.host.config.loader import NODE_FILE, NodeConfig, load_node_config, split_address
+from bftkit.host.config.loader import NODE_FILE, NodeConfig, load_node_config, refuse_unjoined, split_address
 from bftkit.host.config.observer_file import refuse_observer
 from bftkit.host.storage.plain_file import reading_files
 from bftkit.node.safety.first_start import FirstStart
@@ -168,6 +168,7 @@ class Site:
             cluster = directory
         if cluster is not None and not _is_cluster(cluster):
             refuse_observer(cluster)
+            refuse_unjoined(cluster)
             raise ConfigurationError(
                 f"{cluster} has no {NODE_FILE} and no {CLIENT_FILE}: pass a node or cluster directory"
             )

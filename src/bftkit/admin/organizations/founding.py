@@ -16,7 +16,6 @@ from bftkit.admin.backup.initial_state import move_start_files, repeat_import
 from bftkit.admin.certificates import newest_configs
 from bftkit.admin.node_dir import consensus_key, has_run
 from bftkit.admin.organizations.public_file import (
-    PUBLIC_FILE,
     Organization,
     conflict_among,
     organization_problem,
@@ -43,7 +42,7 @@ from bftkit.host.config.addresses import address_hints, next_port
 from bftkit.host.config.chain_file import GENESIS_FILE, read_proved_chain
 from bftkit.host.config.genesis_schema import StartSection
 from bftkit.host.config.groups import group_genesis
-from bftkit.host.config.loader import NODE_FILE, GenesisConfig, epoch_config, load_genesis
+from bftkit.host.config.loader import NODE_FILE, PUBLIC_FILE, GenesisConfig, epoch_config, load_genesis
 from bftkit.host.network.credentials import AUTHORITY_FILE, create_authority, read_authority, read_private_key
 from bftkit.host.storage.plain_file import create_file, replace_file
 from bftkit.node.backup.progress import ShowProgress, log_progress

@@ -24,8 +24,6 @@ from bftkit.host.storage.plain_file import decoding_file, write_json
 from bftkit.protocol.wire.auth import verify
 from bftkit.protocol.wire.sanitize import printable
 
-PUBLIC_FILE = "public.json"
-"""Name of the public file in an organization's directory."""
 PUBLIC_FORMAT: Final = "bftkit organization 1"
 MAX_PUBLIC_BYTES = 1 << 20
 """Maximum size of a public file or a genesis file from another party."""

@@ -24,7 +24,8 @@ from bftkit.admin.processes.forked_process import ForkedProcess
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
-from bftkit.host.config.loader import NODE_FILE, refuse_retired
+from bftkit.host.config.chain_file import GENESIS_FILE
+from bftkit.host.config.loader import NODE_FILE, refuse_retired, refuse_unjoined
 from bftkit.host.config.observer_file import refuse_observer
 from bftkit.host.platform import can_fork, process_start, require_posix
 from bftkit.node import process as node_process
@@ -79,6 +80,12 @@ def node_dirs(directory: Path) -> list[Path]:
     if not found:
         refuse_retired(directory)
         refuse_observer(directory)
+        refuse_unjoined(directory)
+        if (directory / GENESIS_FILE).is_file():
+            raise ConfigurationError(
+                f"there are no nodes in {directory}; start remote members on their machines, or complete a new "
+                "member's directory by repeating the command that created it"
+            )
         raise ConfigurationError(
             f"there are no nodes in {directory}; create them with `bftkit testnet new {directory}`"
         )

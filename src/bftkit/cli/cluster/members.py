@@ -114,7 +114,7 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
             return await joining.prepare(operator)
 
     report = anyio.run(run)
-    following = "let the application add it, and repeat this command"
+    following = "let the application add it, and repeat this command with the same options"
     if report["directory"] is not None:
         following = f"bftkit node run {report['directory']}"
     emit(report, f"{name} has the public key {report['public_key']}\nnext: {following}", as_json=as_json)
@@ -258,7 +258,13 @@ class _Joining(EpochChange):
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
         from bftkit.admin.member_changes import draft_joining
 
-        return await draft_joining(operator, self.directory, await self._member(operator), self.old, conditions)
+        member = await self._member(operator)
+        request = await draft_joining(operator, self.directory, member, self.old, conditions)
+        if member in request.change.config.learners:
+            print_progress("after the change: repeat this command with the same options and another --out")
+        else:
+            print_progress(f"before you submit the request: start {self.directory.node_dir(self.name) or self.name}")
+        return request
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         from bftkit.admin.member_changes import join, learn

@@ -17,6 +17,7 @@ from bftkit.cli.reconfiguration import (
     Printed,
     change_timeout_option,
     for_each_group,
+    live_text,
     print_problems,
     selects_all_groups,
     swap_text,
@@ -168,9 +169,14 @@ async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: flo
 
     command, directory = request.command(), ClusterDirectory(cluster.directory)
     async with cluster.operator() as operator:
+        await operator.refresh()
+        was_live = operator.genesis.config.epoch >= request.change.config.epoch
         record = await operator.with_pause(await operator.carry_out(command, timeout=timeout))
         report = {"from": request.genesis.config.engine, **msgspec.to_builtins(record)}
-        printed = await with_tolerance(operator, cluster.directory, report, swap_text(report))
+        text = swap_text(report) if record.engine != report["from"] else live_text(f"epoch {record.epoch}", report)
+        if was_live:
+            text += "\nnothing has changed: this request had already taken effect"
+        printed = await with_tolerance(operator, cluster.directory, report, text)
     directory.update_if_possible(operator)
     print_problems(directory)
     return printed

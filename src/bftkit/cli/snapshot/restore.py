@@ -79,12 +79,13 @@ def restore(
     )
     _warn_of_time(restored.time_ahead_ms)
     _print_fingerprint(directory)
+    local = [name for name in restored.members if (directory / name).is_dir()]
     lines = [
         f"{directory} starts from height {restored.backup_height} of the cluster {restored.origin} (genesis "
         f"{restored.origin_genesis[:16]}), with {restored.sessions} client sessions",
         f"The new cluster has generation {restored.generation}, and continues after height {restored.height}.",
         *(["The reconfiguration that was pending in the backup was discarded."] if restored.has_dropped_change else []),
-        f"next: copy the directories of {', '.join(restored.members)} to their machines, or `bftkit up {directory}`",
+        f"next: copy the directories of {', '.join(local)} to their machines, or `bftkit up {directory}`",
     ]
     emit(msgspec.to_builtins(restored), "\n".join(lines), as_json=as_json)
 

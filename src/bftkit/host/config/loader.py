@@ -96,6 +96,8 @@ __all__ = [
 
 NODE_FILE = "bftkit.toml"
 """Name of the configuration file in a node's directory."""
+PUBLIC_FILE = "public.json"
+"""Name of the public file in an organization's directory."""
 RETIRED_FILE = f"{NODE_FILE}.removed"
 """The name given to `NODE_FILE` after the node leaves its cluster."""
 
@@ -207,6 +209,12 @@ def check_files(
     for problem in problems:
         distinct.setdefault(msgspec.structs.replace(problem, file=str(Path(problem.file).absolute())), problem)
     return list(distinct.values())
+
+
+def refuse_unjoined(directory: Path) -> None:
+    """Raise ConfigurationError if the directory belongs to an organization that has not joined its cluster."""
+    if (directory / PUBLIC_FILE).is_file() and not any(directory.glob("*.toml")):
+        raise ConfigurationError(f"{directory} has not joined a cluster: first run `bftkit org join`")
 
 
 def refuse_retired(directory: Path) -> None:
