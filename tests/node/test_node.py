@@ -42,7 +42,7 @@ from tests.replication.replica.parts import CLIENT, KEYS, genesis_of, open_sessi
 pytestmark = pytest.mark.anyio
 
 STATUS_KEYS = {
-    "tolerance",
+    "tolerance", "backfill",
     "id", "cluster", "engine", "epoch", "view", "mode", "leader", "position", "height", "applied", "stable",
     "state_root", "sessions_root", "waiting_for", "waiting_on", "peers", "clients", "counters", "stages",
     "last_rejection", "last_refusal", "audit", "change", "damage", "frozen", "insecure", "quorum", "refusals", "tls",

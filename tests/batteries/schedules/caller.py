@@ -13,6 +13,7 @@ from bftkit.app.execution.blocks import UNIX_EPOCH
 from bftkit.app.execution.requests import Refusal, Reply
 from bftkit.client.session import CommandRun, Transmit
 from bftkit.testing.checks.tagged_machine import tagged
+from bftkit.testing.sim.authorities import HONEST, make_holder
 from bftkit.testing.sim.client import POLICY, SimulatedClient
 from bftkit.testing.sim.signing import SimulatedKey
 from bftkit.testing.sim.workload import RequestSource, Workload
@@ -34,7 +35,8 @@ class Caller(SimulatedClient, Subscriber, TypedCalls):
         key = SimulatedKey(world.signatures, world.signatures.public_key(name))
         self._random = world.choices.random(name)
         unused = RequestSource(Workload(), self._random)
-        super().__init__(world.context, world.links, world.settings, unused, key, name, 0)
+        holder = make_holder(world.signatures, HONEST[0], name)
+        super().__init__(world.context, world.links, world.settings, unused, (key, holder), name, 0)
         Subscriber.__init__(self, histories, promises, self._random)
         self._world, self._promises, self._behind_ms = world, promises, behind_ms
         self.origin: int | None = None

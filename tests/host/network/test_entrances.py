@@ -170,7 +170,7 @@ async def test_a_worker_that_was_refused_waits_at_the_common_entrance_and_others
     async with port_for_clients(tmp_path) as (listener, refusals, endpoint):
         common, stranger = listener._pools.common, endpoint("web", "client", create_authority("demo"))
         fail(common, "127.0.0.1", 10_000)
-        with pytest.raises(HandshakeRefused, match="another authority"):
+        with pytest.raises(HandshakeRefused, match="does not know the authority"):
             await dial(stranger, listener.address, "n0")
         await until(lambda: refusals.total)
         async with anyio.create_task_group() as tasks:

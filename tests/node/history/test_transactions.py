@@ -71,6 +71,7 @@ def test_the_index_follows_discarding_and_backfill():
     late.store.discard_after(10)
     late.store.resume(LastBlock(CHAIN[-1][0].header, CHAIN[-1][0].hash))
     assert found_in(index) == ALL[:10]
+    late.chain = CHAIN
     late.run(1)
     assert found_in(index) == ALL
 
