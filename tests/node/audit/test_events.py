@@ -8,6 +8,7 @@ from bftkit.core.batch import make_batch
 from bftkit.node.audit.entry import Actor, AuditAction
 from bftkit.node.audit.events import batch_invalid, evidence_problem, log_followed, start_anchor
 from bftkit.node.audit.verify import History
+from bftkit.protocol.reconfig.change import ChangeRequest, request_statement
 from bftkit.protocol.reconfig.commands import ChangeStateMachine, CommitChange, Followed, ProposeChange, ready_statement
 from tests.node.audit.audit_logs import entry
 from tests.replication.replica.epochs.changes import change_of, governed, request_of, signed
@@ -77,3 +78,15 @@ def test_an_invented_commit_at_the_height_of_an_expiry_is_not_recorded():
     event = log_followed(genesis.config, Followed(real.expires, commit, before, machine.state))
     assert event is not None
     assert event.action is AuditAction.CHANGE_EXPIRED
+
+
+def test_a_displaced_change_is_recorded():
+    genesis, machine = governed(), ChangeStateMachine()
+    first = change_of(genesis, allow_missing=True)
+    votes = signed(genesis, genesis.config, request_statement(first.digest()))
+    machine.take(1, ProposeChange(0, ChangeRequest(first, votes)))
+    before, command = machine.state, ProposeChange(0, request_of(genesis, change_of(genesis)))
+    machine.take(2, command)
+    event = log_followed(genesis.config, Followed(2, command, before, machine.state))
+    assert event is not None
+    assert event.details["displaces"] == first.digest().hex()

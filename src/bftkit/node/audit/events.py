@@ -76,7 +76,8 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
         case ProposeChange(_, request):
             event = request_event(AuditAction.CHANGE_ORDERED, config, command)
             if after.open is not None and after.open.prepared_at == height:
-                return event
+                displaced = {} if before.open is None else {"displaces": before.open.change.digest().hex()}
+                return event._replace(details={**event.details, **displaced})
             reason = "another change was in progress, or this one had expired"
             return (
                 None if _is_known(before, request.change.digest()) else event._replace(outcome="refused", reason=reason)
