@@ -11,9 +11,13 @@ from bftkit.admin.groups.turns import GroupTurns
 from bftkit.admin.organizations.changes import admitting_to_groups, expelling_from_groups
 from bftkit.admin.organizations.founding import assemble_genesis, create_organization, join_cluster
 from bftkit.admin.organizations.public_file import read_public_file
+from bftkit.admin.request_file import RequestFile
 from bftkit.admin.testnet import NewCluster
 from bftkit.client.reconfigure import AlreadyDone, ChangeConditions
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT
+from bftkit.core.epoch import Genesis
 from bftkit.errors import Rejected
+from bftkit.protocol.reconfig.change import Change
 from tests.admin.organizations.parties import NAMES, assemble, publish
 
 
@@ -65,3 +69,11 @@ def test_an_interrupted_admission_or_expulsion_continues_with_the_same_step(tmp_
     assert step(second).authorities == first.authorities
     with pytest.raises(AlreadyDone):
         step(first)
+
+
+def test_others_can_sign_the_first_move_of_a_newcomer(tmp_path):
+    configs, new = assemble(tmp_path, groups=2).configs, read_public_file(publish(tmp_path, ["echo"])[0])
+    config = admitting_to_groups(list(configs), new)(configs[0])
+    move = Change(replace(config, epoch=2, learners=new.replicas()), 100)
+    request = RequestFile(Genesis(config, EMPTY_CHECKPOINT), move)
+    assert (request.problem(), request.unconfirmed_owners()) == (None, [])
