@@ -98,6 +98,7 @@ def read_log(log: Iterable[Command]) -> list[EpochInLog]:
             if is_valid and open_change is not None and _displaces(command, open_change):
                 over.add(open_change.change)
                 open_change = None
+                epochs[-1] = epochs[-1]._replace(end=None)
             if open_change is None and is_valid:
                 open_change = command
                 epochs[-1].prepared.add((command.change, command.height))

@@ -18,6 +18,7 @@ from bftkit.replication.replica.message_validation import _control_problem
 from bftkit.replication.replica.messages import ChangeVote
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing import World, finish, run_schedule, simulate
+from bftkit.testing.checks.reconfig_model import Command, read_log
 from bftkit.testing.faults.profile import CALM, Profile
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.simulation import WIDE_LIMITS
@@ -159,9 +160,19 @@ def test_a_silent_member_cannot_veto_a_change():
 @pytest.mark.parametrize(("engine", "seed"), [("raft", 3), ("pbft", 4), ("hotstuff", 3)])
 @pytest.mark.quick("hotstuff-3")
 def test_an_application_governs_under_faults(engine, seed):
-    outcome = run_schedule(seed, engine=engine, replicas=5, profile="governed")
-    assert outcome.violations == ()
-    assert outcome.counters["requests carried out"]
+    # A schedule may draw no request, or only requests that are meant to expire. Any change to the traffic redraws it.
+    for each in range(seed, seed + 20):
+        outcome = run_schedule(each, engine=engine, replicas=5, profile="governed")
+        assert outcome.violations == ()
+        if "requests carried out" in outcome.counters:
+            return
+    pytest.fail("no schedule carried out a request")
+
+
+def test_the_model_drops_the_scheduled_end_of_a_displaced_change():
+    first = Command(1, "prepare", 0, "a", 20, is_from_application=True)
+    log = [first, Command(2, "seal", 0, "a", at=9, prepared_at=1), Command(3, "prepare", 0, "b", 20)]
+    assert read_log(log)[0].end is None
 
 
 def test_a_simulation_says_which_member_can_leave():
