@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from bftkit import (
     Client,
     EngineChoice,
+    Member,
     Node,
     Rejected,
     Replicated,
@@ -97,6 +98,10 @@ class Diaries(Replicated):
     @command
     def share(self, name: str, share: int) -> None:
         change_members(leader_shares={name: share})
+
+    @command
+    def admit(self, member: Member, admission: bytes) -> None:
+        change_members(add=[member], admissions={member.name: admission})
 
     @command
     def swap(self, engine: EngineChoice) -> None:

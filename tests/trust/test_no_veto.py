@@ -1,5 +1,6 @@
 """One of four organizations tries to stop the other three from changing the group, as it would before its expulsion."""
 
+import json
 from functools import partial
 from unittest.mock import patch
 
@@ -7,7 +8,7 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import EngineChoice, Rejected, load_engine
+from bftkit import EngineChoice, Member, Rejected, load_engine
 from bftkit.admin.member_changes import with_leader_share
 from bftkit.admin.operator import Operator
 from bftkit.admin.request_file import read_operator_keys
@@ -73,3 +74,15 @@ async def test_it_cannot_invalidate_a_request_with_new_epochs_during_a_pause():
         assert (await operator.carry_out(command, timeout=TIMEOUT_S)).epoch == 1
         await operator.pause_governing("acme", 0)
         await until(lambda: all(each.settings.epoch == 2 for each in attack.honest))
+
+
+async def test_it_cannot_keep_a_seat_under_the_name_of_another_organization(capsys):
+    async with attacked(governs=True) as attack:
+        arguments = ["cluster", "prepare", "spare", "--json", "--cluster", str(attack.root / "dune")]
+        assert await anyio.to_thread.run_sync(run, arguments) == FINE
+        report = json.loads(capsys.readouterr().out)
+        key, admission = bytes.fromhex(report["public_key"]), bytes.fromhex(report["admission"])
+        with pytest.raises(Rejected, match="invalid admission"):
+            await attack.calls.call(Diaries.admit, Member("spare", key, authority="acme"), admission)
+        await attack.calls.call(Diaries.admit, own := Member("spare", key, authority="dune"), admission)
+        await until(lambda: all(each.settings.genesis.config.learners == (own,) for each in attack.honest))

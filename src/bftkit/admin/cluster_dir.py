@@ -1,5 +1,6 @@
 """The operator's cluster directory: client files, the certificate authority, and node directories."""
 
+import time
 from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
@@ -36,6 +37,7 @@ from bftkit.host.config.schema import address_rule, reachable_address_rule
 from bftkit.host.network.addresses.book import Hints
 from bftkit.host.network.credentials import AUTHORITY_KEY_FILE, read_authority
 from bftkit.plugins import load_engines
+from bftkit.protocol.reconfig.admission import sign_admission
 from bftkit.protocol.wire.auth import SigningKey
 
 FIRST_EPHEMERAL_PORT = 32_768
@@ -198,6 +200,16 @@ class ClusterDirectory:
                 "directory is on another machine, pass its --public-key"
             )
         write_identity(directory, name, self._key_of(name), read_authority(authority))
+
+    def admission(self, config: EpochConfig, member: Member) -> bytes:
+        """Sign the local authority's consent that the application add `member`.
+
+        The result is empty if the group has only one authority, or if the authority's key is kept elsewhere.
+        """
+        if len(config.authorities) < 2 or not (self.where / AUTHORITY_DIR / AUTHORITY_KEY_FILE).is_file():
+            return b""
+        issuer = read_authority(self.where / AUTHORITY_DIR).key
+        return sign_admission(config, member, issuer, int(1_000 * time.time()))
 
     def write_node(self, name: str, operator: Operator) -> Path:
         """Complete and return the directory of a member that has been added to the group."""

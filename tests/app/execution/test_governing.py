@@ -18,6 +18,7 @@ from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import Genesis, Governed
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
+from bftkit.protocol.reconfig.admission import ADMISSION_MS, sign_admission
 from bftkit.protocol.reconfig.change import Change, ChangeRequest, current_engine_fallback, request_statement
 from bftkit.protocol.reconfig.commands import (
     AnyControl,
@@ -135,26 +136,45 @@ def test_a_leader_share_changes_in_one_step():
     assert group.outcomes == ["done with 5"]
 
 
-def admitted(member: Member, *names: str) -> Member:
+ISSUERS = {name: SigningKey.generate() for name in ("acme", "bolt")}
+
+
+def admitted(member: Member, *names: str, admission: bytes = b"") -> Member:
     """Return the member that `change_members` requests in a group with the named authorities."""
     config = governing().config
     config = replace(
         config,
-        authorities=tuple(Authority(name, (SigningKey.generate().public_key,)) for name in names),
+        authorities=tuple(Authority(name, (ISSUERS[name].public_key,)) for name in names),
         members=tuple(replace(each, authority=names[0]) for each in config.members),
     )
-    runner: Any = SimpleNamespace(group_calls=GroupCalls(GroupView(config), 1), running=(1, 0))
+    runner: Any = SimpleNamespace(group_calls=GroupCalls(GroupView(config), 1, ADMISSION_MS), running=(1, 0))
     with in_group(config, runner):
-        change_members(add=[member])
+        change_members(add=[member], admissions={member.name: admission})
     return runner.group_calls.requests[0].add[0]
 
 
 def test_a_new_member_names_its_authority_unless_there_is_only_one():
     assert admitted(N5, "acme").authority == "acme"
-    assert admitted(replace(N5, authority="bolt"), "acme", "bolt").authority == "bolt"
     for member in (N5, replace(N5, authority="other")):
         with pytest.raises(Rejected, match="one of acme, bolt"):
             admitted(member, "acme", "bolt")
+
+
+def test_a_new_member_needs_an_admission_from_its_own_authority():
+    config, member, bolt = governing().config, replace(N5, authority="bolt"), ISSUERS["bolt"]
+    valid, expired = sign_admission(config, member, bolt, 1), sign_admission(config, member, bolt, 0)
+    assert admitted(member, "acme", "bolt", admission=valid) == member
+    for invalid in (
+        b"",
+        expired,
+        valid[:8] + expired[8:],
+        sign_admission(config, member, ISSUERS["acme"], 1),
+        sign_admission(config, replace(member, public_key=KEYS[0].public_key), bolt, 1),
+        sign_admission(config, replace(member, name="n6"), bolt, 1),
+        sign_admission(replace(config, cluster="other"), member, bolt, 1),
+    ):
+        with pytest.raises(Rejected, match="admission for n5"):
+            admitted(member, "acme", "bolt", admission=invalid)
 
 
 def test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated():

@@ -235,6 +235,25 @@ MUTANTS = (
             ),
         )
     ),
+    *(
+        _mutant(
+            name,
+            "An organization obtains a vote under another's name.",
+            f"bftkit.{target}",
+            old,
+            new,
+            by_the_log.test_a_new_member_needs_an_admission_from_its_own_authority,
+        )
+        for name, target, old, new in (
+            (
+                "no admission is needed",
+                "app.execution.governing:GroupCalls.add",
+                "self.view.checks_admissions",
+                "False",
+            ),
+            ("an admission fits any key", "protocol.reconfig.admission:_statement", "member.public_key, ", ""),
+        )
+    ),
     _mutant(
         "a paused member signs",
         "The application keeps invalidating the requests of operators.",

@@ -14,6 +14,7 @@ from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member, sorted_by_name
 from bftkit.errors import Rejected
+from bftkit.protocol.reconfig.admission import admission_problem
 from bftkit.protocol.reconfig.change import Change
 from bftkit.protocol.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, ProposeChange, ReportEvidence
 from bftkit.protocol.reconfig.governance import (
@@ -64,14 +65,17 @@ class GroupView(msgspec.Struct, frozen=True):
     outcomes: tuple[ChangeOutcome, ...] = ()
     """Outcomes of the reconfiguration requests that finish in this block."""
     evidence: Evidence | None = None
+    checks_admissions: bool = True
+    """False in simulations, whose authorities consent to every member."""
 
 
 class GroupCalls:
     """Collects the reconfiguration requests made by one block's commands and hooks."""
 
-    def __init__(self, view: GroupView, height: int) -> None:
+    def __init__(self, view: GroupView, height: int, time_ms: int) -> None:
         self.view = view
         self.height = height
+        self.time_ms = time_ms
         self.made: list[tuple[int, RequestedChange]] = []
         """Each reconfiguration request, with the index of the command or hook that made it."""
 
@@ -80,11 +84,12 @@ class GroupCalls:
         """Return the reconfiguration requests in the order in which they were made."""
         return tuple(request for _, request in self.made)
 
-    def add(self, index: int, config: EpochConfig, request: RequestedChange) -> None:
+    def add(self, index: int, config: EpochConfig, request: RequestedChange, admissions: Mapping[str, bytes]) -> None:
         """Queue a reconfiguration request.
 
         Raises:
-            Rejected: The queue is full, or the request would be invalid once the pending requests take effect.
+            Rejected: The queue is full, an admission is missing, or the request would be invalid once the pending
+                requests take effect.
         """
         waiting = self.view.requests + self.requests
         if len(waiting) >= MAX_REQUESTS:
@@ -92,6 +97,9 @@ class GroupCalls:
         for earlier in waiting:
             config = config_with(config, earlier)
         next_step(config, request, self.height)
+        for member in request.add if len(config.authorities) > 1 and self.view.checks_admissions else ():
+            if problem := admission_problem(config, member, admissions.get(member.name, b""), self.time_ms):
+                raise Rejected(problem)
         self.made.append((index, request))
 
     def undo(self, index: int) -> None:
@@ -150,6 +158,7 @@ def members() -> tuple[Member, ...]:
 def change_members(
     *,
     add: Iterable[Member] = (),
+    admissions: Mapping[str, bytes] | None = None,
     remove: Iterable[str] = (),
     leader_shares: Mapping[str, int] | None = None,
     lasts: int = LASTS,
@@ -161,6 +170,8 @@ def change_members(
 
     Args:
         add: The members to add. Each must name its `authority`, unless the group has only one.
+        admissions: The consent of each new member's authority by member name, from `bftkit cluster prepare`. Required
+            if the group has several authorities.
         remove: The names of the members to remove.
         leader_shares: New values of `Member.leader_share` for current members, by name, from 1 to 8.
         lasts: The number of heights that each step may take before the request fails.
@@ -172,8 +183,11 @@ def change_members(
     """
     if isinstance(remove, str):
         raise TypeError(f"`remove` must be a list of names, not a string: write remove=[{remove!r}]")
+    admissions = dict(admissions or {})
+    if not all(isinstance(each, bytes) for each in admissions.values()):
+        raise TypeError("an admission must be bytes: convert it with bytes.fromhex()")
     shares = tuple(sorted(dict(leader_shares or {}).items()))
-    _request(RequestedChange(0, lasts, tuple(add), tuple(remove), leader_shares=shares))
+    _request(RequestedChange(0, lasts, tuple(add), tuple(remove), leader_shares=shares), admissions)
 
 
 def change_engine(engine: EngineChoice, *, allow_downgrade: bool = False, lasts: int = LASTS) -> None:
@@ -195,7 +209,7 @@ def change_engine(engine: EngineChoice, *, allow_downgrade: bool = False, lasts:
         raise TypeError(
             f"`engine` must be an EngineChoice, not {type(engine).__name__}: create one with EngineChoice.of()"
         )
-    _request(RequestedChange(0, lasts, engine=engine, allow_downgrade=allow_downgrade))
+    _request(RequestedChange(0, lasts, engine=engine, allow_downgrade=allow_downgrade), {})
 
 
 def _config() -> EpochConfig:
@@ -205,7 +219,7 @@ def _config() -> EpochConfig:
     return config
 
 
-def _request(request: RequestedChange) -> None:
+def _request(request: RequestedChange, admissions: Mapping[str, bytes]) -> None:
     config, runner = _config(), current_runner.get()
     if runner is None or runner.group_calls is None or runner.running is None:
         raise RuntimeError("cannot request a reconfiguration outside a command or a hook")
@@ -222,7 +236,7 @@ def _request(request: RequestedChange) -> None:
         only = config.authorities[0].name
         request = replace(request, add=tuple(replace(each, authority=each.authority or only) for each in request.add))
     height, index = runner.running
-    runner.group_calls.add(index, config, replace(request, height=height))
+    runner.group_calls.add(index, config, replace(request, height=height), admissions)
 
 
 class GovernedBlock:

@@ -207,7 +207,7 @@ class CommandRunner:
             self.emitted = BlockEvents(self._running_index)
         token = current_block.set((header, self._hooks.timers, limits))
         events_token = current_events.set(self.emitted)
-        self.group_calls = None if group is None else GroupCalls(group, header.height)
+        self.group_calls = None if group is None else GroupCalls(group, header.height, header.time_ms)
         try:
             with _NO_GROUP if group is None else in_group(group.config, self), in_shard(self._shard):
                 at_fixed_depth(partial(self._run, header, version, limits, runs), results)

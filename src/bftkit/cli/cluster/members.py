@@ -117,7 +117,8 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
     following = "let the application add it, and repeat this command with the same options"
     if report["directory"] is not None:
         following = f"bftkit node run {report['directory']}"
-    emit(report, f"{name} has the public key {report['public_key']}\nnext: {following}", as_json=as_json)
+    admission = f"\nadmission: {report['admission']}" if report["admission"] else ""
+    emit(report, f"{name} has the public key {report['public_key']}{admission}\nnext: {following}", as_json=as_json)
     return FINE
 
 
@@ -245,6 +246,7 @@ class _Joining(EpochChange):
         return {
             "member": self.name,
             "public_key": member.public_key.hex(),
+            "admission": self.directory.admission(operator.genesis.config, member).hex() or None,
             "directory": str(directory) if directory is not None else None,
         }
 

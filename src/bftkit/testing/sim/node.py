@@ -266,6 +266,7 @@ class SimulatedNode(SimulatedMemberContext):
         self.executor = Executor(
             self.machine, genesis, self.processor.verify, first=genesis, observer=observer, history=history
         )
+        self.executor.checks_admissions = False
         chunk_bytes = settings.tuning.snapshot_chunk_bytes
         state = open_state(self.executor, self.disk, self.clock, chunk_bytes, self.crash_plan.reached)
         self._disk = ReplicaDisk(self.log, BodyCache(self.log, self.memory_bytes), state, self._passed_in_sync)
