@@ -145,3 +145,10 @@ def test_typed_values_need_no_escapes_and_show_their_defaults():
 def test_lossy_input_is_refused(annotation, value, words):
     with pytest.raises(ValueError, match=words):
         from_json(value, ValueCodec(annotation, "value").layout.shape)
+
+
+@pytest.mark.parametrize("bits", ["fff8000000000000", "7ff8000000000001", "7ff0000000000001"])
+def test_a_nan_keeps_its_sign_and_payload(bits):
+    value = msgspec.msgpack.decode(bytes.fromhex(f"cb{bits}"))
+    check_round_trip(Any, [value, [2**70, value]])
+    check_round_trip(dict[float, float], [{value: value}])
