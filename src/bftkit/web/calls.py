@@ -29,7 +29,7 @@ from bftkit.protocol.wire.signed_transaction import SignedTransaction
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
 from bftkit.web.groups import at_height, group_for, group_for_call
-from bftkit.web.guard import AnonymousTurns, require
+from bftkit.web.guard import ADMISSION, AnonymousTurns, require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Token
@@ -264,7 +264,7 @@ class CallRoutes:
         """Read a request body, enforcing the size limit and the timeout."""
         body, most, timeout_s = bytearray(), self._settings.max_body_bytes, self._settings.timeout_s
         try:
-            with anyio.fail_after(timeout_s):
+            with request.scope[ADMISSION].evictable(), anyio.fail_after(timeout_s):
                 async for chunk in request.stream():
                     body += chunk
                     if len(body) > most:

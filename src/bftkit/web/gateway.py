@@ -10,7 +10,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import HTTPConnection, Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Route, WebSocketRoute
-from starlette.types import ASGIApp, Receive, Scope, Send
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from bftkit.app.typed.machine import Interface, interface_of
 from bftkit.app.typed.replicated import Replicated
@@ -165,8 +165,13 @@ class Gateway:
         except HttpProblem as problem:
             await problem.response_to(HTTPConnection(scope))(scope, receive, send)
             return
+
+        async def send_without_slot(message: Message) -> None:
+            admission.end()  # the peer may never read its response
+            await send(message)
+
         try:
-            await self._routes(scope, receive, send)
+            await self._routes(scope, receive, send_without_slot if admission.is_anonymous else send)
         finally:
             admission.end()
 

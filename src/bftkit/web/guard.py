@@ -2,8 +2,8 @@
 
 import time
 from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from ipaddress import IPv6Address, IPv6Network
 from urllib.parse import urlsplit
 
@@ -30,6 +30,8 @@ LOCAL_RIGHTS = frozenset({Right.READ, Right.EVENTS, Right.BLOCKS})
 RATES_KEPT = 10_000
 """Maximum number of tokens and addresses that the rate limiter tracks."""
 
+_TOO_MANY_ANONYMOUS = "too many requests without a token; retry later"
+
 
 class ConcurrencyLimit:
     """A concurrency limit under which no user may hold more than half of the slots."""
@@ -39,6 +41,8 @@ class ConcurrencyLimit:
         self._most = most
         self._what = what
         self._by_user: Counter[str] = Counter()
+        self.waiting: dict[Admission, anyio.CancelScope] = {}
+        """The requests that may lose their slot to a less busy user, oldest first."""
 
     def take(self, user: str) -> None:
         """Acquire a slot for `user`.
@@ -48,6 +52,11 @@ class ConcurrencyLimit:
         """
         if 2 * self._by_user[user] >= self._most:
             raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has too many {self._what}; retry later", retry_after=1)
+        if self.taken >= self._most and self.waiting:
+            busiest = max(self.waiting, key=lambda each: self._by_user[each.user])
+            if self._by_user[busiest.user] > self._by_user[user]:
+                self.waiting.pop(busiest).cancel()
+                busiest.end()
         if self.taken >= self._most:
             raise HttpProblem(
                 ProblemCode.UNAVAILABLE,
@@ -74,7 +83,30 @@ class Admission:
         """A human-readable label for the request's token or address."""
         self.token: Token | None = token
         self.rights: frozenset[Right] = rights
-        self._limit = limit
+        self._limit, self._has_slot = limit, True
+
+    @property
+    def is_anonymous(self) -> bool:
+        """Whether the request has neither a token nor the rights of a loopback client."""
+        return self.token is None and self.rights <= {Right.RELAY}
+
+    @contextmanager
+    def evictable(self) -> Iterator[None]:
+        """Let a less busy address take the slot of an anonymous request, while the request only waits.
+
+        Raises:
+            HttpProblem: The request lost its slot.
+        """
+        if not self.is_anonymous:
+            yield
+            return
+        with anyio.CancelScope() as self._limit.waiting[self]:
+            try:
+                yield
+            finally:
+                self._limit.waiting.pop(self, None)
+        if not self._has_slot:
+            raise HttpProblem(ProblemCode.TOO_MANY, _TOO_MANY_ANONYMOUS, retry_after=1)
 
     def move_to(self, limit: ConcurrencyLimit) -> None:
         """Count the request against `limit` instead of its current concurrency limit.
@@ -84,11 +116,13 @@ class Admission:
         """
         limit.take(self.user)
         self.end()
-        self._limit = limit
+        self._limit, self._has_slot = limit, True
 
     def end(self) -> None:
-        """Release the request's slot."""
-        self._limit.release(self.user)
+        """Release the request's slot, if it still has one."""
+        if self._has_slot:
+            self._has_slot = False
+            self._limit.release(self.user)
 
 
 class AnonymousTurns:
@@ -115,13 +149,11 @@ class AnonymousTurns:
                 own = self._by_user.setdefault(admission.user, anyio.Semaphore(self._share))
                 self._requests[admission.user] += 1
                 held.callback(self._leave, admission.user)
-                with anyio.move_on_after(self._timeout_s) as wait:
+                with admission.evictable(), anyio.move_on_after(self._timeout_s) as wait:
                     await held.enter_async_context(own)
                     await held.enter_async_context(self._all)
                 if wait.cancelled_caught:
-                    raise HttpProblem(
-                        ProblemCode.TOO_MANY, "too many requests without a token; retry later", retry_after=1
-                    )
+                    raise HttpProblem(ProblemCode.TOO_MANY, _TOO_MANY_ANONYMOUS, retry_after=1)
             yield
 
     def _leave(self, user: str) -> None:
@@ -156,10 +188,7 @@ class Guard:
     def __init__(self, tokens: Tokens, settings: GatewaySettings) -> None:
         self.calls: ConcurrencyLimit = ConcurrencyLimit(settings.calls, "requests in flight")
         self._without_rights = ConcurrencyLimit(settings.calls, "unauthenticated requests in flight")
-        """The concurrency limit for unauthenticated requests.
-
-        The limit is separate because a peer that never reads its response holds a slot until it is disconnected.
-        """
+        """The concurrency limit for unauthenticated requests, which must not take the slots of tokens."""
         self._tokens = tokens
         self._settings = settings
         self._hosts = {"localhost", *map(host_key, settings.hosts)}
