@@ -1,7 +1,7 @@
 """Idempotency keys and signed transactions, broken on purpose."""
 
 from tests.app.execution import test_executor
-from tests.app.typed import test_replay as keys, test_signed as signed
+from tests.app.typed import test_replay as keys, test_signed as signed, test_unicode
 from tests.mutants.runner import Mutant, fails, rewriting
 
 MUTANTS = (
@@ -186,6 +186,20 @@ MUTANTS = (
         "bftkit.app.execution.requests:contents_problem",
         rewriting("envelope.count > 1", "False"),
         fails(test_executor.test_a_transaction_must_be_alone_in_its_envelope),
+    ),
+    Mutant(
+        "calls: a decimal may have any Unicode digit",
+        "All Python versions read a call alike.",
+        "bftkit.app.typed.active_schema:Calls.decode",
+        rewriting("self._require_ascii_decimals[procedure](data)", "pass"),
+        fails(test_unicode.test_a_decimal_argument_has_only_ascii_digits),
+    ),
+    Mutant(
+        "calls: a pattern may use Unicode classes",
+        "All Python versions read a call alike.",
+        "bftkit.app.typed.values:_depends_on_unicode",
+        rewriting('escape.lower() in ("b", "d", "w")', "False"),
+        fails(test_unicode.test_a_pattern_cannot_use_unicode_classes),
     ),
     Mutant(
         "transactions: a decimal may have any Unicode digit",

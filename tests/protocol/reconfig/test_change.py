@@ -169,6 +169,8 @@ def test_authorities_are_distinct_and_own_every_replica_and_operator():
         assert problem in problem_with(authorities=(ACME, replace(BOLT, **fields)))
     assert "exactly one authority, not 0" in problem_with(authorities=(replace(ACME, operators=()),))
     assert "unknown authority 'acme' for n0" in problem_with(authorities=(BOLT,))
+    # The text can become a result, and Python versions disagree about which characters `repr` escapes.
+    assert "authority '\\xe4'" in problem_with(learners=(Member("n4", KEYS[4].public_key, authority="\xe4"),))
     assert "unknown authority '' for n4" in problem_with(learners=(Member("n4", KEYS[4].public_key),))
 
 

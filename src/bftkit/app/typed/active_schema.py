@@ -31,7 +31,7 @@ from bftkit.app.typed.schema import (
     method_conflicts,
     schema_row_of,
 )
-from bftkit.app.typed.shapes import Shape, normalized, wire_type
+from bftkit.app.typed.shapes import Shape, normalized, wire_type, with_decimals_as_text
 from bftkit.app.typed.table import indexes_in
 from bftkit.app.typed.transaction import ObjectState
 from bftkit.app.typed.values import ValueCodec, refuse_decimal_nan
@@ -61,6 +61,11 @@ class Calls:
         self._by_type: dict[Any, Procedure] = {}
         self._after_scan: dict[Procedure, Callable[[bytes], Any]] = {}
         """Decoders for calls with untyped arguments, of which `_decode` reads only the method name."""
+        self._require_ascii_decimals = {
+            each: decoder_for(wire_type(with_decimals_as_text(each.schema.arguments), True), is_call=True)
+            for each in self.procedures
+            if each.has_decimals
+        }
         for each in self.procedures:
             wire = each.arguments if each.is_plain else wire_type(each.schema.arguments, True)
             if each.may_nest:
@@ -91,6 +96,7 @@ class Calls:
                 require_bounded(data)
                 wire = self._after_scan[procedure](data)
             if procedure.has_decimals:
+                self._require_ascii_decimals[procedure](data)
                 refuse_decimal_nan(wire)
             # Decode the normalized form: classes differ in how they treat a missing tag or a duplicate name.
             return procedure, procedure.decode(dump(wire) if procedure.has_maps else data)

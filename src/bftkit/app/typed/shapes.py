@@ -20,6 +20,7 @@ from uuid import UUID
 
 import msgspec
 from msgspec import inspect as types
+from msgspec.structs import replace
 
 from bftkit.app.typed.encoding import MAX_COLLIDING_KEYS, MAX_INTEGER_KEYS, decode_plain, decoder_for, dump
 from bftkit.core.ids import DECODE_ERRORS
@@ -202,7 +203,7 @@ def _shape(kind: Any, with_aliases: bool) -> Shape:
                 "union", tuple(sorted((one for each in kind.types for one in inner(each).alternatives), key=dump))
             )
         case types.LiteralType():
-            return Shape("enum", members=tuple(sorted((repr(value), value) for value in kind.values)))
+            return Shape("enum", members=tuple(sorted((ascii(value), value) for value in kind.values)))
         case types.EnumType():
             members = sorted((name, member.value) for name, member in kind.cls.__members__.items())
             is_open = issubclass(kind.cls, Flag) or has_missing_hook(kind)
@@ -295,6 +296,20 @@ def fill_defaults(value: Any, shape: Shape) -> Any:
         each.name: fill_defaults(given[each.name], each.shape) for each in own.attributes if each.name in given
     }
     return dict([own.tag] if own.tag else []) | attributes
+
+
+def with_decimals_as_text(shape: Shape) -> Shape:
+    """Return a shape that accepts the values of `shape`, except for decimals with non-ASCII characters.
+
+    `Decimal` accepts all Unicode digits, and each version of Python knows more of them.
+    """
+    if any(each.kind == "Decimal" for each in shape.alternatives):
+        scalars = "NoneType", "bool", "float", "int"
+        others = (each for each in shape.alternatives if each.kind not in ("Decimal", "enum", *scalars))
+        text = Shape("str", constraints=(("pattern", r"\A[\x00-\x7f]*+\Z"),))
+        return Shape("union", (text, *map(Shape, scalars), *map(with_decimals_as_text, others)))
+    attributes = tuple(replace(each, shape=with_decimals_as_text(each.shape)) for each in shape.attributes)
+    return replace(shape, items=tuple(map(with_decimals_as_text, shape.items)), attributes=attributes)
 
 
 def normalized(data: bytes, shape: Shape) -> bytes:

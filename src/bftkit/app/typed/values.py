@@ -324,6 +324,11 @@ def require_encodable(annotation: Any, title: str) -> None:
                     f"unsupported set type in {title}: iteration order is nondeterministic; use a dict with the "
                     "values as keys, or a sorted list"
                 )
+            if isinstance(part, types.StrType) and part.pattern and _depends_on_unicode(part.pattern):
+                raise ConfigurationError(
+                    f"unsupported pattern in {title}: \\w, \\d, \\b and (?i) depend on Python's Unicode version; list "
+                    "the characters, as in [0-9], or start the pattern with (?a)"
+                )
             if part is _RECURSION:
                 raise ConfigurationError(
                     f"unsupported recursive type in {title}: store the items in a Table and refer to them by key"
@@ -340,6 +345,14 @@ def require_encodable(annotation: Any, title: str) -> None:
                 raise ConfigurationError(f"unsupported type {kind} in {title}: msgpack cannot encode it{advice}")
     except (TypeError, NameError) as error:
         raise ConfigurationError(f"{title}: {error}") from None
+
+
+def _depends_on_unicode(pattern: str) -> bool:
+    """Return whether a regular expression uses character properties that change between Unicode versions."""
+    tokens = re.findall(r"\\(.)|\(\?([a-z]+)", pattern)
+    if re.compile(pattern).flags & re.ASCII and not any("u" in flags for _, flags in tokens):
+        return False
+    return any(escape.lower() in ("b", "d", "w") or "i" in flags for escape, flags in tokens)
 
 
 def _parts(annotation: Any) -> Iterator[types.Type]:

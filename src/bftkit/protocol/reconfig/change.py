@@ -302,7 +302,7 @@ def authorities_problem(
     names, keys = [each.name for each in authorities], [key for each in authorities for key in each.keys]
     for authority in authorities:
         if problem := name_problem(authority.name) or next(filter(None, map(public_key_problem, authority.keys)), None):
-            return f"invalid authority {authority.name!r}: {problem}"
+            return f"invalid authority {authority.name!a}: {problem}"
     if len(set(names)) != len(names):
         return "an authority's name is listed twice"
     if len(set(keys)) != len(keys):
@@ -310,7 +310,7 @@ def authorities_problem(
     for replica in replicas:
         if replica.authority not in (names or [""]):
             known = f"choose from {', '.join(names)}" if names else "the group has no authorities"
-            return f"unknown authority {replica.authority!r} for {replica.name}: {known}"
+            return f"unknown authority {replica.authority!a} for {replica.name}: {known}"
     owned = [key for each in authorities for key in each.operators]
     for key in (*operators.keys, *owned) if authorities else ():
         if key not in operators.keys:
