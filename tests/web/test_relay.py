@@ -50,6 +50,7 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
             (signed(), 400, "wrong cluster"),
             (signed(cluster_id=cluster_id, expires_ms=10**14), 400, "not valid yet"),
             (signed(cluster_id=cluster_id, arguments="{}"), 400, "missing"),
+            (signed(cluster_id=cluster_id, arguments=f'{{"to": {[1] * 300}}}'), 400, "at most 256 JSON values"),
             (signed(cluster_id=cluster_id, method="mint"), 404, "no such open command"),
             (signed(cluster_id=cluster_id), 409, "expired"),
             (uncovered.encode(), 409, "not covered"),

@@ -18,7 +18,7 @@ from bftkit.app.typed.machine import Interface
 from bftkit.app.typed.replay import REPEAT_MS, SKEW_MS, ClaimOutcome, ClaimState, KeyedCall, decode_outcome
 from bftkit.app.typed.routing import in_all
 from bftkit.app.typed.samples import key_from_words
-from bftkit.app.typed.signed import NO_ROOM_S, REFUSALS, require_authentic, shard_key_of
+from bftkit.app.typed.signed import NO_ROOM_S, REFUSALS, require_authentic, require_few_values, shard_key_of
 from bftkit.client.client import Client
 from bftkit.client.internals import ClientInternals
 from bftkit.client.replies import value_of
@@ -120,6 +120,7 @@ class CallRoutes:
         try:
             transaction = SignedTransaction.decode(data)
             require_authentic(transaction, self._client.cluster_id)
+            require_few_values(transaction)
         except Rejected as error:
             raise HttpProblem(ProblemCode.MALFORMED, error.reason) from None
         if transaction.expires_ms > milliseconds_of(SystemClock().wall_time()) + REPEAT_MS + SKEW_MS:

@@ -176,7 +176,7 @@ MUTANTS = (
     Mutant(
         "transactions: any number of values is converted",
         "An unknown key causes little work (decision 0118).",
-        "bftkit.app.typed.signed:transaction_call",
+        "bftkit.app.typed.signed:require_few_values",
         rewriting("_count_values(transaction.arguments)", "0"),
         fails(signed.test_the_number_of_values_is_limited),
     ),

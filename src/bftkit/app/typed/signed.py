@@ -109,12 +109,17 @@ def transaction_call(transaction: SignedTransaction, procedure: Procedure) -> by
     """
     if transaction.method != procedure.name:
         raise Rejected(f"wrong method: the transaction does not call {procedure.name}")
-    if _count_values(transaction.arguments) > MAX_VALUES:
-        raise Rejected(f"invalid arguments: a transaction may contain at most {MAX_VALUES} JSON values")
+    require_few_values(transaction)
     try:
         return call_for_shape(procedure.name, procedure.schema.arguments, parse_json(transaction.arguments))
     except (TypeError, ArithmeticError, *DECODE_ERRORS) as error:
         raise _invalid_arguments(procedure) from error
+
+
+def require_few_values(transaction: SignedTransaction) -> None:
+    """Raise Rejected if a transaction's arguments have more than `MAX_VALUES` values."""
+    if _count_values(transaction.arguments) > MAX_VALUES:
+        raise Rejected(f"invalid arguments: a transaction may contain at most {MAX_VALUES} JSON values")
 
 
 def _count_values(text: str) -> int:
