@@ -147,7 +147,9 @@ def admitted(member: Member, *names: str, admission: bytes = b"") -> Member:
         authorities=tuple(Authority(name, (ISSUERS[name].public_key,)) for name in names),
         members=tuple(replace(each, authority=names[0]) for each in config.members),
     )
-    runner: Any = SimpleNamespace(group_calls=GroupCalls(GroupView(config), 1, ADMISSION_MS), running=(1, 0))
+    runner: Any = SimpleNamespace(
+        group_calls=GroupCalls(GroupView(config, verify=verify), 1, ADMISSION_MS), running=(1, 0)
+    )
     with in_group(config, runner):
         change_members(add=[member], admissions={member.name: admission})
     return runner.group_calls.requests[0].add[0]

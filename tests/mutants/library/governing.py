@@ -248,7 +248,7 @@ MUTANTS = (
             (
                 "no admission is needed",
                 "app.execution.governing:GroupCalls.add",
-                "self.view.checks_admissions",
+                "len(config.authorities) > 1",
                 "False",
             ),
             ("an admission fits any key", "protocol.reconfig.admission:_statement", "member.public_key, ", ""),

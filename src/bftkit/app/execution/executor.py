@@ -130,6 +130,9 @@ class Executor:
     `grant_problem` and `claims_in`.
     """
 
+    checks_admissions: bool = True
+    """Whether new members need admissions (see `GroupView.verify`)."""
+
     def __init__(
         self,
         application: StateMachine,
@@ -164,8 +167,6 @@ class Executor:
         self._reads = OrderedQueries(self.runner)
         self._observer = observer
         self._history = history
-        self.checks_admissions: bool = True
-        """Whether new members need admissions (see `GroupView.checks_admissions`)."""
         self.domain: bytes = client_domain(first or genesis)
         """Domain separator that binds client signatures to this cluster and group."""
         self._verify = verify
@@ -306,8 +307,8 @@ class Executor:
         command, governed = self.control_command(blob, height) if ref.control else None, None
         if self._first_config.is_governed or isinstance(command, ReportEvidence):
             governed = GovernedBlock(self._first_config, self.changes.state, height, command)
-            if not self.checks_admissions:
-                governed.view = msgspec.structs.replace(governed.view, checks_admissions=False)
+            if self.checks_admissions:
+                governed.view = msgspec.structs.replace(governed.view, verify=self._verify)
         answers = self._execute(ref, blob, height, None if governed is None else governed.view, is_verified=is_verified)
         before = self.changes.state
         pending = before.open

@@ -1,6 +1,6 @@
 """Let an application inspect its group and request reconfigurations (decision 0076)."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Protocol
@@ -65,8 +65,8 @@ class GroupView(msgspec.Struct, frozen=True):
     outcomes: tuple[ChangeOutcome, ...] = ()
     """Outcomes of the reconfiguration requests that finish in this block."""
     evidence: Evidence | None = None
-    checks_admissions: bool = True
-    """False in simulations, whose authorities consent to every member."""
+    verify: Callable[[bytes, bytes, bytes], bool] | None = None
+    """The verifier for admissions, or None in simulations, whose authorities consent to every member."""
 
 
 class GroupCalls:
@@ -97,9 +97,10 @@ class GroupCalls:
         for earlier in waiting:
             config = config_with(config, earlier)
         next_step(config, request, self.height)
-        for member in request.add if len(config.authorities) > 1 and self.view.checks_admissions else ():
-            if problem := admission_problem(config, member, admissions.get(member.name, b""), self.time_ms):
-                raise Rejected(problem)
+        if len(config.authorities) > 1 and (verify := self.view.verify) is not None:
+            for member in request.add:
+                if problem := admission_problem(config, member, admissions.get(member.name, b""), self.time_ms, verify):
+                    raise Rejected(problem)
         self.made.append((index, request))
 
     def undo(self, index: int) -> None:

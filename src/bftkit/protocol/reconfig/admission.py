@@ -4,11 +4,12 @@ A TLS certificate is not enough: it does not cover the consensus key, and any me
 into a quorum certificate. An admission consists of an expiry time followed by the authority's signature.
 """
 
+from collections.abc import Callable
+
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey
-from bftkit.protocol.wire.auth import verify
 
 ADMISSION_MS = 7 * 86_400_000
 """Lifetime of an admission, which limits how long it can bring back a key that was removed."""
@@ -22,7 +23,9 @@ def sign_admission(config: EpochConfig, member: Member, issuer: PrivateKey, now_
     return expiry + issuer.sign(_statement(config, member, expiry))
 
 
-def admission_problem(config: EpochConfig, member: Member, admission: bytes, now_ms: int) -> str | None:
+def admission_problem(
+    config: EpochConfig, member: Member, admission: bytes, now_ms: int, verify: Callable[[bytes, bytes, bytes], bool]
+) -> str | None:
     """Return why `admission` does not show the consent of the member's authority, or None if it does."""
     expiry, signature = admission[:_EXPIRY_BYTES], admission[_EXPIRY_BYTES:]
     keys = (key for each in config.authorities if each.name == member.authority for key in each.keys)
