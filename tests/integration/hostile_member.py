@@ -26,7 +26,7 @@ from anyio.abc import TaskStatus
 
 from bftkit.core.batch import array_header
 from bftkit.core.channel import PROPOSALS
-from bftkit.core.ids import canonical
+from bftkit.core.ids import MAX_REPLICAS, canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import HandshakeRefused
 from bftkit.host.log_lines import JsonLines, log_to_stderr
@@ -37,7 +37,7 @@ from bftkit.host.network.transport import LinkStatistics, PeerHandler, Transport
 from bftkit.host.platform import die_with_parent
 from bftkit.node.components import NodeComponents
 from bftkit.node.process import log_refusal, run_node
-from bftkit.protocol.wire.framing import CAPS, Frame, FrameType, frame_header
+from bftkit.protocol.wire.framing import Frame, FrameType, frame_header
 from bftkit.replication.member.codec import PeerCodec
 from bftkit.replication.replica.messages import SnapshotChunk
 
@@ -91,10 +91,10 @@ def addresses(parts: NodeComponents) -> Iterator[bytes]:
         return canonical(record.signed(exchange.book.cluster, parts.key))
 
     def stranger(number: int) -> bytes:
-        return canonical(AddressRecord(f"{number:04x}", b"", 0, "", ""))
+        return canonical(AddressRecord(f"{number:04x}", bytes(32), 0, "", ""))
 
     moves = [move(number) for number in range(MOVES)]
-    fitting = (CAPS[FrameType.ADDRESSES] - 2 * len(moves[-1])) // len(stranger(0))
+    fitting = MAX_REPLICAS - 1
     start = array_header(fitting + 1) + b"".join(map(stranger, range(fitting)))
     return (frame_header(FrameType.ADDRESSES, len(start) + len(record)) + start + record for record in cycle(moves))
 
