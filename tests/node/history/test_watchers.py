@@ -11,6 +11,7 @@ import pytest
 
 from bftkit import Client
 from bftkit.batteries.dictionary import Dict
+from bftkit.node.state.reclaimer import IDLE_MS
 from tests.integration.process_cluster import ProcessCluster
 from tests.node.history.diary import PATIENCE_S
 from tests.node.state.clusters import until
@@ -19,7 +20,9 @@ WATCHERS = int(os.environ.get("WATCHERS", "1000"))
 IDLE_S = float(os.environ.get("WATCHERS_IDLE_S", "35"))
 """Longer than a request waits at a member, so that each watch is renewed."""
 WRITES = int(os.environ.get("WATCHERS_WRITES", "200"))
-ROUNDS, SETTLE_S = 5, 3
+ROUNDS = 5
+SETTLE_S = 3 * IDLE_MS / 1_000
+"""Long enough for an idle database to return its free space."""
 
 pytestmark = [
     pytest.mark.slow,
