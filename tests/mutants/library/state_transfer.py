@@ -11,6 +11,7 @@ from bftkit.core.ids import DIGEST_BYTES, ZERO_DIGEST
 from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.merkle import MerkleRoot
 from bftkit.core.outputs import Send
+from bftkit.errors import MalformedMessage
 from bftkit.node.runtime import SNAPSHOT_DIRECTORY
 from bftkit.replication.replica.inputs import Executed
 from bftkit.replication.replica.messages import FetchSnapshot, SnapshotAvailable, SnapshotChunk
@@ -180,6 +181,13 @@ def _check_a_batch_of_a_removed_member() -> str | None:
     return None if replica.bodies.holds(body.ref) else "the batch is refused"
 
 
+def _validate_an_offer_without_transitions() -> None:
+    try:
+        test_message_validation.test_an_offer_for_a_replica_that_has_lost_its_epochs_is_no_lie()
+    except MalformedMessage as error:
+        raise AssertionError(f"a correct member is accused: {error}") from error
+
+
 MUTANTS = (
     Mutant(
         "bodies: those of who has left are refused",
@@ -320,7 +328,7 @@ MUTANTS = (
                 else msgspec.structs.replace(message, epoch=min(message.epoch, settings.epoch)),
             )
         ),
-        (Schedules("pbft", 4, profile_of("all", 902_114, allow_adversary=False), 902_114, 1),),
+        fails(_validate_an_offer_without_transitions),
     ),
     Mutant(
         "states: an installation that outlasts its epoch counts in the next",
