@@ -532,9 +532,11 @@ def _expect_silence(world: World) -> None:
     """Check that an idle group sends nothing but heartbeats, unless a member is waiting for a peer.
 
     The check is skipped if application timers are pending, or if a member is Byzantine or damaged, because correct
-    members may keep responding to it. Removed members that are still running are shut down first.
+    members may keep responding to it. It is also skipped if there are observers, which renew their leases while idle.
+    Removed members that are still running are shut down first.
     """
-    if world.checkers.suspects or world.checkers.rolled_back or _timers(world):
+    is_observed = any(node.member.observers.visitors for node in _correct_members(world))
+    if world.checkers.suspects or world.checkers.rolled_back or _timers(world) or is_observed:
         return
     for node in world.nodes:
         if node.alive and not world.checkers.is_member(node.index):
