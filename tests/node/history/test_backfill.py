@@ -312,9 +312,9 @@ def test_histories_are_complete_after_random_faults(engine):
 def test_a_late_observer_gets_the_history_although_its_seed_forges_pages():
     overlay = started("pbft", envelopes=60, think_ms=20, snapshot_positions=24, keeps_history=True)
     run(overlay, 2_000)
-    liar = overlay.add("n00", discovers=False)
+    faulty = overlay.add("n00", discovers=False)
     run(overlay, 3_000)
-    liar.send = lambda effect: liar.transmit(
+    faulty.send = lambda effect: faulty.transmit(
         replace(effect, message=PIECES["spoiled"](effect.message))
         if isinstance(getattr(effect, "message", None), HistoryPage)
         else effect
@@ -322,5 +322,5 @@ def test_a_late_observer_gets_the_history_although_its_seed_forges_pages():
     late = overlay.add("o00")
     run(overlay, 8_000)
     assert overlay.sent["o00"]["HistoryPage"]
-    for observer in (liar, late):
+    for observer in (faulty, late):
         assert heights_in(observer.store) == list(range(1, observer.executor.height + 1))

@@ -149,7 +149,7 @@ class Backfill:
             chosen = min(able, key=lambda name: self._sources[name].spent_ms)
             if self._download is None:
                 self._download, self._begun_at = GapDownload(able[chosen]), now
-            # All pieces of a body come from one source. Otherwise one liar could spoil every attempt.
+            # All pieces of a body come from one source. Otherwise one faulty peer could spoil every attempt.
             if not self._download.request.offset or self._last_source not in able:
                 self._download.drop_pieces()
                 self._last_source = chosen
