@@ -81,13 +81,13 @@ def test_a_change_begins_when_the_one_before_is_over(changed):
 
 
 def test_a_cancelled_change_is_forgotten_once_it_has_expired(changed):
-    change = changed.nodes[0].replica.transitions[0].request.change
-    first, second, third = (replace(change, expires=expires) for expires in (20, 200, 300))
+    request = changed.nodes[0].replica.transitions[0].request
+    first, second, third = (replace(request.change, expires=expires) for expires in (20, 200, 300))
     log = {
-        5: ProposeChange(0, ChangeRequest(first, None)),
+        5: ProposeChange(0, replace(request, change=first)),
         6: CancelChange(0, first.digest(), None),
-        9: ProposeChange(0, ChangeRequest(second, None)),
-        25: ProposeChange(0, ChangeRequest(third, None)),  # comes behind the second, and takes the place of the first
+        9: ProposeChange(0, replace(request, change=second)),
+        25: ProposeChange(0, replace(request, change=third)),  # follows the second, and replaces the first
     }
     watch, machine = ChangeWatch(), ChangeStateMachine()
     for height, command in log.items():
