@@ -247,9 +247,9 @@ MUTANTS = (
     ),
     Mutant(
         "replica: any number of own batches",
-        "A replica makes batches at once, without a limit on those in flight.",
-        "bftkit.replication.replica.batching.dissemination:Dissemination.next_number",
-        rewriting("self._tracks.free_number() if is_due else 0", "self._tracks.free_number(is_control=True)"),
+        "A replica has more batches in flight than its window allows.",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.close_batches",
+        rewriting("self._tracks.free_number()", "self._tracks.free_number(is_control=True)"),
         (Schedules(profile=msgspec.structs.replace(BUSY, partitions=6)),),
     ),
     Mutant(

@@ -119,7 +119,8 @@ def test_channels_that_are_closed_and_too_few_members():
 
 
 def test_commands_that_wait():
-    host = fresh(batches_in_flight=0)
+    host = fresh()
+    host.submit(*(Submission(0, bytes([key]), b"x", 1) for key in range(9)))
     host.submit(Submission(1, b"k", b"x", 5))
     lines = host.replica.explain()
     assert "5 commands are waiting to be batched." in lines

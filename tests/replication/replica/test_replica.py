@@ -347,14 +347,15 @@ def test_commands_run_from_submission_to_reply():
 
 
 def test_too_much_is_refused_with_a_time_and_too_large_without():
-    host = fresh(collect_bytes=100, batches_in_flight=0, progress_ms=250)
+    host = fresh(collect_bytes=100, progress_ms=250)
     sizes = {1: 90, 2: 90, 3: 5000}
     out = host.submit(*(Submission(token, b"%d" % token, b"x" * size, 1) for token, size in sizes.items()))
     assert [(refuse.token, refuse.retry_after_ms > 0) for refuse in refusals(out)] == [(2, True), (3, False)]
 
 
 def test_who_makes_room_for_another_client_is_told_when_to_come_again():
-    host = fresh(collect_bytes=100, batches_in_flight=0, progress_ms=250)
+    host = fresh(collect_bytes=100, progress_ms=250)
+    host.submit(*(Submission(0, bytes([key]), b"x", 1) for key in range(9)))  # later requests wait for more
     flood = [Submission(token, b"%d" % token, bytes(30), 1, b"flood") for token in (1, 2, 3)]
     assert refusals(host.submit(*flood)) == []
     assert host.replica.dissemination.overload_ms(b"flood", b"4", 30) == 250

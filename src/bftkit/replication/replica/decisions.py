@@ -100,7 +100,7 @@ class Decisions:
             execute = self._roots.accept(execute, settings, self._context.now)
             if execute.snapshot:
                 self._pending_snapshots.add(execute.position)
-            self._mempool.on_executing(execute.refs + execute.reads)
+            self._mempool.on_executing(self._context.now, execute.refs + execute.reads)
             if execute.reads:
                 # A missing read batch must not delay commands. The members that voted for it have the body and will
                 # answer.

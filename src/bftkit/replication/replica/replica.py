@@ -35,7 +35,7 @@ from bftkit.protocol.reconfig.commands import ChangeState, ChangeStateMachine
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.replication.replica import inputs
 from bftkit.replication.replica.batching.body_index import BodyIndex
-from bftkit.replication.replica.batching.dissemination import FETCH_TIMER, Dissemination
+from bftkit.replication.replica.batching.dissemination import BATCH_TIMER, FETCH_TIMER, Dissemination
 from bftkit.replication.replica.batching.mempool import Mempool
 from bftkit.replication.replica.batching.tracks import Tracks
 from bftkit.replication.replica.context import ReplicaContext
@@ -367,6 +367,7 @@ class Replica:
 
     def _timer_handlers(self) -> dict[str, Callable[[], None]]:
         return {
+            BATCH_TIMER: self.dissemination.close_batches,
             FETCH_TIMER: self.dissemination.on_fetch_timeout,
             EPOCH_TIMER: self.next_epoch.on_timer,
             PROGRESS_TIMER: self.peers.on_timer,

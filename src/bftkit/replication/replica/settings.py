@@ -25,8 +25,6 @@ from bftkit.replication.replica.messages import LEARNER_MESSAGES
 class ReplicaTuning(msgspec.Struct, frozen=True):
     """Local limits and delays, which may differ between replicas."""
 
-    batches_in_flight: int = 2
-    """Number of in-flight batches below which a new batch is sent immediately, regardless of its size."""
     collect_bytes: int = 2_097_152
     """Maximum total size, in bytes, of the requests waiting for a batch.
 

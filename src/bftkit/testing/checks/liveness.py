@@ -4,7 +4,7 @@ The next message may never arrive, so a member must not depend on one. Each kind
 that repeats a request, a batch that is being executed, or a write in flight. Other timers do not count.
 """
 
-from bftkit.replication.replica.batching.dissemination import FETCH_TIMER
+from bftkit.replication.replica.batching.dissemination import BATCH_TIMER, FETCH_TIMER
 from bftkit.replication.replica.engine_io import ENGINE_TIMER
 from bftkit.replication.replica.epochs.epoch_timer import EPOCH_TIMER
 from bftkit.replication.replica.sync.timers import PROGRESS_TIMER, SYNC_TIMER
@@ -40,7 +40,8 @@ class PendingWorkCheck:
             if not executes and (installing or not replica.bodies.is_fetching):
                 return "decided positions" if not installing else "snapshot installations"
         asks_again = replica.dissemination.held_since is not None and READINGS_TIMER in timers
-        if mempool.waiting_requests and replica.dissemination.next_number() and not asks_again:
+        due = replica.dissemination.next_batch_at() if mempool.waiting_requests else None
+        if due is not None and replica.tracks.free_number() and not asks_again and not (due and BATCH_TIMER in timers):
             return "requests"
         if ALARM_TIMER not in timers and replica.alarm.awaited_ms is not None:
             return "application timers"

@@ -97,7 +97,6 @@ def _tuning(profile: Profile, limits: Limits) -> ReplicaTuning:
     small = {"collect_bytes": profile.collect_requests * longest(limits)}
     return ReplicaTuning(
         **{name: value for name, value in small.items() if value},
-        batches_in_flight=2,
         sync_entries=8,
         lease_ms=4_000,
         snapshot_positions=profile.snapshot_positions,

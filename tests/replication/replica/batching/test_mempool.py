@@ -19,10 +19,10 @@ from bftkit.replication.replica.settings import ReplicaTuning
 from tests.replication.replica.parts import LIMITS, envelope, settings_of
 
 NUMBERS = itertools.count(1)
-TUNING = ReplicaTuning(batches_in_flight=2, collect_bytes=500)
+TUNING = ReplicaTuning(collect_bytes=500)
 
 
-def close(mempool: Mempool, places: int = 4, most_bytes: int = 1 << 30) -> list[BatchBody]:
+def close(mempool: Mempool, places: int = 4, most_bytes: int = 1 << 30, now: int = 0) -> list[BatchBody]:
     """Make the batches that are due, as a replica does whose track has so many places."""
     bodies: list[BatchBody] = []
 
@@ -30,8 +30,10 @@ def close(mempool: Mempool, places: int = 4, most_bytes: int = 1 << 30) -> list[
         bodies.append(make_batch(0, 0, data, count, number=next(NUMBERS), reads=reads))
         return bodies[-1].ref
 
-    while mempool.waiting_requests and mempool.in_flight < places and mempool.is_batch_due(most_bytes):
-        mempool.close_batch(most_bytes, make)
+    while mempool.waiting_requests and mempool.in_flight < places:
+        if (due := mempool.closes_at(most_bytes)) is None or due > now:
+            break
+        mempool.close_batch(0, most_bytes, make)
     return bodies
 
 
@@ -43,7 +45,7 @@ def submission(number: int, size: int = 10, count: int = 1) -> Submission:
     return Submission(number, b"key %d" % number, canonical(b"%d" % number * size)[:size].ljust(size, b"."), count)
 
 
-def test_with_few_batches_in_flight_a_new_one_is_closed_at_once():
+def test_a_third_small_batch_waits_briefly():
     mempool = pool()
     mempool.admit(submission(1))
     (first,) = close(mempool)
@@ -52,8 +54,7 @@ def test_with_few_batches_in_flight_a_new_one_is_closed_at_once():
     mempool.admit(submission(3))
     assert close(mempool) == []
     assert mempool.waiting_commands == 1
-    mempool.on_executing([first.ref])
-    assert len(close(mempool)) == 1
+    assert len(close(mempool, now=3)) == 1
     assert (first.ref.origin, first.ref.count, second.ref.count) == (0, 1, 1)
 
 
@@ -64,16 +65,16 @@ def test_undecided_batches_stay_within_a_number_of_bytes_and_an_empty_one_stands
     (first,) = close(mempool, most_bytes=45)
     assert first.ref.count == 2
     assert close(mempool, most_bytes=45) == []
-    mempool.on_executing([first.ref])
+    mempool.on_executing(0, [first.ref])
     assert [body.ref.count for body in close(mempool, most_bytes=19)] == [0]
     assert [body.ref.count for body in close(mempool, most_bytes=500)] == [4]
 
 
-def test_with_more_batches_in_flight_commands_are_collected_until_one_is_full():
+def test_a_full_batch_does_not_wait():
     mempool = pool()
-    for number in range(2):
+    for number in range(20, 30):
         mempool.admit(submission(number))
-        close(mempool)
+    close(mempool)
     for number in range(2, 11):
         mempool.admit(submission(number, count=3))
         assert close(mempool) == []
@@ -92,7 +93,7 @@ def test_a_request_in_progress_is_not_added_twice():
     (body,) = close(mempool)
     assert mempool.admit(submission(1)) is None
     assert mempool.waiting_commands == 0
-    mempool.on_executing([body.ref])
+    mempool.on_executing(0, [body.ref])
     assert mempool.admit(submission(1)) is None
     assert mempool.waiting_commands == 1, "once decided it may come again: its answer may have been lost"
 
@@ -134,7 +135,7 @@ def test_each_retransmission_of_an_evicted_request_is_refused():
     (body,) = close(mempool)
     mempool.admit(again[0])
     assert mempool.drain() == [], "what is in a batch may still be ordered"
-    mempool.on_executing([body.ref])
+    mempool.on_executing(0, [body.ref])
     assert mempool.known_requests == 0
 
 
@@ -147,7 +148,7 @@ def test_every_request_ends_in_exactly_one_batch_in_order_and_no_batch_is_too_la
     for number, step in enumerate(steps):
         if step == "commit":
             if open_batches:
-                mempool.on_executing([open_batches.pop(0).ref])
+                mempool.on_executing(0, [open_batches.pop(0).ref])
         elif step == "close":
             made = close(mempool)
             batches += made
@@ -157,10 +158,10 @@ def test_every_request_ends_in_exactly_one_batch_in_order_and_no_batch_is_too_la
             if mempool.admit(entry) is None:
                 taken.append(entry.data)
     while open_batches or mempool.waiting_commands:
-        made = close(mempool)
+        made = close(mempool, now=1_000)
         batches += made
         open_batches += made
-        mempool.on_executing([open_batches.pop(0).ref])
+        mempool.on_executing(0, [open_batches.pop(0).ref])
     assert all(len(body.blob) <= 105 for body in batches)
     inside = [canonical(command) for body in batches for command in msgspec.msgpack.decode(body.blob)]
     assert inside == taken
@@ -168,12 +169,12 @@ def test_every_request_ends_in_exactly_one_batch_in_order_and_no_batch_is_too_la
 
 
 def test_a_batch_holds_what_is_executed_quickly_but_has_room_for_many_commands():
-    for quick_commands, counts in [(None, [1_250]), (1_000, [1_000, 250]), (3, [500, 500])]:
+    for quick_commands, counts in [(None, [1_250]), (1_000, [1_000, 250]), (3, [500, 500, 250])]:
         mempool = pool()
         mempool.adapt_to_execution(quick_commands)
         for number in range(5):
             mempool.admit(submission(number, count=250))
-        assert [body.ref.count for body in close(mempool)] == counts
+        assert [body.ref.count for body in close(mempool, now=1_000)] == counts
 
 
 def test_a_request_with_more_commands_than_that_gets_a_batch_of_its_own():
@@ -201,7 +202,7 @@ def test_batches_grow_where_those_in_flight_would_hold_little_of_the_load():
         mempool.admit(submission(number, count=1_000))
     batches = close(mempool, 3)
     assert [body.ref.count for body in batches] == [3_000] * 3
-    mempool.on_executing([body.ref for body in batches])
+    mempool.on_executing(0, [body.ref for body in batches])
     mempool.drain()
     for number in range(20, 22):
         mempool.admit(submission(number, count=1_000))
@@ -234,7 +235,7 @@ def test_the_requests_of_lost_batches_wait_again_in_their_order_before_newer_one
     for some in (requests[:2], requests[2:4], requests[4:]):
         for request in some:
             mempool.admit(request)
-        close(mempool)
+        close(mempool, 2, now=1_000)
     assert (mempool.in_flight, mempool.waiting_requests) == (2, 1)
     mempool.take_back(lambda ref: True)
     assert mempool.admit(requests[0]) is None

@@ -8,7 +8,7 @@ from bftkit.core.batch import BatchBody
 from bftkit.core.inputs import SuspectLeader
 from bftkit.core.outputs import FetchBatches
 from bftkit.core.quorum import FaultModel
-from bftkit.replication.replica.batching.dissemination import FETCH_TIMER
+from bftkit.replication.replica.batching.dissemination import BATCH_TIMER, FETCH_TIMER
 from bftkit.replication.replica.batching.tracks import HOLD_MS, STORED_WINDOWS
 from bftkit.replication.replica.inputs import Executed, OrderControlCommand
 from tests.replication.replica.batching.engine_view import fetched, made, opened, settled
@@ -215,6 +215,7 @@ def test_requests_wait_in_the_mempool_until_an_own_batch_is_executed():
     host.commit(made(host)[0])
     assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2], 2)
     host.step(Executed(0, 1))
+    host.fire(BATCH_TIMER)
     assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2, 3], 0)
 
 

@@ -32,6 +32,9 @@ from bftkit.replication.replica.sync.log_budget import LogBudget
 from bftkit.replication.replica.sync.serving import SyncServer
 from bftkit.replication.replica.time.readings import ClockReadings, SignBytes
 
+BATCH_TIMER = "replica/batch"
+"""Timer that closes a batch that has waited long enough for more requests."""
+
 FETCH_TIMER = "replica/fetch"
 """Timer that retries missing bodies with the next source, and rechecks batches that are waiting for a window slot."""
 
@@ -77,6 +80,7 @@ class Dissemination:
         """Whether a body arrived, a batch was decided or a window slot was freed since `inform_engine` last ran."""
         self.held_since: int | None = None
         """Time at which the next batch started waiting for clock readings, or None if it is not waiting."""
+        self._timer_at = 0
         self._begin_watch()
 
     def _begin_watch(self) -> None:
@@ -152,24 +156,31 @@ class Dissemination:
         is_taken = not self._is_overloaded() and self._mempool.has_room_for(client, key, size)
         return 0 if is_taken else self._context.settings.tuning.progress_ms
 
-    def next_number(self) -> int:
-        """Return the number for the next batch, or 0 if no batch should be created yet.
+    def next_batch_at(self) -> int | None:
+        """Return the time from which the next batch may close, or None if it must wait for a decision or an epoch.
 
         Requests are better held in the mempool, which is fair to clients, than in a long queue of decided batches.
         """
-        is_due = not self._host.guard.epoch_closed and self._mempool.is_batch_due(self._budget.room_in_flight())
-        return self._tracks.free_number() if is_due else 0
+        return None if self._host.guard.epoch_closed else self._mempool.closes_at(self._budget.room_in_flight())
 
     def close_batches(self) -> None:
         """Create, store and broadcast batches of the queued client requests."""
-        while self._mempool.waiting_requests and (number := self.next_number()):
+        while self._mempool.waiting_requests and (due := self.next_batch_at()) is not None:
             now = self._context.now
+            if due > now:
+                if due < self._timer_at or not self._context.is_armed(BATCH_TIMER):
+                    self._timer_at = due
+                    self._context.disarm(BATCH_TIMER)
+                    self._context.arm(BATCH_TIMER, due - now)
+                return
+            if not (number := self._tracks.free_number()):
+                return
             if now >= self._readings.refresh_at and not self._mempool.is_read_next:
                 self.held_since = now if self.held_since is None else self.held_since
                 if not self._readings.refresh(self.held_since):
                     return
             self.held_since = None
-            self._mempool.close_batch(self._budget.room_in_flight(), partial(self._make, number))
+            self._mempool.close_batch(now, self._budget.room_in_flight(), partial(self._make, number))
 
     @property
     def has_own_undecided(self) -> bool:

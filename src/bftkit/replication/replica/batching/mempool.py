@@ -1,8 +1,7 @@
 """The mempool: client requests, from their arrival until their batch is handed over for execution.
 
-Batch size adapts to the load. While this member has few batches in flight, it closes a new batch immediately, however
-small. Otherwise it collects requests until the batch reaches the maximum cost, or would take too long to execute
-(decision 0041). Clients are served round-robin, so a faulty client cannot fill the mempool.
+A batch is full when it reaches the maximum cost, or would take too long to execute (decision 0041). `BatchPacer`
+decides when a smaller batch closes. Clients are served round-robin, so a faulty client cannot fill the mempool.
 """
 
 import sys
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.core.batch import BatchRef, cost_us, full_us
 from bftkit.replication.replica.batching.client_queue import RequestQueue
+from bftkit.replication.replica.batching.pacing import BatchPacer
 from bftkit.replication.replica.inputs import Submission
 from bftkit.replication.replica.settings import ReplicaSettings
 
@@ -49,9 +49,12 @@ class Mempool:
         self._collecting = RequestQueue()
         self._known_keys: dict[bytes, tuple[int, ...]] = {}
         """Requests in progress by key, each with the tokens of its retransmissions."""
-        self._in_flight: dict[bytes, tuple[BatchRef, list[Submission]]] = {}
-        """This member's in-flight batches and their requests, by digest, oldest first."""
+        self._in_flight: dict[bytes, tuple[BatchRef, list[Submission], int]] = {}
+        """This member's in-flight batches with their requests and closing times, by digest, oldest first."""
         self._bytes_in_flight = self._commands_in_flight = 0
+        self.batched_requests: int = 0
+        """Number of requests in this member's in-flight batches."""
+        self._pacer = BatchPacer()
         self._quick_commands = self._most_commands = sys.maxsize
         self.evicted: list[int] = []
         """Tokens of evicted requests.
@@ -104,17 +107,19 @@ class Mempool:
         self._quick_commands = max(MIN_FULL_COMMANDS, quick)
         self._most_commands = max(MIN_FULL_COMMANDS, MAX_BATCH_GROWTH * quick)
 
-    def is_batch_due(self, most_bytes: int) -> bool:
-        """Return whether to close a batch now, given a limit of `most_bytes` for all batches in flight."""
-        waiting, in_flight = self._collecting, len(self._in_flight)
-        if in_flight and self._bytes_in_flight + len(waiting.first().data) > most_bytes:
-            return False
-        # Beyond `batches_in_flight`, small batches only cost messages: wait until this one is full.
-        return (
-            in_flight < self._settings.tuning.batches_in_flight
-            or waiting.commands >= max(self._quick_commands, self._share())
-            or not self._fits(waiting.count + 1, waiting.commands, waiting.size + len(waiting.first().data))
-        )
+    def closes_at(self, most_bytes: int) -> int | None:
+        """Return the time from which the next batch may close.
+
+        Return None if the batch must wait for a decision, because all batches in flight are limited to `most_bytes`.
+        """
+        waiting = self._collecting
+        size = len(waiting.first().data)
+        if self._in_flight and self._bytes_in_flight + size > most_bytes:
+            return None
+        due = self._pacer.closes_at(waiting.count, self.batched_requests, self._settings.limits.open_batches)
+        if not due or waiting.commands >= max(self._quick_commands, self._share()):
+            return 0
+        return due if self._fits(waiting.count + 1, waiting.commands, waiting.size + size) else 0
 
     def _share(self) -> int:
         """Return the number of commands per batch that the current load requires, even if execution is slow."""
@@ -122,7 +127,7 @@ class Mempool:
         load = self._collecting.commands + self._commands_in_flight
         return min(load // (self._settings.limits.open_batches + 1), self._most_commands)
 
-    def close_batch(self, most_bytes: int, make: Callable[[list[bytes], int, bool], BatchRef]) -> None:
+    def close_batch(self, now: int, most_bytes: int, make: Callable[[list[bytes], int, bool], BatchRef]) -> None:
         """Dequeue the next requests and build a batch by calling `make(requests, command_count, are_reads)`.
 
         A batch contains either only reads or no reads, depending on its first request. If that request alone exceeds
@@ -149,23 +154,28 @@ class Mempool:
                 count -= other.count
             chosen = [each for each in chosen if each.is_read == are_reads]
         ref = make([submission.data for submission in chosen], count, are_reads)
-        self._in_flight[ref.digest] = ref, chosen
+        self._in_flight[ref.digest] = ref, chosen, now
+        self._pacer.on_closed(now)
+        self.batched_requests += len(chosen)
         self._bytes_in_flight += ref.size
         self._commands_in_flight += count
 
-    def on_executing(self, refs: Sequence[BatchRef]) -> None:
+    def on_executing(self, now: int, refs: Sequence[BatchRef]) -> None:
         """Stop tracking the requests in batches that are being executed.
 
         Later retransmissions are batched again.
         """
+        in_flight = self.batched_requests
         for ref in refs:
             if ref.digest in self._in_flight:
+                _, _, closed_at = self._in_flight[ref.digest]
+                self._pacer.on_decided(now, closed_at, self._collecting.count, in_flight)
                 for submission in self._pop_in_flight(ref):
                     del self._known_keys[submission.key]
 
     def take_back(self, is_lost: Callable[[BatchRef], bool]) -> None:
         """Requeue, at the front, the requests from in-flight batches for which `is_lost` returns True."""
-        for ref in [ref for ref, _ in self._in_flight.values() if is_lost(ref)]:
+        for ref in [ref for ref, _, _ in self._in_flight.values() if is_lost(ref)]:
             for submission in self._pop_in_flight(ref):
                 # Drop the tokens so that the request is never refused: an installed snapshot may already include its
                 # effect.
@@ -175,7 +185,9 @@ class Mempool:
     def _pop_in_flight(self, ref: BatchRef) -> list[Submission]:
         self._bytes_in_flight -= ref.size
         self._commands_in_flight -= ref.count
-        return self._in_flight.pop(ref.digest)[1]
+        _, requests, _ = self._in_flight.pop(ref.digest)
+        self.batched_requests -= len(requests)
+        return requests
 
     def drain(self) -> list[int]:
         """Remove all unbatched requests and return their tokens."""
@@ -213,11 +225,6 @@ class Mempool:
     def waiting_requests(self) -> int:
         """Return the number of requests that are not in a batch yet."""
         return self._collecting.count
-
-    @property
-    def batched_requests(self) -> int:
-        """Return the number of requests in this member's in-flight batches."""
-        return sum(len(requests) for _, requests in self._in_flight.values())
 
     @property
     def known_requests(self) -> int:

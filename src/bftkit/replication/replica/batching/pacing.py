@@ -1,0 +1,41 @@
+"""Decide when a batch closes although it is not full (decision 0122).
+
+The *load* is the number of requests that are queued or in flight. A batch closes as soon as it holds three quarters of
+the load, so one or two callers never wait, and many callers share a decision. A smaller batch closes after a timeout,
+so that on long links no request waits for the decision of an earlier batch.
+"""
+
+MAX_GATHER_MS = 50
+"""Maximum time for which a batch waits for more requests, at one millisecond for each request of the load."""
+
+
+class BatchPacer:
+    """Computes the closing time of a member's next batch from the progress of its earlier batches."""
+
+    def __init__(self) -> None:
+        self._recent_load = 0
+        """The load before the last decision, whose callers are likely to send their next requests soon."""
+        self._gathering_since = self._closed_at = self._decision_ms = 0
+
+    def closes_at(self, queued: int, in_flight: int, slots: int) -> int:
+        """Return the time from which a batch of the `queued` requests may close, or 0 if it need not wait.
+
+        `in_flight` is the number of requests in undecided batches, and `slots` is `Limits.open_batches`.
+        """
+        # Waiting for the whole load would let batches grow steadily if requests arrive regardless of replies.
+        load = max(self._recent_load, queued + in_flight)
+        if queued >= 3 * load // 4:
+            return 0
+        gathered_at = self._gathering_since + min(load, MAX_GATHER_MS)
+        # Batches that leave together would use up the slots, and later requests would wait for a whole decision.
+        return max(gathered_at, self._closed_at + self._decision_ms // slots) if in_flight else gathered_at
+
+    def on_closed(self, now: int) -> None:
+        """Start the timeout of the next batch."""
+        self._gathering_since = self._closed_at = now
+
+    def on_decided(self, now: int, closed_at: int, queued: int, in_flight: int) -> None:
+        """Record the decision of a batch, whose requests `in_flight` still includes."""
+        self._recent_load, self._decision_ms = queued + in_flight, now - closed_at
+        if not queued:
+            self._gathering_since = now
