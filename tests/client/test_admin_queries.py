@@ -173,23 +173,6 @@ async def test_overloaded_replicas_are_asked_again_and_one_liar_cannot_keep_a_re
     assert (await run([[b"a"], [b"a"], [Later()], [OVERLOADED]], linearizable))[0] is None
 
 
-async def test_reads_leave_a_replica_that_is_much_slower():
-    async def read_often(queries, send):
-        queries._replicas.reachable.update(range(4))
-        queries._trials.prefer(0)
-        queries._clock = clock = SimpleNamespace(ms=0)
-        clock.now_ms = lambda: clock.ms
-
-        def slowly(replica, request):
-            clock.ms += 2 if replica else 300
-            return send(replica, request)
-
-        return [await queries.first_reply(LINEARIZABLE, slowly, [].append, lambda: True) for _ in range(100)]
-
-    _, sent = await run([[b"a"]] * 4, read_often)
-    assert [replica for replica, _ in sent].count(0) < 20
-
-
 async def test_a_stale_read_is_ordered_if_a_quorum_disagrees():
     result, sent = await run([[b"0"], [b"1"], [b"2"], [SILENT]], _agree)
     assert (result, len(sent)) == (None, 4)
@@ -222,7 +205,7 @@ async def test_a_single_answer_does_not_count_once_the_epoch_has_ended():
 
 async def first(answers):
     async def query_twice(queries, send):
-        queries._trials.prefer(0)
+        queries.prefer_leader(0)
         result = [await queries.first_reply(LINEARIZABLE, send, [].append, lambda: True) for _ in range(2)]
         assert not queries._pending
         return [answer.refusal or answer.body for answer in result]

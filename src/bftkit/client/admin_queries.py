@@ -2,7 +2,8 @@
 
 import math
 import secrets
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from hashlib import sha256
 
@@ -10,6 +11,7 @@ import anyio
 from msgspec.structs import replace
 
 from bftkit.app.execution.requests import Reason, RefusalCode
+from bftkit.app.execution.state_machine import READY_QUERY
 from bftkit.client.admin_messages import (
     WITHOUT_LEASE,
     AdminOperation,
@@ -26,13 +28,14 @@ from bftkit.client.admin_messages import (
     GetSnapshot,
     GetStatus,
     IsChangeClosed,
+    LinearizableQuery,
     OfferEpochs,
     StaleQuery,
     SubmitChange,
     TryChange,
 )
 from bftkit.client.equal_answers import EqualAnswers
-from bftkit.client.retry_policy import AvoidedReplicas, ContactTrials, ReplicaSelector
+from bftkit.client.read_targets import PROMPT_MS, FastestMembers, ReadContact
 from bftkit.core.quorum import Quorum
 from bftkit.host.clock import SystemClock
 
@@ -75,7 +78,7 @@ class _PendingQuery:
         self.missing: set[int] = set()
         """Replicas that were sent the request and have not responded yet."""
         self.responses: dict[int, AdminResponse] = {}
-        self.changed = anyio.Event()
+        self._changed: anyio.Event | None = None
         self.timeout_scope: anyio.CancelScope | None = None
         """The timeout for the current replica, extended whenever the replica reports progress."""
         self.on_refusal: Callable[[Reason], None] = lambda reason: None
@@ -104,8 +107,19 @@ class _PendingQuery:
 
     def notify(self) -> None:
         """Wake the task that is waiting for responses."""
-        self.changed.set()
-        self.changed = anyio.Event()
+        if self._changed is not None:
+            self._changed.set()
+
+    async def changed(self) -> None:
+        """Wait for the next call to `notify`."""
+        self._changed = anyio.Event()
+        await self._changed.wait()
+
+    def send_to(self, replicas: Iterable[int], request: AdminRequest, send: SendQuery) -> None:
+        """Send the request to those `replicas` that neither have it nor have responded."""
+        for replica in replicas:
+            if replica not in self.missing and replica not in self.responses and send(replica, request):
+                self.missing.add(replica)
 
 
 class AdminQueries:
@@ -116,11 +130,10 @@ class AdminQueries:
         quorum: Quorum,
         names: Sequence[str],
         unavailable: set[int] | None = None,
-        connected: set[int] | None = None,
     ) -> None:
         """Create an empty table of pending admin requests.
 
-        The client must keep `unavailable` and `connected` up to date, because queries try available replicas first.
+        The client must keep `unavailable` up to date, because queries try available replicas first.
         """
         self._unavailable = set() if unavailable is None else unavailable
         self.quorum = quorum
@@ -133,12 +146,14 @@ class AdminQueries:
         self._last_number = 0
         self._closed = False
         self._clock = SystemClock()
-        # Single-response queries start at a random replica, and switch if it fails or is much slower than others.
-        self._replicas = ReplicaSelector(
-            secrets.randbelow(quorum.members), AvoidedReplicas(unavailable=self._unavailable)
-        )
-        self._replicas.reachable = set() if connected is None else connected
-        self._trials = ContactTrials(self._replicas)
+        self._contacts = defaultdict[type, ReadContact](partial(ReadContact, secrets.randbelow(quorum.members)))
+        self._fastest = defaultdict[type, FastestMembers](FastestMembers)
+        self._probe: tuple[int, ReadContact] | None = None
+        """The id of an empty read that was sent to all replicas, and the contact that moves to the first to answer."""
+
+    def prefer_leader(self, leader: int | None) -> None:
+        """Send linearizable reads to the leader while a single answer suffices."""
+        self._contacts[LinearizableQuery].follow(leader)
 
     def needs_lease(self, answer: AdminResponse) -> bool:
         """Return whether a response must pass the client's `EpochGate`.
@@ -152,6 +167,8 @@ class AdminQueries:
         self._silent.discard(replica)
         query = self._pending.get(answer.id)
         if query is None or replica not in query.missing:
+            if self._probe is not None and answer.id == self._probe[0] and answer.refusal is None:
+                self._probe[1].member, self._probe = replica, None
             return
         if answer.refusal is not None and answer.refusal.code is RefusalCode.STILL_READING:
             query.on_refusal(answer.refusal)
@@ -199,20 +216,14 @@ class AdminQueries:
         query = self._pending[self._last_number] = _PendingQuery(operation)
         return self._last_number, query
 
-    def _send_to_all(self, operation: AdminOperation, send: SendQuery) -> tuple[int, _PendingQuery]:
-        number, query = self._open(operation)
-        for replica in range(self.quorum.members):
-            if send(replica, AdminRequest(number, operation)):
-                query.missing.add(replica)
-        return number, query
-
     async def ask_all(self, operation: AdminOperation, send: SendQuery, timeout: float) -> list[AdminResponse | None]:
         """Query all replicas and return their responses by index, with None for each timeout.
 
         Once a quorum has responded, the others get three times as long as the quorum took, so that one hung replica
         cannot hold up the result. Later calls do not wait for that replica until it responds again.
         """
-        number, query = self._send_to_all(operation, send)
+        number, query = self._open(operation)
+        query.send_to(range(self.quorum.members), AdminRequest(number, operation), send)
         began, has_quorum = anyio.current_time(), False
         try:
             with anyio.move_on_after(timeout) as scope:
@@ -222,7 +233,7 @@ class AdminQueries:
                     if not has_quorum and len(query.responses) >= self.quorum.quorum:
                         has_quorum, now = True, anyio.current_time()
                         scope.deadline = min(scope.deadline, now + max(LAST_REPLIES_S, 3 * (now - began)))
-                    await query.changed.wait()
+                    await query.changed()
         finally:
             del self._pending[number]
         if has_quorum:
@@ -264,54 +275,83 @@ class AdminQueries:
                             continue
                     wake_at = min(wake_at, send_at[replica])
                 with anyio.CancelScope(deadline=wake_at):
-                    await query.changed.wait()
+                    await query.changed()
         finally:
             del self._pending[number]
 
     async def equal_reply(
         self, operation: AnyQuery, send: SendQuery, on_refusal: Callable[[Reason], None]
     ) -> AdminResponse | None:
-        """Query all replicas and return the response on which enough of them agree.
+        """Return the response on which enough replicas agree, asking only that many first if the fastest are known.
 
         Return None if the read should be ordered through the log instead, or if the thresholds have changed.
 
         A stale read needs f + 1 matching answers, and is retried while too few replicas respond to order it. Reads are
         also retried at overloaded replicas. `on_refusal` receives the reason for each refusal.
         """
-        is_stale, quorum, weak = isinstance(operation, StaleQuery), self.quorum, self.quorum.weak
-        begin = partial(EqualAnswers, weak if is_stale else self.quorum.quorum, weak)
-        answers, (number, query) = begin(self._clock.now_ms()), self._send_to_all(operation, send)
-        query.on_refusal, query.only_compares = on_refusal, True
+        quorum, fastest, began = self.quorum, self._fastest[type(operation)], self._clock.now_ms()
+        needed = quorum.weak if isinstance(operation, StaleQuery) else quorum.quorum
+        number, query = self._open(operation)
+        request, query.on_refusal, query.only_compares = AdminRequest(number, operation), on_refusal, True
         try:
-            while not self._closed and self.quorum is quorum:
-                counted = query.responses
-                answers.update(counted, len(query.missing), now := self._clock.now_ms())
+            if chosen := fastest.choose(needed, self._unavailable, began):
+                query.send_to(chosen, request, send)
+                await self._await_chosen(query, needed)
+                if self._closed or self.quorum is not quorum:
+                    return None
+                answers = EqualAnswers(needed, quorum.weak, began)
+                answers.update(query.responses, len(query.missing), began)
                 if answers.accepted is not None:
-                    body = answers.accepted.body
-                    return replace(answers.accepted, body=query.confirmed[body] if len(body) > KEPT_BYTES else body)
-                for refusal in filter(None, (each.refusal for each in counted.values())):
-                    on_refusal(refusal)
-                if answers.gives_up_at is None or now < answers.gives_up_at:
-                    with anyio.move_on_after(answers.gives_up_at and (answers.gives_up_at - now) / 1000):
-                        await query.changed.wait()
-                elif (answers.differ and answers.count >= self.quorum.quorum) or not (
-                    is_stale or answers.is_overloaded
-                ):
-                    break
-                else:
-                    # Discard conflicting answers. A lagging replica catches up even without a quorum.
-                    kept = () if answers.differ else (each for each in counted.items() if each[1].is_final)
-                    query.responses = dict(kept)
-                    bodies = [each.body for each in query.responses.values()]
-                    query.confirmed = {short: body for short, body in query.confirmed.items() if short in bodies}
-                    await anyio.sleep(RETRY_S)
-                    answers = begin(self._clock.now_ms())
-                    for replica in range(self.quorum.members):
-                        has_it = replica in query.missing or replica in query.responses
-                        if not has_it and send(replica, AdminRequest(number, operation)):
-                            query.missing.add(replica)
+                    return query.restored(answers.accepted)
+            accepted = await self._ask_remaining(query, request, send, needed, began)
         finally:
             del self._pending[number]
+        agreeing = [
+            replica
+            for replica, each in query.responses.items()
+            if accepted is not None and (each.body, each.refusal) == (accepted.body, accepted.refusal)
+        ]
+        fastest.record(agreeing[:needed], now := self._clock.now_ms())
+        if chosen and not chosen.issubset(agreeing):
+            fastest.on_insufficient(began, now)
+        return accepted and query.restored(accepted)
+
+    async def _await_chosen(self, query: _PendingQuery, needed: int) -> None:
+        """Wait for the replicas that were asked, but only briefly once all missing ones may be faulty."""
+        with anyio.move_on_after(NEXT_REPLICA_S) as scope:
+            while query.missing and len(query.missing) + len(query.responses) == needed:
+                if len(query.missing) < self.quorum.weak:
+                    scope.deadline = min(scope.deadline, anyio.current_time() + PROMPT_MS / 1000)
+                await query.changed()
+
+    async def _ask_remaining(
+        self, query: _PendingQuery, request: AdminRequest, send: SendQuery, needed: int, began: int
+    ) -> AdminResponse | None:
+        """Send a read to all replicas that do not have it yet, and return the shortened response that they agree on."""
+        is_stale, quorum = isinstance(request.operation, StaleQuery), self.quorum
+        answers = EqualAnswers(needed, quorum.weak, began)
+        query.send_to(range(quorum.members), request, send)
+        while not self._closed and self.quorum is quorum:
+            counted = query.responses
+            answers.update(counted, len(query.missing), now := self._clock.now_ms())
+            if answers.accepted is not None:
+                return answers.accepted
+            for refusal in filter(None, (each.refusal for each in counted.values())):
+                query.on_refusal(refusal)
+            if answers.gives_up_at is None or now < answers.gives_up_at:
+                with anyio.move_on_after(answers.gives_up_at and (answers.gives_up_at - now) / 1000):
+                    await query.changed()
+            elif (answers.differ and answers.count >= quorum.quorum) or not (is_stale or answers.is_overloaded):
+                break
+            else:
+                # Discard conflicting answers. A lagging replica catches up even without a quorum.
+                kept = () if answers.differ else (each for each in counted.items() if each[1].is_final)
+                query.responses = dict(kept)
+                bodies = [each.body for each in query.responses.values()]
+                query.confirmed = {short: body for short, body in query.confirmed.items() if short in bodies}
+                await anyio.sleep(RETRY_S)
+                answers = EqualAnswers(needed, quorum.weak, self._clock.now_ms())
+                query.send_to(range(self.quorum.members), request, send)
         return None
 
     async def first_reply(
@@ -327,8 +367,9 @@ class AdminQueries:
         """
         number, query = self._open(operation)
         turns, began, query.on_refusal = 0, self._clock.now_ms(), on_refusal
-        in_turn = ((self._replicas.preferred + step) % self.quorum.members for step in range(self.quorum.members))
-        replica = min(in_turn, key=lambda replica: replica in self._unavailable)
+        contact, members = self._contacts[type(operation)], self.quorum.members
+        if (replica := contact.member % members) in self._unavailable:
+            replica = min(((replica + step) % members for step in range(members)), key=self._unavailable.__contains__)
         try:
             while not self._closed and is_valid():
                 # After a round through all members, a slow replica may still have the request: do not repeat it.
@@ -337,13 +378,13 @@ class AdminQueries:
                 if replica in query.missing:
                     with anyio.move_on_after(NEXT_REPLICA_S) as query.timeout_scope:
                         while replica in query.missing and not query.responses:
-                            await query.changed.wait()
+                            await query.changed()
                 for other, response in query.responses.items():
                     if response.is_final and is_valid():
                         if turns:
-                            self._trials.prefer(other)
-                        else:
-                            self._trials.record_latency(other, (now := self._clock.now_ms()) - began, now)
+                            contact.member = other
+                        elif contact.should_compare(began, self._clock.now_ms()):
+                            self._compare_replicas(operation, send)
                         return response
                     if response.refusal is not None:
                         on_refusal(response.refusal)
@@ -356,3 +397,11 @@ class AdminQueries:
         finally:
             del self._pending[number]
         return None
+
+    def _compare_replicas(self, operation: AdminOperation, send: SendQuery) -> None:
+        """Send all replicas an empty read of the same kind, which delays no caller and runs no application code."""
+        if isinstance(operation, AnyQuery) and self.quorum.members > 1:
+            self._last_number += 1
+            self._probe = self._last_number, self._contacts[type(operation)]
+            for replica in range(self.quorum.members):
+                send(replica, AdminRequest(self._last_number, replace(operation, query=READY_QUERY)))

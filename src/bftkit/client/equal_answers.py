@@ -22,7 +22,7 @@ DIFFERING_MS = 10
 
 
 class EqualAnswers:
-    """Tallies the responses to a read that was sent to all members at `now`.
+    """Tallies the responses to a read that was sent at `now`.
 
     Times are in milliseconds.
     """

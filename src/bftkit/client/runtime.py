@@ -99,12 +99,7 @@ class ClientRuntime:
         """The interface for submitting commands."""
         self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_open, self._sessions.new_nonce)
-        self._queries = AdminQueries(
-            quorum,
-            self._replicas.names,
-            self._sessions.avoided.unavailable,
-            self._replicas.connected,
-        )
+        self._queries = AdminQueries(quorum, self._replicas.names, self._sessions.avoided.unavailable)
         self._proofs = proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
         self.admin: ClientAdmin = ClientAdmin(
             self._queries, self._send_query, self._replicas, self._epochs, proofs, self._barrier, self.require_open
@@ -573,6 +568,7 @@ class ClientRuntime:
         self._prefer_leader()
 
     def _prefer_leader(self) -> None:
+        self._queries.prefer_leader(self._leaders[-1] if self._leaders else None)
         # A Byzantine member could attract all clients by claiming to be the leader.
         self._sessions.prefer_leader(self._leaders[-1] if self._leaders and self._epochs.is_crash_tolerant() else None)
 

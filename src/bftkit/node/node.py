@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Self
 
 import anyio
 
-from bftkit.app.execution.executor import READY_QUERY
 from bftkit.app.execution.machine_check import require_machine
-from bftkit.app.execution.state_machine import StateMachine
+from bftkit.app.execution.state_machine import READY_QUERY, StateMachine
 from bftkit.app.typed.calls import RowProofs, TypedCalls
 from bftkit.app.typed.machine import Application, state_machine_of, typed_machine_in
 from bftkit.app.typed.row_proof import RowEvidence

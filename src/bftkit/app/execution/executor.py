@@ -47,6 +47,7 @@ from bftkit.app.execution.sessions import TAG_BYTES, Session, SessionTable
 from bftkit.app.execution.shard import Shard, in_shard
 from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_snapshot_stream
 from bftkit.app.execution.state_machine import (
+    READY_QUERY,
     DurableStateMachine,
     LargeStateMachine,
     StateMachine,
@@ -76,12 +77,6 @@ from bftkit.protocol.reconfig.governance import Agenda, Governance
 from bftkit.protocol.state.rows import Rows
 from bftkit.protocol.state.stream import Trees
 from bftkit.protocol.state.tree import Tree
-
-READY_QUERY = b"\xc1bftkit/ready"
-"""A readiness probe that never reaches the application.
-
-It starts with 0xC1 because no valid msgpack or UTF-8 query starts with that byte.
-"""
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):

@@ -208,6 +208,12 @@ def supported_version(application: StateMachine) -> int:
     return version
 
 
+READY_QUERY = b"\xc1bftkit/ready"
+"""A readiness probe that never reaches the application.
+
+It starts with 0xC1 because no valid msgpack or UTF-8 query starts with that byte.
+"""
+
 SCHEMA_QUERY = b"\xc1bftkit/schema"
 """The query that returns the encoded active schema.
 

@@ -12,7 +12,7 @@ import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
-from bftkit.app.execution.executor import READY_QUERY
+from bftkit.app.execution.state_machine import READY_QUERY
 from bftkit.client.client import Client
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import ClientSink
