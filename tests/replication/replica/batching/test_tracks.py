@@ -9,6 +9,7 @@ from bftkit.core.inputs import SuspectLeader
 from bftkit.core.outputs import FetchBatches
 from bftkit.core.quorum import FaultModel
 from bftkit.replication.replica.batching.dissemination import BATCH_TIMER, FETCH_TIMER
+from bftkit.replication.replica.batching.pacing import MAX_GATHER_MS
 from bftkit.replication.replica.batching.tracks import HOLD_MS, STORED_WINDOWS
 from bftkit.replication.replica.inputs import Executed, OrderControlCommand
 from tests.replication.replica.batching.engine_view import fetched, made, opened, settled
@@ -215,6 +216,7 @@ def test_requests_wait_in_the_mempool_until_an_own_batch_is_executed():
     host.commit(made(host)[0])
     assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2], 2)
     host.step(Executed(0, 1))
+    host.now += MAX_GATHER_MS
     host.fire(BATCH_TIMER)
     assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2, 3], 0)
 
