@@ -33,8 +33,12 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Maximum length of a batch's blob."""
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1 << 20)] = 128
     """Number of log positions between consecutive checkpoints (K in PBFT §4.3)."""
-    authority_bytes: Annotated[int, Meta(ge=1, le=1 << 38)] = 536_870_912
-    """Budget in bytes for the sessions, unacknowledged results and idempotency keys of each authority's clients."""
+    authority_bytes: Annotated[int, Meta(ge=1, le=1 << 38)] = 268_435_456
+    """Budget in bytes for the sessions and unacknowledged results of each authority's clients."""
+    replay_bytes: Annotated[int, Meta(ge=1, le=1 << 44)] = 8_589_934_592
+    """Budget in bytes for the idempotency keys and transaction nonces of each authority's clients."""
+    replay_s: Annotated[int, Meta(ge=1, le=2_592_000)] = 3_600
+    """Seconds for which an idempotency key may be retried, and the longest lifetime of a signed transaction."""
     session_window: Annotated[int, Meta(ge=1, le=MAX_SESSION_WINDOW)] = 65_536
     """How far the sequence numbers of a session may run ahead of the last result that the client acknowledged."""
     session_reply_bytes: Annotated[int, Meta(ge=1, le=MAX_RESULT_BYTES)] = 4_194_304

@@ -15,7 +15,7 @@ from starlette.responses import Response
 from bftkit.app.execution.blocks import milliseconds_of
 from bftkit.app.typed.json_values import value_as_json
 from bftkit.app.typed.machine import Interface
-from bftkit.app.typed.replay import REPEAT_MS, SKEW_MS, ClaimOutcome, ClaimState, KeyedCall, decode_outcome
+from bftkit.app.typed.replay import SKEW_MS, ClaimOutcome, ClaimState, KeyedCall, decode_outcome
 from bftkit.app.typed.routing import in_all
 from bftkit.app.typed.samples import key_from_words
 from bftkit.app.typed.signed import NO_ROOM_S, REFUSALS, require_authentic, require_few_values, shard_key_of
@@ -123,8 +123,6 @@ class CallRoutes:
             require_few_values(transaction)
         except Rejected as error:
             raise HttpProblem(ProblemCode.MALFORMED, error.reason) from None
-        if transaction.expires_ms > milliseconds_of(SystemClock().wall_time()) + REPEAT_MS + SKEW_MS:
-            raise HttpProblem(ProblemCode.MALFORMED, REFUSALS[ClaimState.EARLY])
         calls = self._calls.get(transaction.method)
         if calls is None or not calls.procedure.is_open:
             raise HttpProblem(ProblemCode.NOT_FOUND, f"no such open command: {transaction.method!r}")
@@ -132,6 +130,9 @@ class CallRoutes:
         group = self._client
         if len(group.groups) > 1:
             group = group_for(group, request, shard_key_of(transaction, calls.procedure, call))
+        lifetime_ms = transaction.expires_ms - milliseconds_of(SystemClock().wall_time())
+        if lifetime_ms > 1_000 * group.limits.replay_s + SKEW_MS:
+            raise HttpProblem(ProblemCode.MALFORMED, REFUSALS[ClaimState.EARLY])
         check_call_size(data, group)
         await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         with self._traced(request):

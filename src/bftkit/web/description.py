@@ -12,7 +12,6 @@ import msgspec
 
 from bftkit.app.typed.json_values import BASE64_PATTERN, INTEGER_PATTERN, NOT_FINITE_PATTERN
 from bftkit.app.typed.machine import Interface
-from bftkit.app.typed.replay import REPEAT_MS
 from bftkit.app.typed.shapes import FORMER_NAME
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.protocol.wire.signed_transaction import MAX_TRANSACTION_BYTES
@@ -52,7 +51,7 @@ _PROBLEM = {
 _IDEMPOTENCY_KEY = {
     "name": "Idempotency-Key",
     "in": "header",
-    "description": f"For {REPEAT_MS // 60_000} minutes, retries with the same key and token get the first result.",
+    "description": "Retries with the same key and token get the first result, by default for one hour.",
     "schema": _TEXT | {"pattern": KEY_PATTERN},
 }
 _RESUME = {"description": "The height or message id to resume after.", "schema": _TEXT | {"pattern": CURSOR_PATTERN}}

@@ -9,21 +9,22 @@ from bftkit import Rejected, Replicated, command, encode_call
 from bftkit.app.execution.context import executing
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.execution.user_code import CommandRunner
-from bftkit.app.typed import replay
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.replay import (
-    PERIOD_MS,
-    REPEAT_MS,
+    RECORD_BYTES,
     SKEW_MS,
     ClaimOutcome,
     ClaimState,
     KeyedCall,
     decode_outcome,
+    period_ms,
 )
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
+from bftkit.web.settings import GatewaySettings
 
-EVE, BOB = b"e" * 32, b"b" * 32
+EVE, BOB = b"e" * 32, b"e" * 31 + b"b"
+REPEAT_MS, PERIOD_MS = 1_000 * Limits().replay_s, period_ms(Limits())
 KEPT_MS = 2 * PERIOD_MS
 
 
@@ -108,7 +109,7 @@ def test_a_refusal_is_final_for_its_key():
 
 
 def test_a_repeat_that_is_sent_in_time_is_never_executed_however_late_it_is_ordered():
-    replica, sent = Replica(), replay.PERIOD_MS - 1 + SKEW_MS
+    replica, sent = Replica(), PERIOD_MS - 1 + SKEW_MS
     assert replica.add(b"k", 5, at=sent - SKEW_MS, sent=sent).state is ClaimState.EXECUTED
     states = {replica.add(b"k", 5, at=at, sent=sent + REPEAT_MS).state for at in range(sent, 2 * KEPT_MS, 60_000)}
     assert states == {ClaimState.REPEATED, ClaimState.LATE}
@@ -132,7 +133,7 @@ def test_expired_keys_leave_the_state():
 
 
 def test_a_full_budget_refuses_only_its_owner_and_keeps_the_old_keys():
-    replica = Replica(Limits(authority_bytes=60_000))
+    replica = Replica(Limits(replay_bytes=28_000))
 
     def flood(holder: str, client: bytes) -> int:
         replica.holder, count = holder, 0
@@ -188,3 +189,43 @@ def test_a_command_without_a_key_adds_no_row():
     replica = Replica()
     replica.run(encode_call(Tally.add, 1))
     assert replica.rows() == 1
+
+
+@pytest.mark.parametrize(("before_s", "after_s"), [(60, 86_400), (86_400, 60)])  # a restore may lower the limit
+def test_a_key_keeps_the_lifetime_under_which_it_was_first_used(before_s, after_s):
+    start, lifetimes = 1_800_000_000_000, {b"old": before_s, b"new": after_s}
+    first, second = Replica(), Replica(Limits(replay_s=after_s))
+    for key, seconds in lifetimes.items():
+        first.limits = Limits(replay_s=seconds)
+        first.add(key, 1, at=start)
+    second.machine.restore(first.machine.snapshot())
+    second.height = first.height
+    for replica in (first, second):
+        for key, seconds in sorted(lifetimes.items(), key=lambda item: item[1]):
+            period = period_ms(Limits(replay_s=seconds))
+            assert replica.add(key, 1, at=start + period).state is ClaimState.REPEATED
+            assert replica.add(key, 1, at=start + 2 * period).state is ClaimState.EXECUTED
+    assert first.machine.state_root() == second.machine.state_root()
+
+
+def test_a_raised_budget_applies_immediately():
+    replica = Replica(Limits(replay_bytes=RECORD_BYTES))
+    assert [replica.add(key, 1).state.name for key in (b"a", b"b")] == ["EXECUTED", "NO_ROOM"]
+    replica.limits = Limits()
+    assert replica.add(b"b", 1).state is ClaimState.EXECUTED
+
+
+def test_the_default_budget_sustains_the_full_rate_of_a_token():
+    scale = 10_000
+    replica, call = Replica(Limits(replay_bytes=Limits().replay_bytes // scale)), encode_call(Tally.text, 38)
+    for at in range(0, 3 * PERIOD_MS, int(1_000 * scale / GatewaySettings().rate)):
+        assert decode_outcome(replica.run(keyed(b"%d" % at, call, at), at=at)).state is ClaimState.EXECUTED
+
+
+def test_rising_keys_change_few_nodes_of_the_tree():
+    replica = Replica()
+    for number in range(1_040):
+        if number == 1_000:
+            replica.machine.rows.flush()
+        replica.add(b"%012d-suffix" % number, 0)
+    assert replica.machine.rows.application.changed_nodes < 12

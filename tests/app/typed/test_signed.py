@@ -33,7 +33,7 @@ from bftkit.app.execution.shard import Shard
 from bftkit.app.execution.user_code import CommandRunner, call_in
 from bftkit.app.typed import schema
 from bftkit.app.typed.machine import Interface, TypedMachine
-from bftkit.app.typed.replay import PERIOD_MS, KeyedCall, decode_outcome
+from bftkit.app.typed.replay import KeyedCall, decode_outcome, period_ms
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
@@ -202,7 +202,7 @@ def test_a_nonce_belongs_to_one_transaction_of_one_signer():
 
 
 def test_a_transaction_is_never_valid_for_longer_than_its_record():
-    times = sorted(PERIOD_MS * period + offset for period in range(1, 6) for offset in (-1, 0, 1))
+    times = sorted(period_ms(Limits()) * period + offset for period in range(1, 6) for offset in (-1, 0, 1))
     for expires_ms in times:
         member = Member()
         states = [member.run(signed(expires_ms=expires_ms), at=at)[0] for at in (0, *times)]
@@ -229,7 +229,7 @@ def test_a_full_block_does_not_burn_an_idempotency_key():
 
 
 def test_a_signer_cannot_exhaust_its_relay():
-    member, flood = Member(authority_bytes=30_000), [signed(1, nonce=str(number)) for number in range(20)]
+    member, flood = Member(replay_bytes=14_000), [signed(1, nonce=str(number)) for number in range(20)]
     assert member.run(*flood, signed(key=BOB))[-2:] == ["NO_ROOM", "EXECUTED"]
     assert member.run(flood[-1], holder="b/gateway") == ["EXECUTED"]
 

@@ -189,7 +189,7 @@ MISTAKES = {
     "group = 0": ("group = -1", "cluster.group"),
     'engine = "pbft"': ('engine = "paxos"', "cluster.engine"),
     'application = ""': ('application = "kv"', "cluster.application"),
-    "authority_bytes = 536870912": ("authority_bytes = 0", "limits.authority_bytes"),
+    "authority_bytes = 268435456": ("authority_bytes = 0", "limits.authority_bytes"),
     "session_window = 65536": ("session_windows = 65536", "limits.session_windows"),
     'peer_address = "127.0.0.1:7001"': ('peer_address = "127.0.0.1"', "members[1].peer_address"),
     'client_address = "127.0.0.1:7102"': ('client_address = "127.0.0.1:7000"', "members[2].client_address"),

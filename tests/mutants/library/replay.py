@@ -16,7 +16,7 @@ MUTANTS = (
         "keys: another call gets the first result",
         "A key belongs to one call (decision 0118).",
         "bftkit.app.typed.replay:ReplayRecords._find",
-        rewriting("record.digest != claim.digest", "False"),
+        rewriting("record.digest != digest", "False"),
         fails(keys.test_a_key_belongs_to_one_call),
     ),
     Mutant(
@@ -43,8 +43,8 @@ MUTANTS = (
     Mutant(
         "keys: a key does not outlast the delay of a repeat",
         "A key outlasts every repeat that was sent in time (decision 0118).",
-        "bftkit.app.typed.replay:ReplayRecords.expire",
-        rewriting("PERIOD_MS - 1", "PERIOD_MS"),
+        "bftkit.app.typed.replay:ReplayRecords._begin_block",
+        rewriting("+ 2", "+ 1"),
         fails(keys.test_a_repeat_that_is_sent_in_time_is_never_executed_however_late_it_is_ordered),
     ),
     Mutant(
@@ -121,7 +121,7 @@ MUTANTS = (
         "transactions: the lifetime has no bound",
         "A transaction expires before its record (decision 0118).",
         "bftkit.app.typed.signed:claim_of",
-        rewriting("transaction.expires_ms - PERIOD_MS", "0"),
+        rewriting("transaction.expires_ms - period_ms(limits)", "0"),
         fails(signed.test_a_transaction_is_never_valid_for_longer_than_its_record),
     ),
     Mutant(
@@ -156,7 +156,7 @@ MUTANTS = (
         "transactions: a refused signer gets a counter",
         "Unknown keys cannot grow the state (decision 0118).",
         "bftkit.app.typed.replay:ReplayRecords._put",
-        rewriting(" if used", ""),
+        rewriting(" if each.used", ""),
         fails(signed.test_a_refused_signer_leaves_no_row_in_a_block_with_records),
     ),
     Mutant(

@@ -1,7 +1,7 @@
 """The budget for the replicated state that bftkit keeps on behalf of clients (decision 0117).
 
-Each authority has `Limits.authority_bytes`, and cannot borrow from another authority. The budget is divided into parts,
-so that records, which cannot be evicted, never keep a client from opening a session.
+Each authority has `Limits.authority_bytes`, and cannot borrow from another authority. Smaller parts for the
+remains of ended sessions are added to this amount. Replay records, which cannot be evicted, have their own limit.
 
 Within each part, a holder may use as many bytes as its authority has left. A single holder therefore gets at most half,
 and always leaves room for a smaller holder. This is the dynamic threshold of Choudhury and Hahne (1998).
@@ -23,8 +23,6 @@ class Budget(NamedTuple):
 
     sessions: int
     """Open sessions and their unacknowledged results."""
-    records: int
-    """Idempotency keys and the replay records of signed transactions."""
     tombstones: int
     """The tombstones of evicted sessions."""
     windows: int
@@ -32,10 +30,10 @@ class Budget(NamedTuple):
 
     @classmethod
     def of(cls, limits: Limits) -> "Budget":
-        """Divide `Limits.authority_bytes`."""
+        """Derive the parts from `Limits.authority_bytes`."""
         total = limits.authority_bytes
-        remains = max(total // 64, MIN_REMAINS_BYTES)
-        return cls(total // 2, total // 2 - total // 32, remains, remains)
+        remains = max(total // 32, MIN_REMAINS_BYTES)
+        return cls(total, remains, remains)
 
 
 def is_within(capacity: int, authority_bytes: int, holder_bytes: int) -> bool:
@@ -45,7 +43,7 @@ def is_within(capacity: int, authority_bytes: int, holder_bytes: int) -> bool:
 
 def bytes_for_sessions(count: int) -> int:
     """Return the `Limits.authority_bytes` at which an authority's only holder can keep `count` idle sessions."""
-    return 4 * count * SESSION_BYTES
+    return 2 * count * SESSION_BYTES
 
 
 def authority_of(holder: str) -> str:

@@ -61,7 +61,7 @@ class BlockHooks(Protocol):
         """
         ...
 
-    def after_commands(self, time_ms: int) -> None:
+    def after_commands(self) -> None:
         """Store the library's own data for a block's commands; unlike a hook, this call cannot be skipped."""
         ...
 
@@ -107,7 +107,7 @@ class BytesHooks:
         """Return a hook that calls `on_time` if the time from `next_due` has been reached."""
         return () if self._next_due is None else (Hook(lambda: self._fire(time_ms)),)
 
-    def after_commands(self, time_ms: int) -> None:
+    def after_commands(self) -> None:
         """Do nothing, because the library stores no data in a bytes state machine."""
 
     def _fire(self, time_ms: int) -> None:

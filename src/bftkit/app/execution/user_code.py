@@ -238,7 +238,7 @@ class CommandRunner:
                         self._run_each(commands, room, height, limits, results)
                     else:
                         self._run_portions(self._apply_batch, commands, room, height, limits, results)
-            hooks.after_commands(header.time_ms)
+            hooks.after_commands()
             for hook in hooks.at_end:
                 self._run_hook(hook, height, version, limits)
 

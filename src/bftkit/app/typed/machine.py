@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from bftkit.app.execution.blocks import block, require_time
-from bftkit.app.execution.context import acting_as, command_context, current_context
+from bftkit.app.execution.context import acting_as, caller, command_context, current_context
 from bftkit.app.execution.events import current_events
 from bftkit.app.execution.hooks import AT_ONCE, Hook
 from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine, application_class, application_name
@@ -20,7 +20,7 @@ from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
 from bftkit.app.typed.procedures import Check, Procedure, checks_of, procedures_of, run_check, sampler_of
-from bftkit.app.typed.replay import ClaimState, ReplayRecords, keyed_call_in
+from bftkit.app.typed.replay import KEYED_CALL, ClaimState, ReplayRecords, keyed_call_in
 from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.app.typed.samples import random_call
 from bftkit.app.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
@@ -263,14 +263,11 @@ class TypedMachine:
     def apply(self, command: bytes) -> bytes:
         """Execute an encoded command call and return the encoded result."""
         commands = self.schema.binding().commands
-        procedure, arguments = commands.decode(command)
-        keyed = None
-        if procedure is None:
-            if command.startswith(TRANSACTION_LABEL):
-                return self._apply_transaction(command, commands)
-            if (keyed := keyed_call_in(command)) is not None:
-                command = keyed.call
-                procedure, arguments = commands.decode(command)
+        keyed = keyed_call_in(command) if command.startswith(KEYED_CALL) else None
+        call = command if keyed is None else keyed.call
+        procedure, arguments = commands.decode(call)
+        if procedure is None and command.startswith(TRANSACTION_LABEL):
+            return self._apply_transaction(command, commands)
         context, version = current_context(), None
         if context is not None:
             version, self._state.limits = context.application_version, context.limits
@@ -278,8 +275,9 @@ class TypedMachine:
             # A program that does not know the command yet must give the same answer as one that does.
             raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
         if keyed is not None:
-            admit = partial(self._run_checks, procedure, command) if procedure.is_open else None
-            return self.records.apply(keyed.claim(), command_context(), admit, partial(self._run, procedure, arguments))
+            admit = partial(self._run_checks, procedure, call) if procedure.is_open else None
+            claim = keyed.claim(caller())
+            return self.records.apply(claim, command_context(), admit, partial(self._run, procedure, arguments))
         if procedure.is_open:
             self._run_checks(procedure, command)
         return self._run(procedure, arguments)
@@ -312,7 +310,7 @@ class TypedMachine:
 
     def _first_outcome(self, transaction: SignedTransaction) -> bytes:
         """Return the result that repeating a transaction would have, or empty bytes if it has no record."""
-        earlier = self.records.find(claim_of(transaction))
+        earlier = self.records.find(claim_of(transaction, self._state.limits))
         return earlier.encode() if earlier is not None and earlier.state is ClaimState.REPEATED else b""
 
     def _find_command(self, call: bytes) -> tuple[Procedure | None, Any]:
@@ -328,13 +326,14 @@ class TypedMachine:
 
         Malformed, internal and not yet active calls are left for `apply` to reject.
         """
-        procedure, arguments = self._find_command(command)
-        if procedure is None and command.startswith(TRANSACTION_LABEL):
-            self._check_transaction(command)
-        # Do not check retries: they must get the first call's outcome, even if its effect would now fail the check.
-        if procedure is None and (keyed := keyed_call_in(command)) is not None and not self.records.find(keyed.claim()):
+        if (keyed := keyed_call_in(command)) is not None:
+            # A retry must get the first call's outcome, even if its effect would now fail the check.
+            if self.records.find(keyed.claim(caller())):
+                return
             command = keyed.call
-            procedure, arguments = self._find_command(command)
+        procedure, arguments = self._find_command(command)
+        if procedure is None and keyed is None and command.startswith(TRANSACTION_LABEL):
+            self._check_transaction(command)
         version = command_context().application_version
         if procedure is not None and not procedure.is_internal and procedure.since <= version:
             procedure.require_own(arguments)
@@ -376,9 +375,9 @@ class TypedMachine:
             return ()
         return (Hook(partial(self._run_scheduled, each.call), each.client) for each in self.timers.take_due(time_ms))
 
-    def after_commands(self, time_ms: int) -> None:
+    def after_commands(self) -> None:
         """Store the block's replay records (see `BlockHooks`)."""
-        self.records.save(time_ms)
+        self.records.save()
 
     def _run_scheduled(self, call: bytes) -> None:
         procedure, arguments = self._find_command(call)

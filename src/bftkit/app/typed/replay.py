@@ -5,35 +5,34 @@ also covers a retry through another gateway or after a restart (decision 0118).
 
 The agreed time is divided into *periods*. The records of a period, and the counters that charge them to a budget, share
 a key prefix and are deleted together at the end of the next period. Expiry therefore needs no index, and no client can
-delay it.
+delay it. The prefix names the time of the deletion, so a change of `Limits.replay_s` affects only later records.
 """
 
 from collections.abc import Callable
 from enum import IntEnum
+from functools import lru_cache
 from hashlib import sha256
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import msgspec
 
 from bftkit.app.execution.blocks import BlockHeader, block, require_time
-from bftkit.app.execution.budget import Budget, authority_of
-from bftkit.app.execution.context import CommandContext, caller
+from bftkit.app.execution.budget import authority_of
+from bftkit.app.execution.context import CommandContext
 from bftkit.app.execution.events import current_events
 from bftkit.app.execution.requests import Result
 from bftkit.app.execution.user_code import failure_of, is_local
 from bftkit.app.typed.keys import encode_value, field_key
 from bftkit.app.typed.timers import LIBRARY_FIELDS
 from bftkit.app.typed.transaction import ObjectState
-from bftkit.core.batch import MAX_TIME_MS, TimeMs
+from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.bounds import Digest, Number, Payload
+from bftkit.core.epoch import Limits
 from bftkit.core.ids import DECODE_ERRORS
+from bftkit.errors import StorageError
 
-REPEAT_MS = 3_600_000
-"""How long a sender may retry a keyed call, and the longest lifetime that a wallet should give to a transaction."""
 SKEW_MS = 600_000
 """Maximum difference between the sender's clock when it sends a keyed call and the agreed time of the call's block."""
-PERIOD_MS = REPEAT_MS + 2 * SKEW_MS
-"""The length of a period, and thus the minimum lifetime of a record."""
 
 KEPT_RESULT_BYTES = 65_536
 """Maximum size of a result that is stored for retries."""
@@ -46,16 +45,22 @@ _USAGE, _PERIODS_ROW = LIBRARY_FIELDS + "usage.", field_key(LIBRARY_FIELDS + "pe
 
 _encode = msgspec.msgpack.Encoder().encode
 _TAG = LIBRARY_FIELDS + "once"
-_KEYED = b"\x94" + _encode(_TAG)
+KEYED_CALL: bytes = b"\x94" + _encode(_TAG)
+"""The bytes with which an encoded `KeyedCall` starts."""
 _NOT_EXECUTED = b"\xc1"  # no msgpack value, and thus no result of a method, starts with this byte
 
 
-class ReplayClaim(NamedTuple):
+def period_ms(limits: Limits) -> int:
+    """Return the length of a period, which is the minimum lifetime of a record."""
+    return 1_000 * limits.replay_s + 2 * SKEW_MS
+
+
+class ReplayClaim(msgspec.Struct, frozen=True, gc=False):
     """A request to execute a call unless its name has a record."""
 
     caller: bytes
     name: bytes
-    """A digest of the caller and its nonce or idempotency key."""
+    """32 bytes that identify the caller and its nonce or idempotency key."""
     digest: bytes
     """A digest of the call."""
     valid_ms: range
@@ -73,10 +78,12 @@ class KeyedCall(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """The sender's wall clock, in milliseconds since 1970."""
     call: Payload
 
-    def claim(self) -> ReplayClaim:
-        """Return the current caller's claim to the key."""
-        client, valid_ms = caller(), range(self.sent_ms - SKEW_MS, self.sent_ms + SKEW_MS)
-        return ReplayClaim(client, sha256(b"key" + client + self.key).digest(), sha256(self.call).digest(), valid_ms)
+    def claim(self, client: bytes) -> ReplayClaim:
+        """Return a caller's claim to the key."""
+        # The digest alone makes the name unique. The rest keeps rising keys, such as UUIDv7, in one leaf of the tree.
+        name = (client[:4] + self.key[:12]).ljust(16) + sha256(b"key" + client + self.key).digest()[:16]
+        valid_ms = range(self.sent_ms - SKEW_MS, self.sent_ms + SKEW_MS)
+        return ReplayClaim(client, name, sha256(self.call).digest(), valid_ms)
 
 
 class ClaimState(IntEnum):
@@ -110,9 +117,14 @@ class ClaimOutcome(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 class _Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     digest: Digest
-    time_ms: TimeMs
+    expires_ms: Number
     height: Number
     result: Result | None
+
+
+class _Counter(msgspec.Struct, gc=False):
+    used: int
+    """The bytes that are charged to one owner in the current period."""
 
 
 TOO_EARLY = ClaimOutcome(ClaimState.EARLY).encode()
@@ -120,14 +132,14 @@ TOO_EARLY = ClaimOutcome(ClaimState.EARLY).encode()
 
 _decode_call = msgspec.msgpack.Decoder(KeyedCall).decode
 _decode_outcome = msgspec.msgpack.Decoder(ClaimOutcome).decode
-_Periods = Annotated[list[Number], msgspec.Meta(max_length=MAX_TIME_MS // PERIOD_MS + 1)]
+_Periods = Annotated[list[Number], msgspec.Meta(max_length=MAX_TIME_MS // SKEW_MS)]
 _decode_periods = msgspec.msgpack.Decoder(_Periods).decode
 _decode_record = msgspec.msgpack.Decoder(_Record).decode
 
 
 def keyed_call_in(command: bytes) -> KeyedCall | None:
     """Decode a command as a `KeyedCall`, or return None if the command has no idempotency key."""
-    if not command.startswith(_KEYED):
+    if not command.startswith(KEYED_CALL):
         return None
     try:
         return _decode_call(command)
@@ -150,19 +162,26 @@ class ReplayRecords:
 
     def __init__(self, state: ObjectState) -> None:
         self._state, self._rows = state, state.rows
-        self._periods: list[int] = []
-        """The periods that have records, in ascending order: at most two, unless a restore has reset the time."""
+        self._periods: dict[int, bytes] = {}
+        """The key prefix of each period's records, by the time of their deletion.
+
+        There are at most two periods, unless the limits have changed or a restore has reset the time.
+        """
         self._generation: int | None = None
+        self._header = BlockHeader()
+        self._expires_ms = 0
+        """The time at which the current block's records will be deleted."""
         self._new: dict[bytes, bytes] = {}
-        """The current block's encoded records, by name."""
-        self._usage: dict[bytes, int] = {}
+        """The current block's encoded records, by encoded name."""
+        self._usage: dict[bytes, _Counter] = {}
         """The counters that the current block has used, by row key."""
-        self._counters: dict[tuple[str, bytes | None, bytes], list[bytes]] = {}
-        """The keys in `_usage` for each holder, session key and caller."""
+        self._counters: dict[tuple[str, bytes | None, bytes], list[_Counter]] = {}
+        """The counters to charge for each holder, session key and caller."""
 
     def find(self, claim: ReplayClaim) -> ClaimOutcome | None:
         """Return the outcome for a claim whose name has a record, or None if the name is unused."""
-        return self._state.run(self._find, claim, may_write=False)
+        self._load()
+        return self._state.run(self._find, encode_value(claim.name), claim.digest, may_write=False)
 
     def apply(
         self, claim: ReplayClaim, relay: CommandContext, admit: Callable[[], None] | None, execute: Callable[[], bytes]
@@ -175,10 +194,9 @@ class ReplayRecords:
             admit: Runs before a new call. If it raises, the call leaves no record.
             execute: Runs the call. Its exception is recorded, so that a retry cannot succeed after a rejection.
         """
-        require_time(relay.limits)
-        header = block()
-        counters = self._state.run(self._prepare, claim, relay, header.time_ms, may_write=False)
-        if isinstance(counters, ClaimOutcome):
+        name = encode_value(claim.name)
+        counters = self._prepare(name, claim, relay)
+        if not isinstance(counters, list):
             return counters.encode()
         if (events := current_events.get()) is not None:
             events.require_room()
@@ -188,24 +206,23 @@ class ReplayRecords:
             result = execute()
         except Exception as error:
             if not is_local(error):
-                self._record(claim, header, counters, failure_of(error))
+                self._record(name, claim, counters, failure_of(error))
             raise
-        self._record(claim, header, counters, result)
+        self._record(name, claim, counters, result)
         return result
 
-    def save(self, time_ms: int) -> None:
+    def save(self) -> None:
         """Write the records and counters of the block that has just been executed."""
         if self._counters:
             if self._new:
-                self._state.run(self._put, time_ms // PERIOD_MS, self._new, self._usage, may_write=False)
+                self._state.run(self._put, self._expires_ms, self._new, self._usage, may_write=False)
             self._new, self._usage, self._counters = {}, {}, {}
 
     def expire(self, time_ms: int) -> None:
-        """Delete the records and counters of all periods before the previous period."""
-        if self._generation != self._rows.generation:
-            self._state.run(self._load, may_write=False)
-        while self._periods and self._periods[0] < time_ms // PERIOD_MS - 1:
-            self._state.run(self._drop_oldest, may_write=False)
+        """Delete the records and counters that have expired at the agreed time."""
+        self._load()
+        while self._periods and (oldest := min(self._periods)) <= time_ms:
+            self._state.run(self._drop, oldest, may_write=False)
 
     def insert(self, name: bytes, record: bytes) -> None:
         """Store an imported record, without charging it to any holder of the new cluster.
@@ -216,78 +233,102 @@ class ReplayRecords:
             DECODE_ERRORS: The record is malformed.
         """
         self._load()
-        self._put(_decode_record(record).time_ms // PERIOD_MS, {name: record}, {})
+        self._put(_decode_record(record).expires_ms, {encode_value(name): record}, {})
+
+    def _read(self, key: bytes) -> bytes | None:
+        """Read a row without the cost of a transaction, which only application code needs."""
+        with self._rows.lock:
+            try:
+                return self._rows.get(key)
+            except StorageError as error:
+                self._state.fail(error)
 
     def _load(self) -> None:
         if self._generation != self._rows.generation:
-            data = self._state.read(_PERIODS_ROW)
-            self._periods = _decode_periods(data) if data else []
+            data = self._read(_PERIODS_ROW)
+            self._periods = {each: _prefix(RECORDS, each) for each in _decode_periods(data)} if data else {}
             self._generation = self._rows.generation
             self._new, self._usage, self._counters = {}, {}, {}
 
-    def _find(self, claim: ReplayClaim) -> ClaimOutcome | None:
-        self._load()
-        data = self._new.get(claim.name)
-        for period in self._periods:
-            data = data or self._state.read(_prefix(RECORDS, period) + encode_value(claim.name))
+    def _find(self, name: bytes, digest: bytes) -> ClaimOutcome | None:
+        data = self._new.get(name)
+        for prefix in self._periods.values():
+            data = data or self._read(prefix + name)
         if data is None:
             return None
         record = _decode_record(data)
-        if record.digest != claim.digest:
+        if record.digest != digest:
             return ClaimOutcome(ClaimState.REUSED)
         return ClaimOutcome(ClaimState.REPEATED, record.height, record.result)
 
-    def _prepare(self, claim: ReplayClaim, relay: CommandContext, time_ms: int) -> ClaimOutcome | list[bytes]:
-        """Return the keys of the counters to charge for a new call, or the outcome if the call must not run."""
-        if (earlier := self._find(claim)) is not None:
+    def _begin_block(self, limits: Limits) -> None:
+        require_time(limits)
+        self._load()
+        self._header, length_ms = block(), period_ms(limits)
+        self._expires_ms = (self._header.time_ms // length_ms + 2) * length_ms
+
+    def _prepare(self, name: bytes, claim: ReplayClaim, relay: CommandContext) -> ClaimOutcome | list[_Counter]:
+        """Return the counters to charge for a new call, or the outcome if the call must not run."""
+        if not self._counters:
+            self._begin_block(relay.limits)
+        if (earlier := self._find(name, claim.digest)) is not None:
             return earlier
+        time_ms = self._header.time_ms
         if time_ms >= claim.valid_ms.stop:
             return ClaimOutcome(ClaimState.LATE)
         if time_ms < claim.valid_ms.start:
             return ClaimOutcome(ClaimState.EARLY)
         if (counters := self._counters.get(payer := (relay.holder, relay.client, claim.caller))) is None:
-            counters = self._counters[payer] = self._read_counters(claim, relay, time_ms // PERIOD_MS)
+            counters = self._counters[payer] = self._read_counters(claim, relay)
         # The dynamic threshold of `Budget`, extended to session keys and signers: each owner may use only as much as
         # the enclosing owners have left. Two periods share the budget.
-        if sum(map(self._usage.__getitem__, counters)) >= Budget.of(relay.limits).records // 2:
-            return ClaimOutcome(ClaimState.NO_ROOM)
-        return counters
+        room = relay.limits.replay_bytes // 2
+        for counter in counters:
+            room -= counter.used
+        return counters if room > 0 else ClaimOutcome(ClaimState.NO_ROOM)
 
-    def _read_counters(self, claim: ReplayClaim, relay: CommandContext, period: int) -> list[bytes]:
+    def _read_counters(self, claim: ReplayClaim, relay: CommandContext) -> list[_Counter]:
         owners = [authority_of(relay.holder).encode(), relay.holder.encode(), relay.client or b""]
         if claim.caller != relay.client:
             owners.append(claim.caller)
-        keys, path = [], bytes(20)
-        for owner in owners:
-            path = sha256(path + owner).digest()[:20]
-            keys.append(key := _prefix(_USAGE, period) + encode_value(path))
+        counters = []
+        for key in _counter_keys(self._expires_ms, *owners):
             if key not in self._usage:
-                self._usage[key] = int.from_bytes(self._state.read(key) or b"")
-        return keys
+                self._usage[key] = _Counter(int.from_bytes(self._read(key) or b""))
+            counters.append(self._usage[key])
+        return counters
 
-    def _record(self, claim: ReplayClaim, header: BlockHeader, counters: list[bytes], result: Result) -> None:
-        is_kept = len(result) <= min(KEPT_RESULT_BYTES, self._state.limits.max_result_bytes - RECORD_BYTES)
-        size = RECORD_BYTES + (len(result) if is_kept else 0)
-        self._new[claim.name] = _encode(
-            _Record(claim.digest, header.time_ms, header.height, result if is_kept else None)
-        )
-        for key in counters:
-            self._usage[key] += size
+    def _record(self, name: bytes, claim: ReplayClaim, counters: list[_Counter], result: Result) -> None:
+        size = len(result)
+        is_kept = size <= KEPT_RESULT_BYTES and size + RECORD_BYTES <= self._state.limits.max_result_bytes
+        kept, charged = (result, RECORD_BYTES + size) if is_kept else (None, RECORD_BYTES)
+        self._new[name] = _encode(_Record(claim.digest, self._expires_ms, self._header.height, kept))
+        for counter in counters:
+            counter.used += charged
 
-    def _put(self, period: int, records: dict[bytes, bytes], usage: dict[bytes, int]) -> None:
-        prefix = _prefix(RECORDS, period)
-        rows = {prefix + encode_value(name): record for name, record in records.items()}
-        rows |= {key: used.to_bytes(8) for key, used in usage.items() if used}  # a refused signer gets no row
-        if period not in self._periods:
-            self._periods = sorted([*self._periods, period])
-            rows[_PERIODS_ROW] = _encode(self._periods)
-        self._rows.put(rows)
+    def _put(self, expires_ms: int, records: dict[bytes, bytes], usage: dict[bytes, _Counter]) -> None:
+        rows = {key: each.used.to_bytes(8) for key, each in usage.items() if each.used}  # a refused signer gets no row
+        if expires_ms not in self._periods:
+            self._periods[expires_ms] = _prefix(RECORDS, expires_ms)
+            rows[_PERIODS_ROW] = _encode(list(self._periods))
+        prefix = self._periods[expires_ms]
+        self._rows.put(rows | {prefix + name: record for name, record in records.items()})
 
-    def _drop_oldest(self) -> None:
-        oldest = self._periods.pop(0)
-        remaining = _encode(self._periods) if self._periods else None
-        self._rows.put({_PERIODS_ROW: remaining}, [_prefix(RECORDS, oldest), _prefix(_USAGE, oldest)])
+    def _drop(self, expires_ms: int) -> None:
+        prefix = self._periods.pop(expires_ms)
+        remaining = _encode(list(self._periods)) if self._periods else None
+        self._rows.put({_PERIODS_ROW: remaining}, [prefix, _prefix(_USAGE, expires_ms)])
 
 
-def _prefix(table: str, period: int) -> bytes:
-    return f"{table}{period}\0".encode()
+def _prefix(table: str, expires_ms: int) -> bytes:
+    return f"{table}{expires_ms}\0".encode()
+
+
+@lru_cache(maxsize=1_024)
+def _counter_keys(expires_ms: int, *owners: bytes) -> tuple[bytes, ...]:
+    """Return the row keys of a period's counters for nested owners, the outermost first."""
+    keys, path = [], bytes(20)
+    for owner in owners:
+        path = sha256(path + owner).digest()[:20]
+        keys.append(_prefix(_USAGE, expires_ms) + encode_value(path))
+    return tuple(keys)

@@ -16,7 +16,8 @@ from bftkit.app.execution.shard import shard
 from bftkit.app.typed.active_schema import Calls
 from bftkit.app.typed.json_values import call_for_shape, json_form, parse_json
 from bftkit.app.typed.procedures import Procedure, procedure_of
-from bftkit.app.typed.replay import PERIOD_MS, REPEAT_MS, ClaimState, ReplayClaim, decode_outcome
+from bftkit.app.typed.replay import ClaimState, ReplayClaim, decode_outcome, period_ms
+from bftkit.core.epoch import Limits
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import CommandFailed, NotReady, Overloaded, Rejected
 from bftkit.protocol.wire.auth import SigningKey, verify
@@ -36,7 +37,7 @@ REFUSALS = {
     ClaimState.REUSED: "nonce reused: the signer has already used this nonce in a different transaction",
     ClaimState.NO_ROOM: "too many recent calls: this client's budget for replay records is exhausted; retry later",
     ClaimState.LATE: "transaction expired: the agreed time has reached its expiry",
-    ClaimState.EARLY: f"transaction not valid yet: it expires more than {REPEAT_MS // 60_000} minutes from now",
+    ClaimState.EARLY: "transaction not valid yet: its expiry is further ahead than the limit replay_s allows",
 }
 
 
@@ -58,7 +59,8 @@ def sign_transaction(
         arguments: The arguments by name.
         nonce: 1 to 64 visible ASCII characters; random by default. Of a signer's concurrent transactions with the same
             nonce, a group executes at most one.
-        expires: When the transaction becomes invalid, at most one hour from now. The default is in ten minutes.
+        expires: When the transaction becomes invalid, at most `Limits.replay_s` (usually one hour) from now. The
+            default is in ten minutes.
 
     Returns:
         The transaction, which any client or gateway can relay.
@@ -94,10 +96,10 @@ def require_authentic(transaction: SignedTransaction, cluster_id: bytes) -> None
         raise Rejected("invalid signature: the transaction was not signed by its signer, or was altered")
 
 
-def claim_of(transaction: SignedTransaction) -> ReplayClaim:
+def claim_of(transaction: SignedTransaction, limits: Limits) -> ReplayClaim:
     """Return a transaction's claim to its nonce."""
     name = sha256(b"nonce" + transaction.signer + transaction.nonce.encode()).digest()
-    valid_ms = range(transaction.expires_ms - PERIOD_MS, transaction.expires_ms)
+    valid_ms = range(transaction.expires_ms - period_ms(limits), transaction.expires_ms)
     return ReplayClaim(transaction.signer, name, transaction.hash, valid_ms)
 
 
@@ -165,7 +167,7 @@ def verified_call(
         raise _invalid_arguments(procedure)
     if shard().groups > 1:
         shard().require(getattr(arguments, procedure.shard_by) if procedure.shard_by else transaction.signer)
-    return claim_of(transaction), procedure, call, arguments
+    return claim_of(transaction, context.limits), procedure, call, arguments
 
 
 def first_result(result: bytes) -> bytes:

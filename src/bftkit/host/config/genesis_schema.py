@@ -130,12 +130,30 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True):
     authority_bytes: Annotated[
         int,
         key(
-            "Budget for the sessions, unacknowledged results and idempotency keys of each authority's clients.",
+            "Budget for the sessions and unacknowledged results of each authority's clients.",
             CLUSTER_CHANGE,
             ge=1,
             le=HIGHEST["authority_bytes"],
         ),
     ] = _LIMITS.authority_bytes
+    replay_bytes: Annotated[
+        int,
+        key(
+            "Disk budget for the idempotency keys and transaction nonces of each authority's clients.",
+            CLUSTER_CHANGE,
+            ge=1024,
+            le=HIGHEST["replay_bytes"],
+        ),
+    ] = _LIMITS.replay_bytes
+    replay_s: Annotated[
+        int,
+        key(
+            "Seconds for which an idempotency key may be retried, and the longest lifetime of a signed transaction.",
+            CLUSTER_CHANGE,
+            ge=60,
+            le=HIGHEST["replay_s"],
+        ),
+    ] = _LIMITS.replay_s
     session_window: Annotated[
         int, key("Maximum in-flight commands per client session.", CLUSTER_CHANGE, ge=1, le=1 << 24)
     ] = _LIMITS.session_window
