@@ -13,7 +13,6 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import cache
 from itertools import count
-from math import inf
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -228,7 +227,7 @@ class Schedule:
         """Send their commands to a Byzantine member, if there is one, which leaves the time out of all its batches."""
         for node in self.world.nodes:
             if node.alive and not node.honest:
-                none = SimpleNamespace(refresh_at=inf, time_ms=0, agreed_ms=0, highest=())
+                none = SimpleNamespace(keep_fresh=lambda since: True, time_ms=0, agreed_ms=0, highest=())
                 node.replica.dissemination._readings = none
                 for machine in self._machines:
                     machine.origin = node.index

@@ -376,7 +376,7 @@ class Replica:
             GOVERNING_TIMER: self.governing.on_timer,
             LEASE_TIMER: lambda: None,
             ALARM_TIMER: self.alarm.check,
-            READINGS_TIMER: self.dissemination.close_batches,
+            READINGS_TIMER: self.readings.on_timer,
         }
 
     def _on_received(self, event: Received) -> None:

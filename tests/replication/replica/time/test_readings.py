@@ -26,6 +26,7 @@ from bftkit.replication.replica.message_validation import validate_body, validat
 from bftkit.replication.replica.messages import ClockReading
 from bftkit.replication.replica.outputs import Append
 from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.time.readings import ACTIVE_PERIODS
 from tests.decoding import decoding_problem
 from tests.replication.replica.parts import KEYS, LIMITS, SIGNATURE, Options, genesis_of, scripted_spec, settings_of
 from tests.replication.replica.time.clocks import NOON_MS, PERIOD, WEEK_MS, Clocks
@@ -35,7 +36,7 @@ def test_an_idle_group_sends_no_readings_and_writes_nothing():
     net = Clocks()
     net.submit()
     net.decide()
-    net.wait(2_000)
+    net.wait(ACTIVE_PERIODS * PERIOD)
     before = net.readings, [len(host.of(Append)) for host in net.hosts.values()]
     net.wait(5_000)
     assert (net.readings, [len(host.of(Append)) for host in net.hosts.values()]) == before
@@ -98,9 +99,20 @@ def test_old_readings_do_not_serve_after_a_pause():
     net = Clocks()
     net.submit()
     net.decide()
-    net.wait(3 * PERIOD)
+    net.wait(pause_ms := (ACTIVE_PERIODS + 2) * PERIOD)
     net.submit()
-    assert [ref.time_ms for ref in net.decide()] == [NOON_MS + 3 * PERIOD]
+    assert [ref.time_ms for ref in net.decide()] == [NOON_MS + pause_ms]
+
+
+def test_occasional_commands_find_fresh_readings():
+    net = Clocks()
+    net.submit()
+    for _ in range(3):
+        net.decide()
+        net.wait((ACTIVE_PERIODS - 1) * PERIOD)
+        net.submit()
+        (ref,) = net.undecided()
+        assert net[0].wall_ms - ref.time_ms <= PERIOD
 
 
 def test_under_steady_load_no_batch_waits_and_few_have_readings():

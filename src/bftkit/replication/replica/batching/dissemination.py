@@ -175,9 +175,9 @@ class Dissemination:
                 return
             if not (number := self._tracks.free_number()):
                 return
-            if now >= self._readings.refresh_at and not self._mempool.is_read_next:
+            if not self._mempool.is_read_next:
                 self.held_since = now if self.held_since is None else self.held_since
-                if not self._readings.refresh(self.held_since):
+                if not self._readings.keep_fresh(self.held_since):
                     return
             self.held_since = None
             self._mempool.close_batch(now, self._budget.room_in_flight(), partial(self._make, number))

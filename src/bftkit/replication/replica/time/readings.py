@@ -2,7 +2,7 @@
 
 The time of a batch is the minimum of the f + 1 readings in its header, so f wrong clocks cannot move it ahead. An
 origin waits for recent readings of a quorum and takes the f + 1 highest, so f Byzantine members cannot hold it back
-either. Readings are not logged, and members that make no batches send none.
+either. Readings are not logged, and a member requests none unless it has recently made a batch.
 """
 
 from collections.abc import Callable
@@ -20,13 +20,16 @@ from bftkit.replication.replica.messages import ClockReading
 from bftkit.replication.replica.settings import ReplicaSettings
 
 READINGS_TIMER = "replica/readings"
-"""Timer that repeats the request for clock readings while a batch is waiting for them."""
+"""Timer that repeats the request for clock readings while a batch is waiting for them or clients are active."""
 
 FRESH_PERIODS = 2
 """Number of `Limits.clock_ms` periods for which readings stay fresh.
 
 New readings are requested after one period.
 """
+
+ACTIVE_PERIODS = 16
+"""Number of `Limits.clock_ms` periods after a batch of commands during which its origin keeps the readings fresh."""
 
 MAX_PAUSE_PERIODS = 4
 """Maximum interval between clock reading requests while peers' clocks lag the local clock, in `clock_ms` periods."""
@@ -79,8 +82,7 @@ class ClockReadings:
         self._heard_at = -_NEVER
         """Arrival time of the oldest clock reading in the most recent quorum of readings."""
         self._asked_at, self._asked_ms = -_NEVER, 0
-        self.refresh_at: int = -_NEVER if settings.limits.clock_ms else _NEVER
-        """Time from which `refresh` must be called before a batch is created."""
+        self._active_until = -_NEVER
         self.highest: tuple[SignedReading, ...] = ()
         """The f + 1 highest clock readings, sorted by signer as in a batch header.
 
@@ -91,10 +93,31 @@ class ClockReadings:
 
     # -- what batches wait for ----------------------------------------------------------------------
 
+    def keep_fresh(self, since: int) -> bool:
+        """Call `refresh` for a batch of commands, and continue to request readings for the commands that may follow."""
+        context = self._context
+        if not context.settings.limits.clock_ms:
+            return True
+        if context.now >= self._active_until:
+            context.arm(READINGS_TIMER, self.period)
+        self._active_until = context.now + ACTIVE_PERIODS * self.period
+        return context.now < self._heard_at + self.period or self.refresh(since)
+
+    def on_timer(self) -> None:
+        """Request readings once in each period while clients are active.
+
+        A request does not wait for the previous answers, so readings arrive in each period however long the links are.
+        """
+        context = self._context
+        if context.now < self._active_until:
+            if context.now >= self._asked_at + self.period:
+                self._ask()
+            context.arm(READINGS_TIMER, self._asked_at + self.period - context.now)
+
     def refresh(self, since: int) -> bool:
         """Return whether the readings are fresh enough for a batch that started waiting at `since`.
 
-        Request new ones before they are too old, so that no batch waits under steady load.
+        New readings are requested before the present ones are too old.
         """
         if self._context.now >= max(self._heard_at, self._asked_at) + self.period:
             self._ask()
@@ -191,8 +214,6 @@ class ClockReadings:
         self._last[reading.signer], self._arrived_at[reading.signer] = reading, self._context.now
         self._is_direct[reading.signer] = is_direct
         self._heard_at = sorted(self._arrived_at)[-quorum.quorum]
-        if settings.limits.clock_ms:
-            self.refresh_at = self._heard_at + self.period
         if len(self._last) >= quorum.clocks:
             highest = sorted(self._last.values(), key=attrgetter("time_ms"))[-quorum.clocks :]
             self.highest, self.time_ms = tuple(sorted(highest, key=attrgetter("signer"))), highest[0].time_ms
