@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 from random import Random
 
+import pytest
 from hypothesis import given, strategies as st
 
 from bftkit.app.execution.requests import Reason, RefusalCode
@@ -12,16 +13,17 @@ from bftkit.client.retry_policy import (
     AVOIDED_MS,
     COMMAND_HEADER_BYTES,
     ENVELOPE_BYTES,
-    SAMPLES,
     AvoidedReplicas,
-    ContactTrials,
+    ContactChoice,
     ReplicaSelector,
     RetransmissionTimer,
+    RoundTrips,
     SessionPolicy,
     refusal_error,
     reopening_pause_ms,
 )
 from bftkit.core.epoch import Limits
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import NotReady, Overloaded
 
 POLICY = SessionPolicy(open_retry_ms=250, longest_retry_ms=10_000)
@@ -91,46 +93,54 @@ def test_all_sessions_of_a_client_avoid_a_silent_replica_for_a_while():
     assert contacts() == [0, 1, 2, 3], "if all are silent, the load stays spread"
 
 
-def contacts_over(seconds: int, latency_ms, unavailable=()) -> list[int]:
+def contacts_over(seconds: int, latency_ms, round_trips_ms=(0, 0, 0, 0), *, is_trusted_leader=False) -> list[int]:
     """Return the replica of each request of a caller that pauses for 10 ms; `latency_ms` takes replica and time."""
-    replicas = ReplicaSelector(0, AvoidedReplicas(unavailable=set(unavailable)))
-    replicas.reachable = set(range(4))
-    trials, now, used = ContactTrials(replicas), 0, []
+    replicas = ReplicaSelector(0, AvoidedReplicas(round_trips=RoundTrips(dict(enumerate(round_trips_ms)))))
+    replicas.reachable, quorum = set(range(len(round_trips_ms))), Quorum.of(FaultModel.BYZANTINE, len(round_trips_ms))
+    choice, now, used = ContactChoice(replicas), 0, []
+    choice.prefer(0, is_trusted_leader=is_trusted_leader)
     while now < 1_000 * seconds:
         used.append(replicas.first(lambda replica: True))
         took_ms = latency_ms(used[-1], now)
         now += took_ms + 10
-        trials.record_latency(used[-1], took_ms, now)
+        choice.record_latency(used[-1], took_ms, now, quorum)
     return used
 
 
+def moves(used: list[int]) -> list[int]:
+    return [replica for replica, _ in groupby(used)]
+
+
 def test_a_prompt_contact_is_never_left():
-    assert set(contacts_over(100, lambda replica, now: 1 if replica else 15)) == {0}
+    assert moves(contacts_over(100, lambda replica, now: 1 if replica else 15)) == [0]
 
 
-def test_a_slow_contact_is_left_and_tried_again_ever_more_rarely():
-    used = contacts_over(300, lambda replica, now: 4 if replica else 100)
-    stays = [len(list(stay)) for replica, stay in groupby(used) if replica == 0]
-    assert stays[0] <= 12
-    assert 2 <= len(stays) <= 10
-    assert set(stays[1:]) == {SAMPLES}
+def test_long_links_are_no_reason_to_move():
+    assert moves(contacts_over(600, lambda replica, now: 1_000, (200,) * 4)) == [0]
+
+
+def test_a_contact_that_delays_commands_is_left_however_it_answers_pings():
+    for own_round_trip_ms in (0, 10_000):
+        used = contacts_over(100, lambda replica, now: 4 if replica else 100, (own_round_trip_ms, 1, 1, 1))
+        assert moves(used) == [0, 1, 0, 1]
+        assert used.count(0) <= 24
 
 
 def test_a_session_returns_to_a_contact_that_has_recovered():
-    used = contacts_over(30, lambda replica, now: 100 if replica == 0 and now < 10_000 else 4)
-    assert 1 in used
-    assert set(used[-500:]) == {0}
+    assert moves(contacts_over(200, lambda replica, now: 100 if replica == 0 and now < 10_000 else 4)) == [0, 1, 0]
 
 
-def test_the_fast_replica_is_found_behind_slow_and_unavailable_ones():
-    used = contacts_over(10, lambda replica, now: 4 if replica == 3 else 100, unavailable=[0])
-    assert 0 not in used
-    assert used.count(3) > 0.8 * len(used)
+def test_a_correct_replica_is_found_behind_f_slow_ones():
+    assert moves(contacts_over(50, lambda replica, now: 100 if replica < 2 else 4, (0,) * 7)) == [0, 1, 2]
 
 
-def test_a_session_keeps_its_contact_where_all_replicas_are_equally_slow():
+def test_a_session_keeps_its_contact_in_a_busy_group():
     random = Random(1)
     used = contacts_over(600, lambda replica, now: random.randrange(50, 150))
-    stays = [len(list(stay)) for replica, stay in groupby(used) if replica != 0]
-    assert len(stays) <= 16
-    assert max(stays) == SAMPLES
+    assert used.count(0) > 0.97 * len(used)
+
+
+@pytest.mark.parametrize(("round_trip_ms", "expected"), [(1, [0]), (100, [0, 1])])
+def test_a_trusted_leader_is_left_only_for_a_slow_link(round_trip_ms, expected):
+    used = contacts_over(100, lambda replica, now: 150, (round_trip_ms, 1, 1, 1), is_trusted_leader=True)
+    assert moves(used) == expected

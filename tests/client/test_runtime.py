@@ -34,8 +34,8 @@ class Recorder:
 
 
 class Rig:
-    def __init__(self, model=FaultModel.BYZANTINE):
-        self.connector, settings = Recorder(), ClientSettings(genesis=make_genesis(4, model))
+    def __init__(self, model=FaultModel.BYZANTINE, **options):
+        self.connector, settings = Recorder(), ClientSettings(genesis=make_genesis(4, model), **options)
         self.client = ClientRuntime(CLIENT, DOMAIN, Quorum.of(model, 4), self.connector, settings)
         for replica in range(4):
             self.client.on_up(replica)
@@ -83,6 +83,16 @@ class Rig:
             await anyio.wait_all_tasks_blocked()
             tasks.cancel_scope.cancel()
         return self.connector.receivers
+
+
+async def test_a_session_without_a_contact_follows_the_primary_that_f_plus_one_members_name():
+    for contact, expected in ((None, [0, 3]), (1, [1, 1])):
+        rig, used = Rig(contact=contact), []
+        rig.open_session()
+        for replica in (3, 2):
+            rig.client.on_answer(replica, AdminResponse(LEADERSHIP, b"replica 3"))
+            used += rig.command()
+        assert used == expected
 
 
 async def test_a_member_that_returns_gets_nothing_until_it_says_that_it_is_available():

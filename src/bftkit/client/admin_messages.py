@@ -47,10 +47,11 @@ should send their commands to another node.
 """
 
 LEADERSHIP = -2
-"""Response id of leadership notifications in crash-tolerant epochs.
+"""Response id of leadership notifications.
 
-A node sends a notification whenever its role changes, and repeats the latest notification on each new connection.
-`refusal` is set unless the node is the leader.
+A node sends a notification whenever the leader changes, and repeats the latest notification on each new connection.
+The body is the leader's name, or empty if there is none or leaders take turns. `refusal` is set unless the node itself
+is that leader.
 """
 
 

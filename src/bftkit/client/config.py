@@ -75,10 +75,11 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     A client with 0 sessions can send only admin requests and stale queries, but it can open even if the cluster has no
     quorum. In that case, opening waits until every replica has been tried.
     """
-    contact: int = 0
+    contact: int | None = None
     """Index of the replica that the first session prefers.
 
-    With Raft, a single session prefers the leader instead.
+    By default, a single session prefers the leader, or replica 0 if leaders take turns. With Raft, a single session
+    always prefers the leader.
 
     A session switches to another replica while its preferred one is much slower.
     """

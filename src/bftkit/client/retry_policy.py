@@ -1,7 +1,6 @@
 """Retry delays, backoff and replica selection for client sessions."""
 
-from collections import deque
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable
 
 import msgspec
 
@@ -25,21 +24,13 @@ That request has a short timeout, which even a correct replica may miss.
 """
 
 PROMPT_MS = 20
-"""Latency at or below which a replica is never considered slow."""
+ROUND_TRIPS = 6
+"""A command is late if it takes longer than `PROMPT_MS` plus this number of round trips."""
 SWITCH_FACTOR = 3
-"""Minimum speedup over a session's current replica that justifies switching replicas."""
-RETURN_FACTOR = 2
-"""Latency factor within which a session returns to its configured contact replica.
-
-The session returns if the contact's latency is at most this multiple of the current replica's latency.
-"""
+"""How many times faster another replica must be for a session to stay away from a late replica."""
 SAMPLES = 5
-"""Number of consecutive requests over which a replica's median latency is measured."""
-FIRST_TRIAL_MS = 1_000
-"""Initial delay before a session probes another replica's latency, in milliseconds.
-
-The delay doubles after each trial, up to `AVOIDED_MS`.
-"""
+SAMPLING_MS = 1_000
+"""Minimum number of commands, and minimum time, over which a replica's median latency is measured."""
 
 _MAX_DOUBLINGS = 16
 """Maximum backoff exponent in `reopening_pause_ms`.
@@ -122,6 +113,21 @@ class RetransmissionTimer:
         return max(policy.retry_after_ms, min(usual, policy.longest_retry_ms))
 
 
+class RoundTrips(msgspec.Struct):
+    """A client's round-trip times to the connected replicas, which show how long a command should take."""
+
+    latest_ms: dict[int, int] = {}
+    are_wanted: bool = False
+    """Whether the client should measure them again."""
+
+    def late_after_ms(self, quorum: Quorum) -> int:
+        """Return the latency above which a command is late.
+
+        The f longest round trips are ignored, so that faulty replicas cannot raise the limit.
+        """
+        return PROMPT_MS + ROUND_TRIPS * max(sorted(self.latest_ms.values(), reverse=True)[quorum.faults :], default=0)
+
+
 class AvoidedReplicas(msgspec.Struct):
     """Replicas that a client uses only as a last resort.
 
@@ -132,6 +138,7 @@ class AvoidedReplicas(msgspec.Struct):
     """Maps each replica that left a request unanswered to the time until which it is avoided."""
     unavailable: set[int] = set()
     """Replicas that reported being behind or stalled, or that have not reported since they last disconnected."""
+    round_trips: RoundTrips = msgspec.field(default_factory=RoundTrips)
 
 
 class ReplicaSelector:
@@ -141,6 +148,7 @@ class ReplicaSelector:
         self.reachable: set[int] = set()
         self.preferred = preferred
         self._avoided = avoided or AvoidedReplicas()
+        self.round_trips: RoundTrips = self._avoided.round_trips
 
     def first(self, is_suitable: Callable[[int], bool]) -> int | None:
         """Return the first suitable reachable replica, starting with the preferred one, or None if there is none."""
@@ -187,76 +195,57 @@ class ReplicaSelector:
             avoided[replica] = max(until, avoided.get(replica, 0))
 
 
-class ContactTrials:
-    """Steers a session away from a slow replica, and back once that replica recovers.
+class ContactChoice:
+    """Moves a session away from a slow replica (decision 0121).
 
-    A session can measure only the replica that it uses. While that replica is slow or is not the configured contact,
-    the session periodically tries another one for a few requests. The interval between trials grows to limit their
-    cost.
+    A session stays with its contact unless commands are late, compared with the round trips of the network. Late
+    commands may also mean that the whole group is busy, so the session returns unless one of the next f replicas is
+    much faster. Measurements expire after `AVOIDED_MS`.
     """
 
     def __init__(self, replicas: ReplicaSelector) -> None:
         self._replicas = replicas
-        self.contact: int = replicas.preferred
-        """The session's default replica, which is used unless it is slow."""
-        self._samples: deque[int] = deque(maxlen=SAMPLES)
-        self._measured, self._since = -1, 0
-        """The replica being sampled, and the time of the first sample."""
-        self._before: int | None = None
-        """The replica that was preferred before the current latency trial, or None outside a trial."""
-        self._usual_ms = 0
-        """The baseline latency, as of the most recent trial."""
-        self._tried = self.contact
-        self._pause_ms = FIRST_TRIAL_MS
+        self._contact, self._is_trusted_leader = replicas.preferred, False
+        self._samples: dict[int, tuple[int, list[int]]] = {}
+        """The start of each replica's current measurement, and the latencies since then."""
+        self._medians: dict[int, tuple[int, int]] = {}
+        """Each replica's last median latency, and the time at which it expires."""
+        self._slow: list[int] = []
 
-    def prefer(self, contact: int) -> None:
-        """Make `contact` the preferred replica and reset the latency trials."""
-        if contact != self.contact:
-            self.contact = self._replicas.preferred = contact
-            self._before, self._pause_ms = None, FIRST_TRIAL_MS
+    def prefer(self, contact: int, *, is_trusted_leader: bool = False) -> None:
+        """Change the session's contact.
 
-    def record_latency(self, replica: int, latency_ms: int, now: int) -> None:
-        """Record a latency sample for the session's current replica.
-
-        This may change the preferred replica.
+        All commands pass through a trusted leader anyway, so the session leaves it only if the link to it is slow.
         """
-        samples, replicas = self._samples, self._replicas
-        if replica != self._measured:
-            self._measured, self._since = replica, now
-            samples.clear()
+        self._is_trusted_leader = is_trusted_leader
+        if contact != self._contact:
+            self._contact = self._replicas.preferred = contact
+            self._slow = []
+
+    def record_latency(self, replica: int, latency_ms: int, now: int, quorum: Quorum) -> None:
+        """Record the latency of a command that was sent to `replica`, which may change the preferred replica."""
+        if replica in self._slow and self._replicas.is_usable(self._replicas.preferred):
+            return  # The command was in flight when the session moved, and would distort the next measurement.
+        since, samples = self._samples.setdefault(replica, (now, []))
         samples.append(latency_ms)
-        if self._before is not None and not replicas.is_usable(replicas.preferred):
-            replicas.preferred, self._before = self._before, None
-        is_content = self._before is None and latency_ms <= PROMPT_MS and replicas.preferred == self.contact
-        if is_content or len(samples) < SAMPLES:
-            return
-        median_ms, passed_ms = sorted(samples)[SAMPLES // 2], now - self._since
-        if self._before is None:
-            # The last trial says nothing about a replica that has become much slower since.
-            is_worse = median_ms > max(PROMPT_MS, SWITCH_FACTOR * self._usual_ms)
-            if passed_ms >= (FIRST_TRIAL_MS if is_worse else self._pause_ms):
-                self._begin_trial(median_ms, now)
-        # A trial's first requests do not queue behind earlier ones, so they look fast at any replica.
-        elif replica == replicas.preferred and (passed_ms >= self._usual_ms or median_ms > self._usual_ms):
-            self._end_trial(self._before, median_ms)
+        if now - since >= SAMPLING_MS and len(samples) >= SAMPLES:
+            del self._samples[replica]
+            median_ms = sorted(samples)[len(samples) // 2]
+            self._medians[replica] = median_ms, now + AVOIDED_MS
+            self._replicas.round_trips.are_wanted |= median_ms > PROMPT_MS or replica != self._contact
+            self._choose(now, quorum)
 
-    def _begin_trial(self, usual_ms: int, now: int) -> None:
-        replicas = self._replicas
-        wanted: Sequence[int] = sorted(replicas.reachable) if usual_ms > PROMPT_MS else (self.contact,)
-        others = [replica for replica in wanted if replica != self._measured and replicas.is_usable(replica)]
-        if others:
-            self._tried = min(others, key=lambda replica: (replica <= self._tried, replica))
-            self._before, replicas.preferred = replicas.preferred, self._tried
-            self._usual_ms, self._since = usual_ms, now
-
-    def _end_trial(self, before: int, tried_ms: int) -> None:
-        self._before, self._pause_ms = None, min(2 * self._pause_ms, AVOIDED_MS)
-        if self._tried == self.contact and tried_ms <= max(PROMPT_MS, RETURN_FACTOR * self._usual_ms):
-            self._usual_ms = tried_ms
-        elif SWITCH_FACTOR * tried_ms < self._usual_ms:
-            self._usual_ms, self._pause_ms = tried_ms, 2 * FIRST_TRIAL_MS
-        else:
-            self._replicas.preferred = before
+    def _choose(self, now: int, quorum: Quorum) -> None:
+        replicas, contact = self._replicas, self._contact
+        usable = sorted(filter(replicas.is_usable, replicas.reachable), key=lambda each: (each < contact, each))
+        known = {each: median_ms for each, (median_ms, until) in self._medians.items() if now < until}
+        if self._is_trusted_leader:
+            known = replicas.round_trips.latest_ms
+        # One of f + 1 replicas is correct. A replica without a measurement is assumed to be fast.
+        latencies = {each: known.get(each, 0) for each in usable[: max(2, quorum.faults + 1)]}
+        limit_ms = max(replicas.round_trips.late_after_ms(quorum), SWITCH_FACTOR * min(latencies.values(), default=0))
+        self._slow = [each for each in latencies if latencies[each] > limit_ms]
+        replicas.preferred = next(each for each in latencies if each not in self._slow) if self._slow else contact
 
 
 def pause_after_refusals_ms(refusals: Iterable[Busy], quorum: Quorum, longest_ms: int) -> int:

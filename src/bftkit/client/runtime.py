@@ -42,6 +42,7 @@ from bftkit.client.replies import ReplyHead, answer_in, decode_reply
 from bftkit.client.session import Transmit
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.authority import Grant
+from bftkit.core.bounds import MAX_NAME
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
@@ -87,7 +88,9 @@ class ClientRuntime:
         """Whether the epoch gate has dropped a reply, so that pending requests must be resent."""
         self._store: EpochStore | None = None
         self._replicas = Reachability(settings.names or [f"replica {index}" for index in range(quorum.members)])
-        self._sessions = SessionPool(key, domain, quorum, settings, self._replicas)
+        self._sessions = SessionPool(
+            key, domain, quorum, settings, self._replicas, round_trips=self._epochs.round_trips
+        )
         self.limits: Limits = settings.limits
         """The limits of the latest known epoch."""
         self._follow_limits()
@@ -97,7 +100,7 @@ class ClientRuntime:
         self._tick = ScheduledCall(self._on_tick, TICK_S)
         self.commands: ClientCommands = ClientCommands(self._sessions, settings, self._memory, self._flush.schedule)
         """The interface for submitting commands."""
-        self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact, avoided=self._sessions.avoided)
+        self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact or 0, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_open, self._sessions.new_nonce)
         self._queries = AdminQueries(quorum, self._replicas.names, self._sessions.avoided.unavailable)
         self._proofs = proofs = ClientProofs(key.public_key, self._epochs, self._queries, self._send_query)
@@ -112,6 +115,8 @@ class ClientRuntime:
         self._outgoing: dict[int, list[bytes]] = {}
         self._leaders: list[int] = []
         """Connected replicas that claim to be the leader, with the most recent claim last."""
+        self._named_leaders: dict[int, bytes] = {}
+        """The name of the leader that each connected replica reports."""
         self._unavailable_reasons: dict[int, Reason | None] = {}
         """Each replica's last reported reason for being unavailable, or None if it is available."""
         self._opened = anyio.Event()
@@ -251,6 +256,8 @@ class ClientRuntime:
         now = self._clock.now_ms()
         self._enqueue(self._sessions.on_tick(now))
         self.commands.wake_overdue()
+        if self._epochs.round_trips.are_wanted:
+            self._epochs.measure_round_trips()
         self._enqueue(self._ordered.on_tick(now))
         self._send_outgoing()
         # Until the first connection nothing can be overdue, and the ticks of many clients would delay handshakes.
@@ -423,6 +430,7 @@ class ClientRuntime:
         self._gate.take(replica)
         self._queries.on_down(replica)
         self._epochs.on_down(replica)
+        self._named_leaders.pop(replica, None)
         self._on_leadership(replica, leads=False)
         now = self._clock.now_ms()
         self._enqueue(self._sessions.on_disconnected(replica, now))
@@ -476,6 +484,7 @@ class ClientRuntime:
         if answer.id in (NOTIFICATION, CONFIRMATION):
             self._on_epoch_answer(replica, answer)
         elif answer.id == LEADERSHIP:
+            self._named_leaders[replica] = answer.body[:MAX_NAME]
             self._on_leadership(replica, leads=answer.refusal is None)
         elif answer.id == AVAILABILITY:
             self._unavailable_reasons[replica] = answer.refusal
@@ -568,9 +577,13 @@ class ClientRuntime:
         self._prefer_leader()
 
     def _prefer_leader(self) -> None:
-        self._queries.prefer_leader(self._leaders[-1] if self._leaders else None)
-        # A Byzantine member could attract all clients by claiming to be the leader.
-        self._sessions.prefer_leader(self._leaders[-1] if self._leaders and self._epochs.is_crash_tolerant() else None)
+        leader, is_trusted = self._leaders[-1] if self._leaders else None, self._epochs.is_crash_tolerant()
+        self._queries.prefer_leader(leader)
+        if not is_trusted:
+            # A Byzantine member could attract all clients by claiming to be the leader, so f + 1 members must name it.
+            votes, names, weak = [*self._named_leaders.values()], self._replicas.names, self._epochs.quorum.weak
+            leader = next((each for each, name in enumerate(names) if votes.count(name.encode()) >= weak), None)
+        self._sessions.prefer_leader(leader, is_trusted=is_trusted)
 
     def _check_opened(self) -> None:
         """Mark the client as open once all of its sessions are open.

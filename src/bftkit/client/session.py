@@ -39,13 +39,7 @@ from bftkit.client.opening import OpeningRequest, SessionHolder
 from bftkit.client.receipt import CommandId
 from bftkit.client.replies import ReplyHead, SessionReply, results_of
 from bftkit.client.reply_quorum import has_refusal_quorum, has_reply_quorum, refusal_reason, reply_digest
-from bftkit.client.retry_policy import (
-    AvoidedReplicas,
-    ContactTrials,
-    ReplicaSelector,
-    RetransmissionTimer,
-    SessionPolicy,
-)
+from bftkit.client.retry_policy import AvoidedReplicas, ReplicaSelector, RetransmissionTimer, SessionPolicy
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
@@ -318,8 +312,7 @@ class ClientSession(RequestSender[CommandRun]):
         self._domain = domain
         self._policy = policy or SessionPolicy()
         self._timer = RetransmissionTimer(self._policy)
-        self.trials: ContactTrials = ContactTrials(self.replicas)
-        """The latency trials that choose the preferred replica."""
+        self.contact: retry_policy.ContactChoice = retry_policy.ContactChoice(self.replicas)
         self._route = self.replicas.preferred
         """The replica to which the latest command run was first sent."""
         self._served = (0, 0)
@@ -352,6 +345,8 @@ class ClientSession(RequestSender[CommandRun]):
         No commands are signed until the request is answered.
         """
         self.is_open, self._opens_at = False, at
+        self._overdue_at: dict[int, int] = {}
+        """The replicas that left this request unanswered, and the time at which each one was sent the request."""
         self._opening = CommandRun(self, 0, [], data=data, retry_at=at, retry_ms=self._policy.open_retry_ms)
 
     def _request_now(self, data: bytes, now: int) -> list[Transmit]:
@@ -373,6 +368,9 @@ class ClientSession(RequestSender[CommandRun]):
         return []
 
     def _on_opened(self, session: SessionId, now: int) -> list[Transmit]:
+        # The first timeout is shorter than a decision on long links, so it alone is no evidence against a replica.
+        late_before = now - self.replicas.round_trips.late_after_ms(self.quorum)
+        self.replicas.avoid((each for each, at in self._overdue_at.items() if at < late_before), now, is_opening=True)
         self.id, self.is_open, self.is_evicted = session, True, False
         self._confirmed_until = now + self._policy.confirm_after_ms
         self._unknown_session_at.clear()
@@ -577,11 +575,11 @@ class ClientSession(RequestSender[CommandRun]):
         sends: list[Transmit] = []
         due = [run for run in self._open_requests() if self.replicas.reachable and self._is_due(run, now)]
         # The sole holder of a request may be withholding it. With several holders, the delay implicates none of them.
-        silent = (
-            each for run in due if len(run.sent_to) == 1 and not self._is_queued(run, now) for each in run.sent_to
-        )
-        self.replicas.avoid(silent, now, is_opening=not self.is_open)
+        held = (run for run in due if len(run.sent_to) == 1 and not self._is_queued(run, now))
+        silent = {each: run.retry_at - run.retry_ms for run in held for each in run.sent_to}
+        self.replicas.avoid(silent if self.is_open else (), now)
         if due and not (self.is_open or self._is_closing):
+            self._overdue_at |= silent
             self._opening.data = self._open_request.encoded()  # the certificate may have been renewed
         for run in due:
             run.refusals.clear()  # Replicas that refused the run may accept it now.
@@ -644,7 +642,7 @@ class ClientSession(RequestSender[CommandRun]):
         self._unknown_session_at.clear()
         self._losses, self._confirmed_until = 0, now + self._policy.confirm_after_ms
         self._timer.record_latency(now - run.sent_at)
-        self.trials.record_latency(self._route, now - run.sent_at, now)
+        self.contact.record_latency(self._route, now - run.sent_at, now, self.quorum)
         self._served = run.first, now
         if TOO_EARLY in results:  # A Byzantine origin can hold back the agreed time of an idle group.
             self.replicas.avoid(run.sent_to, now)

@@ -10,7 +10,7 @@ from bftkit.client.connector import Reachability
 from bftkit.client.receipt import CommandId
 from bftkit.client.repeated import EarlierSession
 from bftkit.client.replies import SessionReply
-from bftkit.client.retry_policy import AvoidedReplicas, refusal_error
+from bftkit.client.retry_policy import AvoidedReplicas, RoundTrips, refusal_error
 from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, Transmit
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
@@ -38,6 +38,7 @@ class SessionPool:
         settings: ClientSettings,
         reachability: Reachability,
         random_bytes: Callable[[int], bytes] = secrets.token_bytes,
+        round_trips: RoundTrips | None = None,
     ) -> None:
         self._random_bytes = random_bytes
         self.tag: bytes = random_bytes(TAG_BYTES)
@@ -49,12 +50,12 @@ class SessionPool:
         self.limits: Limits = settings.limits
         """The limits of the latest known epoch."""
         self._reachability = reachability
-        self.avoided: AvoidedReplicas = AvoidedReplicas()
+        self.avoided: AvoidedReplicas = AvoidedReplicas(round_trips=round_trips or RoundTrips())
         """The replicas that all sessions avoid.
 
         Call `on_availability` after changing `avoided.unavailable`.
         """
-        self._contact = settings.contact
+        self._contact = settings.contact or 0
         self._sessions = [self._new_session(index) for index in range(settings.sessions)]
         self._open: dict[SessionId, ClientSession] = {}
         self._earlier: dict[SessionId, EarlierSession] = {}
@@ -189,14 +190,16 @@ class SessionPool:
         for session in self._all():
             session.quorum = quorum
 
-    def prefer_leader(self, leader: int | None) -> None:
+    def prefer_leader(self, leader: int | None, *, is_trusted: bool) -> None:
         """Send future commands to the leader to save a hop, or to the configured contact if `leader` is None.
 
-        This has no effect with multiple sessions, whose purpose is to spread the load.
+        Only the trusted leader of a crash-tolerant group overrides a configured contact. This method has no effect with
+        multiple sessions, whose purpose is to spread the load.
         """
         if len(self._sessions) == 1:
-            self._contact = self._settings.contact if leader is None else leader
-            self._sessions[0].trials.prefer(self._contact % self._quorum.members)
+            if leader is None or not (is_trusted or self._settings.contact is None):
+                leader, is_trusted = self._contact, False
+            self._sessions[0].contact.prefer(leader % self._quorum.members, is_trusted_leader=is_trusted)
 
     def on_connected(self, replica: int, now: int) -> list[Transmit]:
         """Mark a replica as reachable and send it any requests that no replica holds."""

@@ -410,7 +410,7 @@ class NodeRuntime(NodeTasks):
             effects.Verify: self.workers.verify,
             effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
             effects.AnnounceLead: lambda effect: self._announce(
-                LEADERSHIP, "" if effect.leads else "it is not the leader"
+                LEADERSHIP, "" if effect.leads else "it is not the leader", effect.leader.encode()
             ),
             effects.HandedOver: lambda effect: self._handed_over.set(),
             LoadEngine: lambda output: self.changes.load(output.name),
@@ -628,9 +628,10 @@ class NodeRuntime(NodeTasks):
         records = self._parts.addresses.records if self._parts.addresses else ()
         self.member.observers.connect(connection, tuple(map(canonical, records)))
 
-    def _announce(self, subject: int, problem: str) -> None:
+    def _announce(self, subject: int, problem: str, body: bytes = b"") -> None:
         if self._parts.port is not None:
-            self._parts.port.announce(AdminResponse(subject, refusal=Reason.unavailable(problem) if problem else None))
+            refusal = Reason.unavailable(problem) if problem else None
+            self._parts.port.announce(AdminResponse(subject, body, refusal=refusal))
 
     def _refuse_revoked(self, revoked: frozenset[bytes]) -> None:
         if self._parts.port is not None:

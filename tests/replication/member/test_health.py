@@ -56,12 +56,14 @@ def test_a_lost_quorum_is_announced_at_once_and_reported_once_if_it_lasts():
     assert len(only(QuorumLostReport, checks(driven, 50))) == 1
 
 
-@pytest.mark.parametrize(("engine", "says_so"), [("raft", True), ("pbft", False)])
-def test_only_the_leader_of_a_crash_tolerant_group_says_that_it_leads(engine, says_so):
+@pytest.mark.parametrize(("engine", "says_so"), [("raft", True), ("pbft", True), ("hotstuff", False)])
+def test_members_announce_the_leader_unless_leaders_take_turns(engine, says_so):
     group = Group(engine, 4)
     for driven in group.members:
         driven.turn(Sampled(), Sampled())
-        assert driven.of(AnnounceLead) == [AnnounceLead(True)] * (says_so and driven is group.leader)
+        leader, own = driven.member.leadership.leader, driven.member.replica.settings.name
+        assert leader is not None
+        assert driven.of(AnnounceLead) == [AnnounceLead(leader, leader == own)] * says_so
 
 
 @pytest.mark.parametrize("epoch_is_over", [False, True])

@@ -55,7 +55,7 @@ def test_an_idle_leader_whose_messages_are_lost_names_no_leader_and_another_one_
     assert old.member.leadership.leader is None
     assert old.member.health.activity().code is ActivityCode.NO_QUORUM
     assert any("needed to decide" in report.detail for report in old.of(QuorumLostReport))
-    assert old.of(AnnounceLead)[-1:] == [AnnounceLead(False)] * (engine == "raft")
+    assert [each.leads for each in old.of(AnnounceLead)[-1:]] == [False] * (engine != "hotstuff")
     live(group, 4_000)
     (new,) = {driven.member.leadership.leader for driven in group.members if driven is not old}
     assert new not in (None, name)

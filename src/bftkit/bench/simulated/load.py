@@ -54,6 +54,7 @@ class Caller:
         parts = (key, client_domain(first.genesis), first.membership.quorum, settings, Reachability(()))
         self.pool: SessionPool = _SeededPool(world, *parts, world.choices.random("nonces", self._number).randbytes)
         self.pool.avoided.unavailable = world.links.unavailable
+        self.pool.avoided.round_trips.latest_ms = world.wires.round_trips_ms()
         self.tag: bytes = self.pool.tag
         self.one_suffices: bool = first.membership.quorum.weak == 1
         self._epoch, self._is_flush_planned = 0, False
@@ -98,7 +99,7 @@ class Caller:
 
     def _tick(self) -> None:
         leaders = (node.index for node in self._world.machines if node.alive and node.leads and not node.is_frozen)
-        self.pool.prefer_leader(next(leaders, None))
+        self.pool.prefer_leader(next(leaders, None), is_trusted=self.one_suffices)
         self._post(self.pool.on_tick(self._now_ms))
         self._world.events.after(TICK_US, self._tick)
 

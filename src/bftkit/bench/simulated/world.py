@@ -144,6 +144,11 @@ class Wires:
         self._nodes = nodes
         self._events = nodes[0].context.events
 
+    def round_trips_ms(self) -> dict[int, int]:
+        """Return the round-trip time between a client and each member, on idle links."""
+        links = self._links
+        return {each: int(links[None, each].delay_ms + links[each, None].delay_ms) for each in range(len(self._nodes))}
+
     def delay_us(self, sender: int | None, receiver: int | None, size: int) -> int:
         """Account for a message's CPU and transmission time, and return the delay until the message arrives.
 
@@ -216,8 +221,8 @@ class BenchmarkWorld(World):
         self.messages: list[int] = [0, 0, 0]
         """The number of messages sent between members for each purpose, in the order of the `Traffic` fields."""
         self.bytes: list[int] = [0, 0, 0]
-        wires = Wires(network, self.machines)
-        cast(_WiredNetwork, self.network).wires = cast(_WiredClientLinks, self.links).wires = wires
+        self.wires: Wires = Wires(network, self.machines)
+        cast(_WiredNetwork, self.network).wires = cast(_WiredClientLinks, self.links).wires = self.wires
         for node in self.machines:
             node.cpu_costs = cpu_costs
         self.watchers.executions.append(self._charge_commands)

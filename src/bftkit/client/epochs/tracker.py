@@ -25,6 +25,7 @@ from bftkit.client.admin_messages import (
 )
 from bftkit.client.admin_queries import LAST_REPLIES_S
 from bftkit.client.epochs.gate import EpochGate
+from bftkit.client.retry_policy import RoundTrips
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
@@ -103,6 +104,8 @@ class EpochTracker:
         lease = EpochLease(secrets.token_bytes(), lambda: time.time_ns() // 1_000_000)
         is_needed = genesis is not None and genesis.config.can_change and observer is None
         self.gate: EpochGate = EpochGate(lease, is_needed=is_needed)
+        self.round_trips: RoundTrips = RoundTrips()
+        """How long each member took to confirm the epoch."""
         self._wants_lease = False
         self._due: set[int] = set()
         """Members to poll immediately."""
@@ -157,6 +160,7 @@ class EpochTracker:
         The member must confirm the epoch again when it reconnects.
         """
         self._unreachable.add(replica)
+        self.round_trips.latest_ms.pop(replica, None)
         self._connected.discard(replica)
         self._confirmed.discard(replica)
         self._unresponsive.discard(replica)
@@ -199,6 +203,8 @@ class EpochTracker:
         if history.epoch < newest:
             self.gate.lagging.add(replica)
         elif history.epoch == newest:
+            if (lease := self.gate.lease).is_own(history.nonce):
+                self.round_trips.latest_ms[replica] = self._clock.now_ms() - lease.created_at(history.nonce)
             self.gate.lease.add(replica, history.nonce)
             if replica in self.gate.lagging:
                 self.gate.lagging.remove(replica)
@@ -219,6 +225,12 @@ class EpochTracker:
                 raise MalformedMessage(f"invalid signature on the confirmation of epoch {message.epoch}")
             self.gate.lease.add(self._members.index(members.members[message.signer]), message.nonce)
             self._update()
+
+    def measure_round_trips(self) -> None:
+        """Poll all members now, which also renews the lease."""
+        self.round_trips.are_wanted = False
+        self._due |= self._connected
+        self._update()
 
     def renew(self) -> None:
         """Schedule a renewal of the epoch lease."""

@@ -74,6 +74,10 @@ class EpochLease:
         """Return whether this process created the nonce for the current epoch."""
         return nonce == self._authenticated(nonce[: _TIMES.size])
 
+    def created_at(self, nonce: bytes) -> int:
+        """Return the monotonic time at which this process created one of its own nonces."""
+        return int(_TIMES.unpack_from(nonce)[0])
+
     def add(self, member: int, nonce: bytes) -> None:
         """Count an authenticated confirmation of the current epoch.
 

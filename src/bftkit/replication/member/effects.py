@@ -133,12 +133,15 @@ class Announce(msgspec.Struct, frozen=True, gc=False):
 
 
 class AnnounceLead(msgspec.Struct, frozen=True, gc=False):
-    """Announce to all clients whether this member leads a crash-tolerant group.
+    """Announce the leader to all clients.
 
     Clients prefer the leader because sending commands to it saves a network hop.
     """
 
+    leader: str
+    """The leader's name, or empty if there is no leader or leaders take turns."""
     leads: bool
+    """Whether this member is that leader."""
 
 
 # -- work that ends in a result -------------------------------------------------------------------

@@ -99,7 +99,7 @@ class Leadership:
         self._findings: object = None
         """The health check results at the last `update`, stored to detect changes."""
         self._pinged_at, self._pings_at = context.now, context.now + PING_MS
-        self._says_it_leads = False
+        self._announced = ""
 
     # -- pings ------------------------------------------------------------------------------------
 
@@ -231,10 +231,10 @@ class Leadership:
             self.leader = leader
             self.leaders_named += leader is not None
             effects.append(self._report())
-        leads = leader == settings.name and settings.spec.fault_model is FaultModel.CRASH
-        if leads != self._says_it_leads:
-            self._says_it_leads = leads
-            effects.append(AnnounceLead(leads))
+        announced = "" if leader is None or settings.spec.view_for_each_position else leader
+        if announced != self._announced:
+            self._announced = announced
+            effects.append(AnnounceLead(announced, announced == settings.name))
 
     def _report(self) -> LeaderReport:
         return LeaderReport(f"{self.leader or 'no member'} leads", self.leader, self._replica.engine.view)
