@@ -21,15 +21,19 @@ BUFFERS_PER_WRITE = 1024
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
+def _storage_error(error: OSError, doing: str, path: str, root: str) -> StorageError:
+    """Return a `StorageError` that names the failed operation and the path."""
+    kind = StorageFull if error.errno in _FULL else StorageError
+    return kind(f"cannot {doing} {os.path.join(root, path)!r}: {error.strerror} (errno {error.errno})", path)
+
+
 @contextmanager
 def _translated(doing: str, path: str, root: str = "") -> Iterator[None]:
-    """Turn an `OSError` into a `StorageError` that names the operation and the path."""
+    """Turn an `OSError` into a `StorageError`."""
     try:
         yield
     except OSError as error:
-        kind = StorageFull if error.errno in _FULL else StorageError
-        full = os.path.join(root, path)
-        raise kind(f"cannot {doing} {full!r}: {error.strerror} (errno {error.errno})", path) from error
+        raise _storage_error(error, doing, path, root) from error
 
 
 def check_path(path: str) -> None:
@@ -71,7 +75,7 @@ class FileStorage:
             raise StorageError(f"cannot open {path!r}: an earlier sync failed; check the disk and restart", path)
         with _translated("open", path, self.root):
             descriptor = os.open(full, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
-        return PosixAppendFile(descriptor, path, self.root, on_poison=lambda: self._poisoned.add(full))
+            return PosixAppendFile(descriptor, path, self.root, on_poison=lambda: self._poisoned.add(full))
 
     def read(self, path: str, offset: int, length: int) -> bytes:
         """Return up to `length` bytes from `offset`."""
@@ -180,27 +184,23 @@ class PosixAppendFile:
         self._descriptor = descriptor
         self._path = path
         self._root = root
+        self._full_path = os.path.join(root, path)
+        self._opened = os.fstat(descriptor)
         self._on_poison = on_poison
         self._poisoned = False
 
     def write(self, buffers: Sequence[Buffer]) -> None:
         """Append the buffers, passing up to `BUFFERS_PER_WRITE` to each system call."""
         self._check()
-        with _translated("write", self._path, self._root):
+        try:
             for start in range(0, len(buffers), BUFFERS_PER_WRITE):
-                self._write_group(buffers[start : start + BUFFERS_PER_WRITE])
-
-    def _write_group(self, group: Sequence[Buffer]) -> None:
-        # A write may be short, for example when the disk fills up. Retry until it completes or raises.
-        written = os.writev(self._descriptor, group)
-        remaining = [memoryview(buffer) for buffer in group if len(buffer)]
-        while True:
-            while remaining and written >= remaining[0].nbytes:
-                written -= remaining.pop(0).nbytes
-            if not remaining:
-                return
-            remaining[0] = remaining[0][written:]
-            written = os.writev(self._descriptor, remaining)
+                group = buffers[start : start + BUFFERS_PER_WRITE]
+                written = os.writev(self._descriptor, group)
+                # A write may be short, for example when the disk fills up. Retry until it completes or raises.
+                while written < sum(map(len, group)):
+                    written += os.writev(self._descriptor, [b"".join(group)[written:]])
+        except OSError as error:
+            raise _storage_error(error, "write", self._path, self._root) from error
 
     def sync(self) -> None:
         """Make the file durable.
@@ -211,11 +211,11 @@ class PosixAppendFile:
         they would be lost at the next restart.
         """
         self._check()
-        full = os.path.join(self._root, self._path)
+        full = self._full_path
         try:
             sync_file(self._descriptor)
             # Check that the path still refers to the open file.
-            is_there = os.path.samestat(os.fstat(self._descriptor), os.stat(full, follow_symlinks=False))
+            is_there = os.path.samestat(self._opened, os.stat(full, follow_symlinks=False))
         except OSError as error:
             # Even a full disk is fatal here: the kernel may have marked unwritten pages as clean.
             self._poison(f"cannot sync {full!r}: {error.strerror} (errno {error.errno})", error)

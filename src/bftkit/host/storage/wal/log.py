@@ -441,7 +441,7 @@ class Log:
         """Append a batch of records to the newest segment and make them durable."""
         first = self._tail
         tail = self._segments[first]
-        encoded, locations, chain, size = self._encode(batch, tail.size)
+        encoded, locations, chain, size = self._encode(batch, first, tail.size)
         try:
             # The file grows with each write. Filling it with zeros in advance saved too little (decision 0004).
             self._file.write(encoded)
@@ -461,16 +461,17 @@ class Log:
             self._segments[first] = Segment(tail.header, size)
             self._locations.update(locations)
             self._durable_index = batch[-1].index
-            self._buffered -= sum([queued.length for queued in batch])
+            self._buffered -= size - tail.size - HEADER_BYTES * len(batch)
             self._flushing = []
 
-    def _encode(self, batch: list[_Queued], offset: int) -> tuple[list[Buffer], dict[int, Location], bytes, int]:
-        """Encode a batch of records.
+    def _encode(
+        self, batch: list[_Queued], segment: int, offset: int
+    ) -> tuple[list[Buffer], dict[int, Location], bytes, int]:
+        """Encode a batch of records that starts at `offset` in a segment.
 
         Returns:
             The encoded buffers, the locations of the indexed records, the last checksum and the end offset.
         """
-        segment = self._tail
         encode_header = self._codecs[segment].encode_header
         # Each record stores the durable index from before this batch, so it vouches only for earlier flushes.
         durable, chain, kinds = self._durable_index, self._chain, self._kinds.indexed

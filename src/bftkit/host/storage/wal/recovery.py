@@ -15,6 +15,8 @@ import struct
 from functools import partial
 from typing import NamedTuple
 
+import msgspec
+
 from bftkit.errors import CorruptLog
 from bftkit.host.storage.atomic_write import join, remove_leftovers, replace_file, sync_existing_entries
 from bftkit.host.storage.interface import Storage
@@ -61,7 +63,7 @@ def read_mark(slot: DurableMark) -> Mark | None:
     return Mark(*_MARK.unpack(slot.value))
 
 
-class Location(NamedTuple):
+class Location(msgspec.Struct, frozen=True, gc=False):
     """The on-disk location of an indexed log record."""
 
     segment: int
@@ -70,7 +72,7 @@ class Location(NamedTuple):
     check: bytes
 
 
-class Segment(NamedTuple):
+class Segment(msgspec.Struct, frozen=True):
     """A segment file of the log."""
 
     header: SegmentHeader
