@@ -54,6 +54,12 @@ async def test_work_without_pauses_goes_to_a_thread():
     assert await timed.is_in_place(SHORT_S / 2)
 
 
+async def test_quick_io_stays_in_place_under_load():
+    timed = Timed()
+    await timed.is_in_place()
+    assert all([await timed.is_in_place(pause_s=0) for _ in range(10)])
+
+
 async def test_work_that_needs_no_pauses_stays_in_place_under_load():
     timed = Timed(pauses=False)
     await timed.is_in_place(SHORT_S / 2)

@@ -24,6 +24,12 @@ SHORT_S = 0.01
 Heartbeat intervals and timeouts are far longer.
 """
 
+QUICK_IO_S = 0.002
+"""Expected duration below which I/O runs inline even under load.
+
+A thread would free the event loop for little more than the handover takes, and its result would wait for the GIL.
+"""
+
 DECAY = 0.95
 """Decay factor for the moving average of job durations.
 
@@ -53,8 +59,8 @@ class BlockingWorker:
 
         Args:
             may_block: Whether short jobs may run inline. The first job always runs in a thread.
-            pauses: Whether a job runs inline only after an idle period as long as the job itself. This suits I/O,
-                because under load the event loop has other work to do while the device is busy.
+            pauses: Whether a job runs inline only after an idle period as long as the job itself, unless it takes less
+                than `QUICK_IO_S`. Under load, the event loop has other work to do while a slow device is busy.
             progress: Returns the actual total size of all jobs so far. By default, each job has size 1.
             timer: Returns the current time in seconds.
         """
@@ -101,7 +107,9 @@ class BlockingWorker:
         if not self._may_block or not self._recent_size or self._limiter.borrowed_tokens:
             return False
         expected_s = size * self._recent_s / self._recent_size
-        return expected_s < SHORT_S and (not self._pauses or self._timer() - self._ended_s > expected_s)
+        if self._pauses and expected_s >= QUICK_IO_S:
+            return expected_s < min(SHORT_S, self._timer() - self._ended_s)
+        return expected_s < SHORT_S
 
     def do_inline(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the current thread and record its duration."""
