@@ -143,9 +143,9 @@ class Outbox:
         taken: list[bytes | memoryview] = []
         count, room = self.waiting_messages, self._write_bytes
         if self.waiting_bytes <= room:
-            for queue in self._queues:
+            for queue in filter(None, self._queues):
                 for _, buffers in queue:
-                    taken.extend(buffers)
+                    taken += buffers
                 queue.clear()
             size, self.has_overflowed = self.waiting_bytes, False
         else:
@@ -155,9 +155,7 @@ class Outbox:
         self.statistics.messages_sent += count
         self.statistics.bytes_sent += size
         self.statistics.writes += count > 0
-        # Do not copy a single message, such as a long batch body.
-        first = taken[0] if len(taken) == 1 else None
-        return first if type(first) is bytes else b"".join(taken)
+        return b"".join(taken)
 
     def drop_backlog(self) -> None:
         """Drop the queued consensus messages, because the protocol tolerates their loss.
