@@ -214,7 +214,7 @@ class _Run:
             messages=self._messages / commands,
             writes=members.native["_SSLSocket.write"] / commands,
             syncs=members.calls[sync_file.__code__.co_filename, "sync_file"] / commands,
-            signed=members.native["Ed25519PrivateKey.sign"] / commands,
+            signed=members.calls[verify.__code__.co_filename, "SigningKey.sign"] / commands,
             verified=members.calls[verify.__code__.co_filename, "verify"] / commands,
             by_function={function: calls / commands for function, calls in members.calls.most_common()},
             client_by_function={function: calls / commands for function, calls in self.of_clients.calls.most_common()},

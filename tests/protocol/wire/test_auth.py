@@ -5,6 +5,7 @@ import pickle
 from pkgutil import get_data
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given, strategies as st
 
 from bftkit import Cluster
@@ -36,6 +37,13 @@ async def test_a_node_does_not_start_with_other_rules(monkeypatch, result, verdi
     monkeypatch.setattr(auth, "_crypto_sign_open", lambda *_: result)
     with pytest.raises(ConfigurationError, match=f"libsodium wrongly {verdict}"):
         await Cluster.in_memory(4, Dict)
+
+
+@given(st.binary(min_size=32, max_size=32), st.binary(max_size=300))
+def test_keys_and_signatures_equal_those_of_another_library(seed, message):
+    key, reference = SigningKey(seed), Ed25519PrivateKey.from_private_bytes(seed)
+    assert (key.seed(), key.public_key) == (seed, reference.public_key().public_bytes_raw())
+    assert key.sign(message) == reference.sign(message)
 
 
 def test_the_boundary_between_signature_and_statement_cannot_move():

@@ -7,14 +7,14 @@ that the cofactorless equation holds. `STATEMENT_VERSION` also covers these rule
 """
 
 import json
-from collections.abc import Callable, Iterable
-from ctypes import PYFUNCTYPE, c_char_p, c_int, c_ulonglong, c_void_p
+import os
+from collections.abc import Iterable
+from ctypes import PYFUNCTYPE, byref, c_char, c_char_p, c_int, c_ulonglong, c_void_p
 from hashlib import sha256
 from pkgutil import get_data
 from time import perf_counter_ns
 from typing import Final, NoReturn
 
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from nacl._sodium import ffi, lib  # type: ignore[import-not-found]
 
 from bftkit.core.ids import PUBLIC_KEY_BYTES, SIGNATURE_BYTES
@@ -25,11 +25,12 @@ from bftkit.protocol.wire.run_key import is_signed_by_run_key
 SEED_BYTES: Final = 32
 """Length of an Ed25519 private key seed, in bytes."""
 
-# PyNaCl's wrapper releases the interpreter lock. Next to a busy thread, getting it back takes up to 100 times as long
-# as the verification. A PYFUNCTYPE call holds on to the lock.
-_crypto_sign_open = PYFUNCTYPE(c_int, c_void_p, c_void_p, c_char_p, c_ulonglong, c_char_p)(
-    int(ffi.cast("uintptr_t", ffi.addressof(lib, "crypto_sign_open")))
-)
+# PyNaCl's wrappers release the interpreter lock. Next to a busy thread, getting it back takes up to 100 times as long
+# as the operation. A PYFUNCTYPE call holds on to the lock. Both functions have the same parameters: the output, its
+# length, the input, its length and the key.
+_PROTOTYPE = PYFUNCTYPE(c_int, c_void_p, c_void_p, c_char_p, c_ulonglong, c_char_p)
+_crypto_sign = _PROTOTYPE(int(ffi.cast("uintptr_t", ffi.addressof(lib, "crypto_sign"))))
+_crypto_sign_open = _PROTOTYPE(int(ffi.cast("uintptr_t", ffi.addressof(lib, "crypto_sign_open"))))
 lib.sodium_init()
 
 
@@ -45,17 +46,30 @@ class SigningKey:
         ConfigurationError: The seed has the wrong length.
     """
 
-    __slots__ = ("_key", "public_key", "sign")
+    __slots__ = ("_secret", "public_key")
 
     def __init__(self, seed: bytes) -> None:
         if len(seed) != SEED_BYTES:
             raise ConfigurationError(f"a signing key's seed must be {SEED_BYTES} bytes, not {len(seed)}")
-        self._key = Ed25519PrivateKey.from_private_bytes(seed)
-        self.public_key: bytes = self._key.public_key().public_bytes_raw()
+        public_key, secret = bytearray(PUBLIC_KEY_BYTES), bytearray(SEED_BYTES + PUBLIC_KEY_BYTES)
+        lib.crypto_sign_seed_keypair(ffi.from_buffer(public_key), ffi.from_buffer(secret), bytes(seed))
+        self._secret = bytes(secret)
+        """The seed, followed by the public key."""
+        self.public_key: bytes = bytes(public_key)
         """The raw 32-byte Ed25519 public key."""
-        # The method of the library itself, which saves a call for each signature.
-        self.sign: Callable[[bytes], bytes] = self._key.sign
-        """Return the 64-byte signature for a message, which takes about 40 microseconds."""
+
+    def sign(self, message: bytes) -> bytes:
+        """Sign a message, which takes about 20 microseconds.
+
+        Args:
+            message: The bytes to sign.
+
+        Returns:
+            The 64-byte signature.
+        """
+        signed = bytearray(SIGNATURE_BYTES + len(message))
+        _crypto_sign(byref(c_char.from_buffer(signed)), None, bytes(message), len(message), self._secret)
+        return bytes(signed[:SIGNATURE_BYTES])
 
     @classmethod
     def generate(cls) -> "SigningKey":
@@ -64,7 +78,7 @@ class SigningKey:
         Returns:
             The new key.
         """
-        return cls(Ed25519PrivateKey.generate().private_bytes_raw())
+        return cls(os.urandom(SEED_BYTES))
 
     def seed(self) -> bytes:
         """Export the key for storage.
@@ -72,7 +86,7 @@ class SigningKey:
         Returns:
             The 32-byte secret seed.
         """
-        return self._key.private_bytes_raw()
+        return self._secret[:SEED_BYTES]
 
     def __repr__(self) -> str:
         return f"<SigningKey of {self.public_key.hex()[:16]}>"
