@@ -111,12 +111,15 @@ class _AcceptEverySignature(SignatureVerifier):
         return True
 
 
+class _BlankKey(SigningKey):
+    def sign(self, message: bytes) -> bytes:
+        """Return a signature of zeros."""
+        return bytes(SIGNATURE_BYTES)
+
+
 def _without_signing(parts: NodeComponents) -> NodeComponents:
     # Use a separate key object, because the node still needs the real key for handshakes.
-    key = SigningKey.generate()
-    key.public_key = parts.key.public_key
-    key.sign = lambda data: bytes(SIGNATURE_BYTES)
-    return msgspec.structs.replace(parts, key=key)
+    return msgspec.structs.replace(parts, key=_BlankKey(parts.key.seed()))
 
 
 _append = Log.append
