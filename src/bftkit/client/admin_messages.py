@@ -7,7 +7,7 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.app.execution.blocks import BlockSummary
-from bftkit.app.execution.requests import Reason, Result
+from bftkit.app.execution.requests import Reason, Result, SessionId
 from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.core.batch import TimeMs
 from bftkit.core.bounds import (
@@ -57,6 +57,9 @@ is that leader.
 
 CONFIRMATION = -3
 """Id of the responses to `GetConfirmations`."""
+
+SESSION_CHECK = -4
+"""Id of the responses to `CheckSession`."""
 
 OperatorsCommand = ProposeChange | CancelChange
 """A command that operators can submit to the log."""
@@ -160,6 +163,14 @@ class IsChangeClosed(_Operation, frozen=True, tag=10):
     """A request to check whether the reconfiguration with this digest can no longer start."""
 
     digest: Digest
+
+
+class CheckSession(_Operation, frozen=True, tag=28):
+    """A request that a member echoes if the client's session is open in its state. Otherwise the response is empty."""
+
+    session: SessionId
+    asked_at: Integer
+    """The client's monotonic time, which distinguishes the responses from those to an earlier check."""
 
 
 class GetRevocations(_Operation, frozen=True, tag=24):
@@ -273,6 +284,7 @@ NodeOperation = (
     | TryChange
     | PauseGoverning
     | IsChangeClosed
+    | CheckSession
     | GetRevocations
     | GetSnapshot
     | GetBodies

@@ -18,6 +18,7 @@ from bftkit.client.admin_messages import (
     CONFIRMATION,
     LEADERSHIP,
     NOTIFICATION,
+    SESSION_CHECK,
     WITHOUT_LEASE,
     AdminRequest,
     AdminResponse,
@@ -247,6 +248,9 @@ class ClientRuntime:
     def _flush_submitted(self) -> None:
         """Sign and send the commands that callers have submitted in one event loop iteration."""
         self._send_open(self._sessions.flush(self._clock.now_ms()))
+        for check in self._sessions.new_checks:
+            for replica in sorted(self._replicas.connected):
+                self._send_query(replica, AdminRequest(SESSION_CHECK, check))
 
     def _on_tick(self) -> None:
         """Retransmit overdue requests and wake callers whose deadlines have passed.
@@ -489,10 +493,14 @@ class ClientRuntime:
         elif answer.id == AVAILABILITY:
             self._unavailable_reasons[replica] = answer.refusal
             self._on_availability(replica, is_available=answer.refusal is None)
-        elif self._gate.admits(replica, self._clock.now_ms()) or not self._queries.needs_lease(answer):
-            self._queries.on_answer(replica, answer)
-        else:
+        elif not self._gate.admits(replica, now := self._clock.now_ms()) and (
+            answer.id == SESSION_CHECK or self._queries.needs_lease(answer)
+        ):
             self._hold(replica, answer)
+        elif answer.id == SESSION_CHECK:
+            self._send_open(self._sessions.on_checked(replica, answer.body, now))
+        else:
+            self._queries.on_answer(replica, answer)
 
     def _on_epoch_answer(self, replica: int, answer: AdminResponse) -> None:
         """Apply an epoch history or an epoch confirmation.
@@ -514,7 +522,7 @@ class ClientRuntime:
                 elif isinstance(message, bytes):
                     self.on_replies(member, (message,))
                 else:
-                    self._queries.on_answer(member, message)
+                    self.on_answer(member, message)
         if self._has_dropped and gate.admits(replica, now):
             self._has_dropped = False
             if not had_lease or epochs.quorum.weak == 1:  # else enough other members have replied

@@ -367,6 +367,13 @@ class ClientSession(RequestSender[CommandRun]):
         self._request(self._open_request.encoded(), now + retry_policy.reopening_pause_ms(self._policy, losses, share))
         return []
 
+    def on_confirmed(self, asked_at: int, replicas: set[int], now: int) -> list[Transmit]:
+        """Resume an idle session that `replicas` still have, without waiting for the open request to be ordered."""
+        is_awaited = not (self.is_open or self.is_evicted or self._is_closing) and asked_at == self._opens_at
+        # Fewer replicas than a quorum could all be far behind. A silent contact is found sooner by the open request.
+        is_enough = len(replicas) >= self.quorum.quorum and self.replicas.first(lambda replica: True) in replicas
+        return self._on_opened(self.id, now) if is_awaited and is_enough else []
+
     def _on_opened(self, session: SessionId, now: int) -> list[Transmit]:
         # The first timeout is shorter than a decision on long links, so it alone is no evidence against a replica.
         late_before = now - self.replicas.round_trips.late_after_ms(self.quorum)

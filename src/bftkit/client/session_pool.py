@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from bftkit.app.execution.requests import NONCE_BYTES, Busy, SessionClosed, SessionId, SessionOpened, SessionRefused
 from bftkit.app.execution.sessions import TAG_BYTES
+from bftkit.client.admin_messages import CheckSession
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import Reachability
 from bftkit.client.receipt import CommandId
@@ -13,6 +14,7 @@ from bftkit.client.replies import SessionReply
 from bftkit.client.retry_policy import AvoidedReplicas, RoundTrips, refusal_error
 from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, Transmit
 from bftkit.core.epoch import Limits
+from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.errors import NotReady, Rejected
 from bftkit.protocol.wire.auth import SigningKey
@@ -65,6 +67,10 @@ class SessionPool:
         self._turn_bytes = 0
         """Bytes assigned to the current session since it was selected."""
         self._finished: list[CommandRun] = []
+        self._checks: dict[ClientSession, tuple[CheckSession, set[int]]] = {}
+        """The latest check of each session that was idle, and the replicas that have confirmed it."""
+        self.new_checks: list[CheckSession] = []
+        """The checks that the last `flush` started. Sending them to all replicas saves waiting for a decision."""
 
     def new_nonce(self) -> bytes:
         """Return a fresh nonce for a session or read."""
@@ -153,9 +159,24 @@ class SessionPool:
 
     def flush(self, now: int) -> list[Transmit]:
         """Sign the queued commands that fit in their session windows, and return the messages to send."""
-        sends = [send for session in self._all() for send in session.flush(now)]
+        sends: list[Transmit] = []
+        self.new_checks = []
+        for session in self._all():
+            was_open = session.is_open
+            sends += session.flush(now)
+            if was_open and not session.is_open:
+                self.new_checks.append(check := CheckSession(session.id, now))
+                self._checks[session] = check, set()
         self._select_session()
         return sends
+
+    def on_checked(self, replica: int, body: bytes, now: int) -> list[Transmit]:
+        """Count a replica's response to `CheckSession`, unless the replica has reported that it is behind."""
+        for session, (check, confirmed) in self._checks.items():
+            if body == canonical(check) and replica not in self.avoided.unavailable:
+                confirmed.add(replica)
+                return session.on_confirmed(check.asked_at, confirmed, now)
+        return []
 
     def _select_session(self) -> None:
         """Select the least busy session for the next commands, breaking ties round-robin.
@@ -219,6 +240,7 @@ class SessionPool:
 
     def discard_replies(self, replica: int) -> None:
         """Discard a replica's replies because its index has been reassigned to another member."""
+        self._checks.clear()
         for session in self._all():
             session.discard_replies(replica)
 

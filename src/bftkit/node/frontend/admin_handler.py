@@ -13,6 +13,7 @@ from bftkit.client import admin_messages
 from bftkit.client.status.node_status import MissingLink, NodeStatus
 from bftkit.core.checkpoint import generation_of
 from bftkit.core.engine import EngineStatus
+from bftkit.core.ids import canonical
 from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.node.frontend.client_frames import Reply
 from bftkit.node.frontend.client_listener import ClientConnection
@@ -102,6 +103,11 @@ def _revocations_by(node: NodeView, issuer: bytes) -> bytes:
     if executor.is_unverified or node.replica.commits.lacks_state:
         raise NotReady(NO_STATE)
     return msgspec.json.encode([each for each in revocations if each.grant.issuer == issuer])
+
+
+def _check_session(node: NodeView, check: admin_messages.CheckSession, asker: ClientConnection | None) -> bytes:
+    session = node.apply_loop.executor.sessions.get(check.session)
+    return canonical(check) if session and asker and session.public_key == asker.public_key else b""
 
 
 class AdminHandler:
@@ -212,6 +218,8 @@ class AdminHandler:
                 )
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
+            case admin_messages.CheckSession():
+                return _check_session(node, operation, asker)
             case admin_messages.GetRevocations():
                 return _revocations_by(node, operation.issuer)
             case admin_messages.GetChangedHeight():

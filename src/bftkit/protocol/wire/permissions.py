@@ -53,6 +53,7 @@ PERMISSIONS = (
         ("OpenSession", "SignedCommands", "ReadRequest", "CloseSession"),
         "the client's signature; an observer only forwards them",
     ),
+    Permission("check a session", _CLIENTS, ("CheckSession",), "the session belongs to the connection's key"),
     Permission("list revocations", _READERS, ("GetRevocations",)),
     Permission("deliver a revocation", _CLIENTS, ("RevokeGrant",), "the signature of the grant's issuer"),
     Permission(
