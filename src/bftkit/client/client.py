@@ -33,7 +33,6 @@ from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
 from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.runtime import ClientRuntime, reach_any
-from bftkit.client.schema_check import SchemaCheck
 from bftkit.client.tracing import find_spans
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
@@ -90,7 +89,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._runtime = ClientRuntime(key, domain, quorum, connector, settings or ClientSettings())
         self._task: BackgroundTask | None = None
         self._spans: Spans | None = None
-        self._schema = SchemaCheck(self._query_untraced, lambda: self._runtime.application_version)
+        self._schema = self._runtime.schema
         if settings is not None and settings.group is not None:
             self._number = settings.group
             self._count = len(settings.genesis.groups or ()) if settings.genesis else 1
@@ -400,12 +399,6 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     def _feed(self) -> Feed:
         self._runtime.require_open()
         return self._runtime.feed
-
-    async def _query_untraced(self, request: bytes, *, timeout: float, stale_ok: bool) -> bytes:
-        self._runtime.require_open()
-        if self._runtime.opening is not None:
-            timeout = await self._runtime.await_group(timeout)
-        return (await self._runtime.read(request, timeout, stale_ok)).answer
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
         await self._schema.require(procedure, call, timeout)

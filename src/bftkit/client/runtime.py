@@ -10,6 +10,7 @@ import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.app.execution.requests import Busy, ReadReply, Reason, RefusalCode
+from bftkit.app.execution.state_machine import SCHEMA_QUERY
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.admin import ClientAdmin
 from bftkit.client.admin_messages import (
@@ -40,6 +41,7 @@ from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.ordered_reads import ClientReads, OrderedReads, QueryResult
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.replies import ReplyHead, answer_in, decode_reply
+from bftkit.client.schema_check import SchemaCheck
 from bftkit.client.session import Transmit
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.authority import Grant
@@ -121,6 +123,8 @@ class ClientRuntime:
         self._unavailable_reasons: dict[int, Reason | None] = {}
         """Each replica's last reported reason for being unavailable, or None if it is available."""
         self._opened = anyio.Event()
+        self.schema: SchemaCheck = SchemaCheck(self._query_schema, lambda: self.application_version)
+        """The group's schema, against which typed calls are checked."""
         self._scope: anyio.CancelScope | None = None
         self._sessions_ended: anyio.Event | None = None
         self._home: Home | None = None
@@ -201,7 +205,13 @@ class ClientRuntime:
         tasks.start_soon(self._tick.run)
         self._tick.schedule()
         tasks.start_soon(self._epochs.poll, self._send_query)
-        await self._opened.wait()
+        async with anyio.create_task_group() as prefetch:
+            began = anyio.current_time()
+            if self._sessions:
+                prefetch.start_soon(self._prefetch_schema)
+            await self._opened.wait()
+            # A read is usually faster than opening a session. If it is much slower, the first call repeats it.
+            prefetch.cancel_scope.deadline = 2 * anyio.current_time() - began
         while not self._sessions:
             await self._epochs.wait_until_known(by_all=False)
             if self._replicas.connected or self._replicas.all_tried:
@@ -209,6 +219,20 @@ class ClientRuntime:
             # A later epoch has different members, and their handshakes are still in progress.
             self._opened = anyio.Event()
             await self._opened.wait()
+
+    async def _prefetch_schema(self) -> None:
+        """Read the schema while the sessions open, which saves the first typed call a round trip."""
+        await self._epochs.wait_for_quorum()  # by then, the members have announced their leader
+        version = self.application_version
+        answer = await self._ask_directly(SCHEMA_QUERY, False, lambda reason: None)
+        if answer is not None and answer.refusal is None:
+            self.schema.offer(version, answer.body)
+
+    async def _query_schema(self, request: bytes, *, timeout: float, stale_ok: bool) -> bytes:
+        self.require_open()
+        if self.opening is not None:
+            timeout = await self.await_group(timeout)
+        return (await self.read(request, timeout, stale_ok)).answer
 
     def _end_opening(self) -> None:
         opening, self.opening = self.opening, None

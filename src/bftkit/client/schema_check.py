@@ -1,10 +1,11 @@
 """Check each call against the cluster's schema before the client sends it (decision 0101)."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import anyio
 
+from bftkit.app.execution.requests import decode_result
 from bftkit.app.execution.state_machine import SCHEMA_QUERY
 from bftkit.app.typed.encoding import decoder_for
 from bftkit.app.typed.procedures import Procedure
@@ -55,6 +56,14 @@ class SchemaCheck:
                 await self._read(remaining, stale_ok)
         if problem := self._problem(procedure, call):
             raise Rejected(problem)
+
+    def offer(self, version: int, result: bytes) -> None:
+        """Fill an empty cache with the encoded result of a schema query that began in application `version`."""
+        if self._read_in is None:
+            # After a failure, the first typed call reads the schema again and reports the error.
+            with suppress(*DECODE_ERRORS):
+                if isinstance(data := decode_result(result), bytes):
+                    self._schema, self._read_in = decode_schema(data) if data else None, version
 
     async def schema(self, timeout: float) -> Schema | None:
         """Return the schema for the latest known application version.

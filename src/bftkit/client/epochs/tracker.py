@@ -312,6 +312,11 @@ class EpochTracker:
         if scope.cancelled_caught:
             self._unresponsive = self._unconfirmed()
 
+    async def wait_for_quorum(self) -> None:
+        """Wait until a quorum has reported the latest known epoch, directly or through other members."""
+        while self._newest is not None and max(len(self._confirmed), len(self.gate.lease.confirmed)) < self.quorum.quorum:
+            await self._changed.wait()
+
     def _unconfirmed(self) -> set[int]:
         """Return the members that have not confirmed the epoch and may still do so."""
         return set(range(len(self._members))) - self._confirmed - self._unreachable
