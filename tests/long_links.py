@@ -8,10 +8,11 @@ import selectors
 import socket
 import sys
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
@@ -86,12 +87,25 @@ class LongLinks:
         self.directory = directory
         self.delay_s = delay_s
         self.nodes: list[Node] = []
+        self._stack = AsyncExitStack()
+        self._storages = defaultdict[str, MemoryStorage](MemoryStorage)
         self._ports: dict[int, Callable[[socket.socket, tuple[str, int]], object]] = {}
         self._links: list[asyncio.Task[None]] = []
 
     def client(self, **options: Any) -> Client:
         """Return a client that is not open yet."""
         return Client.open(self.directory, open_timeout_s=60, **options)
+
+    async def restart(self, name: str) -> None:
+        """Stop a node, start it again, and wait until it is ready."""
+        await next(node for node in self.nodes if node.name == name).close()
+        self.nodes = [node for node in self.nodes if node.name != name]
+        await (await self._start(name)).ready()
+
+    async def _start(self, name: str) -> Node:
+        adapt = partial(_in_memory, self._storages[name])
+        self.nodes.append(await self._stack.enter_async_context(Node.open(self.directory / name, Bank(), adapt=adapt)))
+        return self.nodes[-1]
 
     async def delays(self, client: Client, method: Any, after_s: float = 0) -> float:
         """Wait, call a method of `Bank`, and return the message delays that the call took."""
@@ -145,10 +159,9 @@ class LongLinks:
 
     async def _run(self, names: list[str], scenario: Callable[["LongLinks"], Awaitable[T]]) -> T:
         try:
-            async with AsyncExitStack() as stack:
+            async with self._stack:
                 for name in names:
-                    node = Node.open(self.directory / name, Bank(), adapt=_in_memory)
-                    self.nodes.append(await stack.enter_async_context(node))
+                    await self._start(name)
                 with anyio.fail_after(1_000):
                     for node in self.nodes:
                         await node.ready()
@@ -157,9 +170,9 @@ class LongLinks:
             await asyncio.gather(*self._links)
 
 
-def _in_memory(parts: NodeComponents) -> NodeComponents:
+def _in_memory(storage: MemoryStorage, parts: NodeComponents) -> NodeComponents:
     return msgspec.structs.replace(
-        parts, storage=MemoryStorage(), audit=AuditParts(), first_start=None, free_bytes=None, metrics_address=""
+        parts, storage=storage, audit=AuditParts(), first_start=None, free_bytes=None, metrics_address=""
     )
 
 

@@ -74,8 +74,7 @@ class ClientRuntime:
     def __init__(
         self, key: SigningKey, domain: bytes, quorum: Quorum, connector: Connector, settings: ClientSettings
     ) -> None:
-        self._connector = connector
-        self._settings = settings
+        self._connector, self._settings = connector, settings
         self._clock = SystemClock()
         self._observer = connector.observer if isinstance(connector, ObserverConnector) else None
         self._seen_height = 0
@@ -116,10 +115,8 @@ class ClientRuntime:
         self.failure: Exception | None = None
         """The unexpected exception that terminated the client, if any."""
         self._outgoing: dict[int, list[bytes]] = {}
-        self._leaders: list[int] = []
-        """Connected replicas that claim to be the leader, with the most recent claim last."""
-        self._named_leaders: dict[int, bytes] = {}
-        """The name of the leader that each connected replica reports."""
+        self._leaders: dict[int, tuple[bytes, bool]] = {}
+        """The leader that each connected replica names, and whether that is the replica itself; the newest is last."""
         self._unavailable_reasons: dict[int, Reason | None] = {}
         """Each replica's last reported reason for being unavailable, or None if it is available."""
         self._opened = anyio.Event()
@@ -458,8 +455,7 @@ class ClientRuntime:
         self._gate.take(replica)
         self._queries.on_down(replica)
         self._epochs.on_down(replica)
-        self._named_leaders.pop(replica, None)
-        self._on_leadership(replica, leads=False)
+        self._on_leadership(replica, b"", leads=False)
         now = self._clock.now_ms()
         self._enqueue(self._sessions.on_disconnected(replica, now))
         self._enqueue(self._ordered.on_disconnected(replica, now))
@@ -512,8 +508,7 @@ class ClientRuntime:
         if answer.id in (NOTIFICATION, CONFIRMATION):
             self._on_epoch_answer(replica, answer)
         elif answer.id == LEADERSHIP:
-            self._named_leaders[replica] = answer.body[:MAX_NAME]
-            self._on_leadership(replica, leads=answer.refusal is None)
+            self._on_leadership(replica, answer.body[:MAX_NAME], leads=answer.refusal is None)
         elif answer.id == AVAILABILITY:
             self._unavailable_reasons[replica] = answer.refusal
             self._on_availability(replica, is_available=answer.refusal is None)
@@ -604,16 +599,19 @@ class ClientRuntime:
         self._enqueue(self._sessions.on_availability(now))
         self._send_open(self._ordered.on_availability(now))
 
-    def _on_leadership(self, replica: int, *, leads: bool) -> None:
-        self._leaders = [other for other in self._leaders if other != replica] + [replica] * leads
+    def _on_leadership(self, replica: int, name: bytes, *, leads: bool) -> None:
+        self._leaders.pop(replica, None)
+        self._leaders[replica] = name, leads
         self._prefer_leader()
 
     def _prefer_leader(self) -> None:
-        leader, is_trusted = self._leaders[-1] if self._leaders else None, self._epochs.is_crash_tolerant()
+        leader = next((replica for replica, (_, leads) in reversed(self._leaders.items()) if leads), None)
+        is_trusted = self._epochs.is_crash_tolerant()
         self._queries.prefer_leader(leader)
         if not is_trusted:
             # A Byzantine member could attract all clients by claiming to be the leader, so f + 1 members must name it.
-            votes, names, weak = [*self._named_leaders.values()], self._replicas.names, self._epochs.quorum.weak
+            votes = [name for name, _ in self._leaders.values()]
+            names, weak = self._replicas.names, self._epochs.quorum.weak
             leader = next((each for each, name in enumerate(names) if votes.count(name.encode()) >= weak), None)
         self._sessions.prefer_leader(leader, is_trusted=is_trusted)
 

@@ -17,7 +17,7 @@ from bftkit.protocol.wire.auth import SigningKey
 from bftkit.testing.sim.world import World
 from tests.app.execution import test_executor, test_sessions
 from tests.app.typed import test_limits
-from tests.client import test_deferred_commands, test_eviction
+from tests.client import test_deferred_commands, test_eviction, test_retry_policy, test_session_pool
 from tests.client.test_runtime import Rig
 from tests.client.test_session_pool import open_pool, receivers
 from tests.mutants.library.dissemination import LOSSY
@@ -251,6 +251,20 @@ MUTANTS = (
         "bftkit.client.session:ClientSession._lose",
         _moving_all_runs,
         (_fails(test_eviction.test_refusals_that_the_client_has_counted_move_no_command, FaultModel.CRASH),),
+    ),
+    Mutant(
+        "client: f + 1 members confirm an idle session",
+        "A lagging member and a Byzantine one confirm a forgotten session, whose next command gets no outcome.",
+        "bftkit.client.session:ClientSession.on_confirmed",
+        rewriting("self.quorum.quorum", "self.quorum.weak"),
+        fails(test_session_pool.test_an_idle_session_resumes_once_a_quorum_and_its_contact_have_confirmed_it),
+    ),
+    Mutant(
+        "client: the longest round trip decides what is late",
+        "A Byzantine contact answers pings late, and may then delay every command.",
+        "bftkit.client.retry_policy:RoundTrips.late_after_ms",
+        rewriting("[quorum.faults :]", ""),
+        fails(test_retry_policy.test_a_contact_that_delays_commands_is_left_however_it_answers_pings),
     ),
     Mutant(
         "client: an idle session is not confirmed",

@@ -314,7 +314,9 @@ class EpochTracker:
 
     async def wait_for_quorum(self) -> None:
         """Wait until a quorum has reported the latest known epoch, directly or through other members."""
-        while self._newest is not None and max(len(self._confirmed), len(self.gate.lease.confirmed)) < self.quorum.quorum:
+        while (
+            self._newest is not None and max(len(self._confirmed), len(self.gate.lease.confirmed)) < self.quorum.quorum
+        ):
             await self._changed.wait()
 
     def _unconfirmed(self) -> set[int]:
