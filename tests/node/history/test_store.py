@@ -56,6 +56,16 @@ def test_what_was_synced_survives_a_loss_of_power_and_blocks_may_be_executed_aga
     assert kept(filled(disk, None, CHAIN[20:])) == list(range(1, 101))
 
 
+def test_small_blocks_are_written_together():
+    disk, sizes = SimulatedDisk(Random(0)), set()
+    history = BlockStore(disk, None)
+    for block in CHAIN:
+        history.append(*block)
+        sizes.add(disk.used_bytes())
+    assert 1 < len(sizes) < 5
+    assert kept(history) == list(range(1, 101))
+
+
 def test_a_fetched_state_leaves_a_gap_and_the_blocks_before_it():
     assert kept(filled(SimulatedDisk(Random(0)), None, CHAIN[:20] + CHAIN[70:])) == [*range(1, 21), *range(71, 101)]
 
@@ -85,6 +95,7 @@ def test_a_file_that_is_gone_is_a_gap_and_costs_no_other_blocks(caplog):
     assert caplog.text.count("has a gap") == 1
     for block in CHAIN[40:70]:
         history.append(*block)
+    history.close()
     heights = kept(BlockStore(disk, None, SEGMENT))
     assert heights == list(range(heights[0], 71))
 
@@ -93,15 +104,18 @@ def test_a_file_that_is_gone_is_a_gap_and_costs_no_other_blocks(caplog):
 def test_blocks_that_were_not_written_follow_with_the_next_one(written):
     disk = SimulatedDisk(Random(0))
     history = filled(disk, None, CHAIN[:written])
+    history.sync()
     disk.short_write(2, random=Random(0))
     for block in CHAIN[written:]:
         history.append(*block)
+        history.sync()
     assert kept(BlockStore(disk, None, SEGMENT)) == list(range(1, 101))
 
 
 def test_a_full_disk_costs_some_blocks_and_not_the_node(caplog):
     disk = SimulatedDisk(Random(0))
     history = filled(disk, None, CHAIN[:2])
+    history.sync()
     disk.fill()
     for block in CHAIN[2:15]:
         history.append(*block)

@@ -25,11 +25,14 @@ _MAX_SUMMARY_BYTES = 1_024
 _decode_summary = msgspec.msgpack.Decoder(BlockSummary).decode
 
 
-def encode_record(summary: BlockSummary, body: bytes) -> list[bytes]:
-    """Return the buffers of a block's record."""
-    head = canonical(summary)
-    start = _HEADER.pack(zlib.crc32(head), zlib.crc32(body), len(head)) + head
-    return [start, body, _TRAILER.pack(len(start) + len(body) + _TRAILER.size)]
+def encode_records(blocks: Iterable[StoredBlock]) -> bytes:
+    """Return the records of consecutive blocks."""
+    parts: list[bytes] = []
+    for summary, body in blocks:
+        head = canonical(summary)
+        start = _HEADER.pack(zlib.crc32(head), zlib.crc32(body), len(head)) + head
+        parts += start, body, _TRAILER.pack(len(start) + len(body) + _TRAILER.size)
+    return b"".join(parts)
 
 
 def _summary_at(data: bytes, offset: int) -> BlockSummary | None:
@@ -71,4 +74,4 @@ def read_ends(storage: Storage, path: str) -> tuple[BlockSummary, BlockSummary] 
 
 def encode_file(blocks: Iterable[StoredBlock]) -> bytes:
     """Return the content of a file with these consecutive blocks."""
-    return b"".join([PREAMBLE, *(buffer for block in blocks for buffer in encode_record(*block))])
+    return PREAMBLE + encode_records(blocks)

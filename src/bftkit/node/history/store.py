@@ -26,11 +26,10 @@ from bftkit.host.storage.file_header import check_preamble
 from bftkit.host.storage.interface import AppendFile, Storage
 from bftkit.node.history.segment_file import (
     MAGIC,
-    PREAMBLE,
     VERSION,
     decode_records,
     encode_file,
-    encode_record,
+    encode_records,
     read_ends,
 )
 from bftkit.replication.member.history.effects import (
@@ -47,6 +46,11 @@ _FETCHED = f"{DIRECTORY}/fetched{TEMPORARY_SUFFIX}"
 
 SEGMENT_BYTES = 4 * 1024 * 1024
 """Size at which a segment is closed and a new segment begins."""
+WRITE_BYTES = 64 * 1024
+"""Size at which appended blocks are written without waiting for a sync.
+
+A crash may lose unsynced blocks in any case, and the node then executes them again.
+"""
 SEGMENTS_IN_MEMORY = 2
 """Number of recent history segments kept in memory.
 
@@ -105,6 +109,8 @@ class BlockStore:
         """
         self._syncing = Lock()
         """The lock that is held while files are being synced or removed."""
+        self._writing = Lock()
+        """The lock that is held while the last segment's file is being written or closed."""
         self._listed = 0
         """The starting height of the newest history file whose directory entry is durable."""
         self._newest: list[_Segment] = []
@@ -112,8 +118,12 @@ class BlockStore:
         self._next, self._room = 0, 0
         """The next height expected in the last segment, and that segment's remaining capacity in bytes."""
         self._file: AppendFile | None = None
-        self._written, self._is_failing = 0, False
-        """Number of blocks written to the last segment's file, and whether the last write failed."""
+        self._file_first = 0
+        """The starting height of the segment that is being appended."""
+        self._unwritten: list[StoredBlock] = []
+        """The blocks of the last segment that its file does not have yet."""
+        self._unwritten_bytes, self._is_failing = 0, False
+        """The size of the blocks appended since the last write, and whether that write failed."""
         self._unsynced: set[int] = set()
         self._damaged: dict[int, int] = {}
         """The number of readable blocks in each file that is known to be damaged."""
@@ -146,22 +156,19 @@ class BlockStore:
         height = summary.header.height
         if height != self._next or self._room <= 0:
             self._begin(height, summary.header.parent)
-        self._newest[-1].blocks.append((summary, body))
-        self._next, self._room = height + 1, self._room - len(body) - BLOCK_OVERHEAD_BYTES
-        if self._max_bytes == 0:
-            return
-        try:
-            self._write(self._newest[-1])
-            self._is_failing = False
-        except StorageError as error:  # the group needs this member more than its history
-            if not self._is_failing:
-                _log.error("the history on the disk will have a gap unless a later block can be written: %s", error)
-            self._is_failing = True
-            self.close()
+        block, size = (summary, body), len(body) + BLOCK_OVERHEAD_BYTES
+        self._newest[-1].blocks.append(block)
+        self._next, self._room = height + 1, self._room - size
+        if self.is_on_disk:
+            with self._writing:
+                self._unwritten.append(block)
+                self._unwritten_bytes += size
+                if self._unwritten_bytes >= WRITE_BYTES:
+                    self._flush()
 
     def _begin(self, height: int, parent: bytes) -> None:
         self.close()
-        self._room, self._written = self._segment_bytes, 0
+        self._room, self._file_first = self._segment_bytes, height
         with self._lock:
             earlier = [segment for segment in self._newest if segment.first + len(segment.blocks) <= height]
             self._newest = [*earlier, _Segment(height, [])][-SEGMENTS_IN_MEMORY:]
@@ -179,12 +186,13 @@ class BlockStore:
         Raises:
             StorageError: The erasure of the history cannot be recorded.
         """
+        self.close()
         if self._floor is None:
             replace_file(self.storage, FLOOR_FILE, [b"%d\n" % last.header.height])
             self._floor = last.header.height
             _log.warning("the history was erased: blocks up to height %d will not be fetched again", self._floor)
         with self._lock:
-            self._anchor, self._room, self.is_scan_due = (last.header.height, last.hash), 0, True
+            self._anchor, self.is_scan_due = (last.header.height, last.hash), True
             self.version += 1
 
     def discard_after(self, height: int) -> None:
@@ -222,7 +230,7 @@ class BlockStore:
             earlier = (each for each in self._newest if each.first <= height)
             self._newest = [_Segment(first, blocks[: height + 1 - first]) for first, blocks in earlier]
             # A new cache: a reader may be about to add what it has loaded before the removal.
-            self._loaded, self._room = deque(maxlen=SEGMENTS_IN_MEMORY), 0
+            self._loaded = deque(maxlen=SEGMENTS_IN_MEMORY)
 
     def _set_aside(self, blocks: Sequence[StoredBlock]) -> None:
         if blocks:
@@ -242,12 +250,21 @@ class BlockStore:
             self._extents.pop(first, None)
         self._listed = 0
 
-    def _write(self, segment: _Segment) -> None:
-        """Append the segment's unwritten blocks to its file.
+    def _flush(self) -> None:
+        """Write the unwritten blocks, or keep them for the next attempt. The caller must hold `_writing`."""
+        if not self._unwritten:
+            return
+        self._unwritten_bytes = 0
+        try:
+            self._write(self._file_first, self._unwritten)
+            self._unwritten, self._is_failing = [], False
+        except StorageError as error:  # the group needs this member more than its history
+            if not self._is_failing:
+                _log.error("the history on the disk will have a gap unless a later block can be written: %s", error)
+            self._is_failing = True
+            self._close_file()
 
-        More than one block may be pending if an earlier write failed.
-        """
-        first = segment.first
+    def _write(self, first: int, blocks: list[StoredBlock]) -> None:
         if self._file is None:
             self._file = self.storage.open_append(_path(first))
             if first not in self._sizes:
@@ -255,15 +272,11 @@ class BlockStore:
                     insort(self._firsts, first)
                     self._sizes[first] = 0
             self._file.truncate(self._sizes[first])
-        while self._written < len(segment.blocks):
-            buffers = encode_record(*segment.blocks[self._written])
-            if not self._written:
-                buffers.insert(0, PREAMBLE)
-            self._file.write(buffers)
-            self._written += 1
-            with self._lock:
-                self._sizes[first] += sum(map(len, buffers))
-                self._unsynced.add(first)
+        data = encode_records(blocks) if self._sizes[first] else encode_file(blocks)
+        self._file.write([data])
+        with self._lock:
+            self._sizes[first] += len(data)
+            self._unsynced.add(first)
 
     def _remove(self, firsts: list[int]) -> None:
         for first in firsts:
@@ -290,6 +303,8 @@ class BlockStore:
 
         Disk errors are logged instead of raised.
         """
+        with self._writing:
+            self._flush()
         with self._syncing:
             with self._lock:
                 unsynced, self._unsynced = sorted(self._unsynced), set()
@@ -485,7 +500,13 @@ class BlockStore:
                     return
 
     def close(self) -> None:
-        """Close the history file that is being written."""
+        """End the last segment: write its remaining blocks, and close its file."""
+        with self._writing:
+            self._flush()
+            self._unwritten, self._room = [], 0
+            self._close_file()
+
+    def _close_file(self) -> None:
         file, self._file = self._file, None
         if file is not None:
             try:
