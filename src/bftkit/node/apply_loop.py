@@ -211,7 +211,7 @@ class ApplyLoop:
             jobs.clear()
             self.times.take(len(taken))
             try:
-                result = self._worker.do_inline(self.work, taken)
+                result = self._worker.do_inline(self._work, taken)  # the event loop is near the fixed depth
             finally:
                 self.times.done()
             jobs.extend(result.undone)
@@ -427,9 +427,10 @@ class ApplyLoop:
                 command = self.executor.control_command(body[1], height) if ref.control else None
                 result.followed.append(Followed(height, command, before, after))
             self._hit("application.after_apply")
+            commands = max_commands(ref)
             if not self.is_replaying:
-                self.commands += max_commands(ref)
-            result.commands += max_commands(ref)
+                self.commands += commands
+            result.commands += commands
         if job.first_height + len(job.refs) - 1 < self.executor.height:
             # The state is past this position, so its roots can only be looked up.
             if self.executor.durable is not None or self.executor.rows is not None:

@@ -6,7 +6,7 @@ import errno
 import resource
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from decimal import Decimal, localcontext
+from decimal import Decimal, getcontext, localcontext
 from typing import Any
 
 import pytest
@@ -324,3 +324,14 @@ def test_calls_on_the_event_loop_map_no_memory_at_any_depth():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
     run_near_fixed_depth(lambda: descend(600))
     assert resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before < 1_000
+
+
+@BOTH
+def test_a_changed_decimal_context_reaches_neither_the_next_client_nor_the_node(kind):
+    def coarsen() -> bytes:
+        getcontext().prec -= 1
+        return b"%d" % getcontext().prec
+
+    with localcontext(prec=5):
+        assert run(kind(less=coarsen), b"less", b"less", clients=((b"alice", 1), (b"bob", 1))) == [b"27", b"27"]
+        assert getcontext().prec == 5

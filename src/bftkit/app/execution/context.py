@@ -71,12 +71,8 @@ def command_context() -> CommandContext:
     return context
 
 
-def set_context(context: CommandContext) -> None:
-    """Replace the command context.
-
-    Call this inside `executing`, which restores the previous context on exit.
-    """
-    _current.set(context)
+set_context: Callable[[CommandContext], object] = _current.set
+"""Replace the command context, inside `executing` or a copied `contextvars.Context`, which limits its scope."""
 
 
 @contextmanager

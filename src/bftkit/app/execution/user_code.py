@@ -9,7 +9,8 @@ import errno
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
-from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext
+from contextvars import copy_context
+from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext, setcontext
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
@@ -22,7 +23,7 @@ from bftkit.app.execution.governing import GroupCalls, GroupView, in_group
 from bftkit.app.execution.hooks import BlockHooks, BytesHooks, Hook, group_hooks
 from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.app.execution.sessions import RESULT_OVERHEAD_BYTES
-from bftkit.app.execution.shard import Shard, in_shard
+from bftkit.app.execution.shard import Shard, current_shard, in_shard
 from bftkit.app.execution.state_machine import SCHEMA_QUERY, schema_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.bounds import clipped
@@ -205,42 +206,42 @@ class CommandRunner:
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
         if self.emitted.events or self.emitted.transactions:
             self.emitted = BlockEvents(self._running_index)
-        token = current_block.set((header, self._hooks.timers, limits))
-        events_token = current_events.set(self.emitted)
         self.group_calls = None if group is None else GroupCalls(group, header.height, header.time_ms)
         try:
-            with _NO_GROUP if group is None else in_group(group.config, self), in_shard(self._shard):
-                at_fixed_depth(partial(self._run, header, version, limits, runs), results)
+            with _NO_GROUP if group is None else in_group(group.config, self):
+                # The block's context variables, including the decimal context, are discarded with this copy.
+                copy_context().run(at_fixed_depth, partial(self._run, header, version, limits, runs), results)
         except StateFailure as failure:
             raise failure.error from None
         finally:
             self._progress = None
-            current_block.reset(token)
-            current_events.reset(events_token)
 
     def _run(
         self, header: BlockHeader, version: int, limits: Limits, runs: Iterable[ClientRun], results: list[Result]
     ) -> None:
         height, hooks = header.height, self._hooks
-        with executing(b"", version):
-            if self.group_calls is not None:
-                for hook in group_hooks(hooks, self.group_calls.view):
-                    self._run_hook(hook, height, version, limits)
-            for hook in hooks.due(header.time_ms):
+        current_block.set((header, hooks.timers, limits))
+        current_events.set(self.emitted)
+        set_context(CommandContext(b"", version))
+        if self._shard is not None and self._shard.groups > 1:
+            current_shard.set(self._shard)
+        if self.group_calls is not None:
+            for hook in group_hooks(hooks, self.group_calls.view):
                 self._run_hook(hook, height, version, limits)
-                if self.emitted.is_full:
-                    break
-            for client, holder, commands, room in runs:
-                # No `executing` for each client: that would cost as much as ten quick commands.
-                set_context(CommandContext(client, version, limits, holder, self.cluster_id))
-                with localcontext(_DECIMALS):
-                    if self._apply_batch is None:
-                        self._run_each(commands, room, height, limits, results)
-                    else:
-                        self._run_portions(self._apply_batch, commands, room, height, limits, results)
-            hooks.after_commands()
-            for hook in hooks.at_end:
-                self._run_hook(hook, height, version, limits)
+        for hook in hooks.due(header.time_ms):
+            self._run_hook(hook, height, version, limits)
+            if self.emitted.is_full:
+                break
+        for client, holder, commands, room in runs:
+            set_context(CommandContext(client, version, limits, holder, self.cluster_id))
+            setcontext(_DECIMALS.copy())
+            if self._apply_batch is None:
+                self._run_each(commands, room, height, limits, results)
+            else:
+                self._run_portions(self._apply_batch, commands, room, height, limits, results)
+        hooks.after_commands()
+        for hook in hooks.at_end:
+            self._run_hook(hook, height, version, limits)
 
     def _run_hook(self, hook: Hook, height: int, version: int, limits: Limits) -> None:
         self.hooks_run += 1
