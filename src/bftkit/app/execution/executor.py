@@ -78,6 +78,8 @@ from bftkit.protocol.state.rows import Rows
 from bftkit.protocol.state.stream import Trees
 from bftkit.protocol.state.tree import Tree
 
+_WRONG_COUNT = Reason.invalid("the envelope's command count does not match its contents")
+
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
     """A reply paired with its recipient's public key."""
@@ -99,19 +101,15 @@ class Observer(Protocol):
         ...
 
 
-class _Accepted(msgspec.Struct, gc=False):
-    """An envelope whose commands will be executed with the current batch."""
-
-    session: Session
-    envelope: SignedCommands
-    commands: list[bytes]
-
-
 # Msgspec copies these empty defaults for each instance, so batches do not share them.
 class _CurrentBatch(msgspec.Struct):
     """The envelopes accepted so far from the batch that is being executed."""
 
     height: int
+    answers: list[Answer | None] = []
+    """One slot per request, which keeps the replies in request order although they are produced at different times."""
+    accepted: list[tuple[int, Session, SignedCommands, list[bytes]]] = []
+    """Each envelope to execute, with its index in `answers`, its session and its commands."""
     accepted_runs: dict[SessionId, list[tuple[int, int]]] = {}
     """Accepted sequence ranges per session, as disjoint (first, last) pairs in ascending order."""
     repeated: set[tuple[SessionId, int, int]] = set()
@@ -362,16 +360,17 @@ class Executor:
         Returns:
             The requests, or None if the batch is malformed, costs too much, or has an invalid signature.
         """
-        requests = open_batch(blob, ref.count, reads=ref.reads)
-        if requests[1:] and is_overweight([one for one, _ in requests], ref.count, ref.size, self.limits):
+        opened = open_batch(blob, ref.count, reads=ref.reads)
+        requests = [request for request, _ in opened]
+        if ref.count and not requests:
             return None
+        if len(requests) > 1 and is_overweight(requests, ref.count, ref.size, self.limits):
+            return None
+        if is_verified:
+            return opened
         # Verify all signatures before running any command. Signatures for unknown sessions cannot be verified.
-        claims = (
-            ()
-            if is_verified
-            else request_claims([one for one, _ in requests], self.domain, self.cluster, self.sessions.owner_of)
-        )
-        return None if (ref.count and not requests) or not all(starmap(self._verify, claims)) else requests
+        claims = request_claims(requests, self.domain, self.cluster, self.sessions.owner_of)
+        return None if not all(starmap(self._verify, claims)) else opened
 
     def _execute(
         self, ref: BatchRef, blob: bytes | memoryview, height: int, group: GroupView | None, *, is_verified: bool
@@ -389,28 +388,23 @@ class Executor:
             if ref.time_ms // IDLE_PERIOD_MS > before_ms // IDLE_PERIOD_MS and self.authorities:
                 self.sessions.grants.begin_period(self.sessions.last_height)
             self.sessions.expire(ref.time_ms, height)
-        # One slot per request keeps the replies in request order, although they are produced at different times.
-        answers: list[Answer | None] = [None] * len(requests)
-        accepted: list[tuple[int, _Accepted]] = []
         openings: list[tuple[int, OpenSession | CloseSession | RevokeGrant]] = []
         batch = _CurrentBatch(height)
-        for index, (request, commands) in enumerate(requests):
+        answers = batch.answers
+        for request, commands in requests:
             if isinstance(request, SignedCommands):
-                outcome = self._admit(request, commands, batch)
-                if isinstance(outcome, _Accepted):
-                    accepted.append((index, outcome))
-                else:
-                    answers[index] = outcome
+                answers.append(self._admit(request, commands, batch))
             elif not isinstance(request, ReadRequest):
-                openings.append((index, request))
-        self._apply(ref, height, accepted, answers, group)
+                openings.append((len(answers), request))
+                answers.append(None)
+        self._apply(ref, batch, group)
         # After the commands: a tombstone must cover them, and no envelope may run in a session that this batch opens,
         # because its signature could not be verified.
         self.sessions.enforce_budgets(height)
         for index, opening in openings:
             if (reply := self._change_sessions(opening, height, index)) is not None:
                 answers[index] = Answer(opening.public_key, reply, opening.nonce[-TAG_BYTES:])
-        return [answer for answer in answers if answer is not None]
+        return list(filter(None, answers))
 
     def grant_problem(self, request: OpenSession | RevokeGrant) -> Reason | None:
         """Return why the current state refuses the grant in a request, without verifying any signature."""
@@ -455,15 +449,13 @@ class Executor:
         if tombstone is None:
             return None
         refusal = self.sessions.refuse_evicted(tombstone, envelope.first, envelope.count)
-        return Answer(tombstone.public_key, refusal, tombstone.nonce[-TAG_BYTES:])
+        return Answer(tombstone.public_key, refusal, tombstone.tag)
 
-    def _admit(
-        self, envelope: SignedCommands, commands: list[bytes], batch: _CurrentBatch
-    ) -> _Accepted | Answer | None:
-        """Decide whether to execute an envelope.
+    def _admit(self, envelope: SignedCommands, commands: list[bytes], batch: _CurrentBatch) -> Answer | None:
+        """Add an envelope to `batch.accepted`, unless it must not be executed.
 
         Returns:
-            The accepted envelope, an answer to send instead of executing it, or None if there is nothing to send.
+            An answer to send instead of executing the envelope, if there is one.
         """
         session = self.sessions.get(envelope.session)
         if session is None:
@@ -473,7 +465,7 @@ class Executor:
         first, count = envelope.first, envelope.count
         runs = batch.accepted_runs.setdefault(session.id, [])
         # Before `sessions.admit`: the first envelope is not marked as executed there yet.
-        if _overlaps(runs, first, first + count - 1):
+        if runs and _overlaps(runs, first, first + count - 1):
             # A repetition within this batch. The first envelope is answered at the end of the batch.
             return None
         earlier_reply = self.sessions.admit(session, first, count, envelope.acknowledged)
@@ -481,37 +473,22 @@ class Executor:
             if (session.id, first, count) in batch.repeated:
                 return None
             batch.repeated.add((session.id, first, count))
-            return Answer(session.public_key, earlier_reply, session.nonce[-TAG_BYTES:])
-        problem = self._commands_problem(envelope, commands)
+            return Answer(session.public_key, earlier_reply, session.tag)
+        problem = contents_problem(envelope, commands, self._limits) if len(commands) == count else _WRONG_COUNT
         if problem is not None:
             # The sequences stay unused, so the client may send other commands with them.
-            return Answer(
-                session.public_key,
-                Refusal(session.id, first, count, problem),
-                session.nonce[-TAG_BYTES:],
-            )
+            return Answer(session.public_key, Refusal(session.id, first, count, problem), session.tag)
         insort(runs, (first, first + count - 1))
         self.sessions.begin(session, first, envelope.acknowledged, batch.height)
-        return _Accepted(session, envelope, commands)
+        batch.accepted.append((len(batch.answers), session, envelope, commands))
+        return None
 
-    def _commands_problem(self, envelope: SignedCommands, commands: list[bytes]) -> Reason | None:
-        if len(commands) != envelope.count:
-            return Reason.invalid("the envelope's command count does not match its contents")
-        return contents_problem(envelope, commands, self._limits)
-
-    def _apply(
-        self,
-        ref: BatchRef,
-        height: int,
-        accepted: list[tuple[int, _Accepted]],
-        answers: list[Answer | None],
-        group: GroupView | None,
-    ) -> None:
-        """Execute a block's hooks and accepted envelopes, and store the replies in `answers`.
+    def _apply(self, ref: BatchRef, current: _CurrentBatch, group: GroupView | None) -> None:
+        """Execute a block's hooks and accepted envelopes, and store the replies in `current.answers`.
 
         An envelope stops early if its session's result budget runs out.
         """
-        sessions, state, last = self.sessions, self.changes.state, self.last_block
+        sessions, state, last, height = self.sessions, self.changes.state, self.last_block, current.height
         version, origin = state.application_version, (state.names or self._first_names)[ref.origin]
         header = BlockHeader(height, max(last.header.time_ms, ref.time_ms), last.hash, origin)
         results: list[Result] = []
@@ -520,14 +497,14 @@ class Executor:
         holders: list[str] = []
 
         def runs() -> Iterator[ClientRun]:
-            for index, entry in accepted:
-                session, envelope, start = entry.session, entry.envelope, len(results)
-                yield session.public_key, session.holder, entry.commands, sessions.room(session, envelope.first)
+            for index, session, envelope, commands in current.accepted:
+                start = len(results)
+                yield session.public_key, session.holder, commands, sessions.room(session, envelope.first)
                 own = tuple(results[start:])
                 reply = sessions.finish(session, envelope.first, envelope.count, envelope.acknowledged, height, own)
-                answers[index] = Answer(session.public_key, reply, session.nonce[-TAG_BYTES:])
+                current.answers[index] = Answer(session.public_key, reply, session.tag)
                 if own:
-                    executed.extend(entry.commands[: len(own)])
+                    executed.extend(commands[: len(own)])
                     clients.append((session.public_key, len(own)))
                     holders.append(session.holder)
 

@@ -565,17 +565,22 @@ def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> 
     """
     # Deep nesting may fail in either of the two decoders, depending on the interpreter. So a failure in either
     # invalidates the whole batch.
+    opened: list[tuple[AnyRequest, list[bytes]]] = []
+    held = 0
     try:
-        requests = decode_batch(blob)
-        commands = [
-            decode_commands(request.commands) if isinstance(request, SignedCommands) else [] for request in requests
-        ]
+        for request in decode_batch(blob):
+            if (type(request) is ReadRequest) != reads:
+                return []
+            if type(request) is SignedCommands:
+                opened.append((request, _commands.decode(request.commands)))
+                held += request.count
+            else:
+                opened.append((request, []))
+                held += 1
     except DECODE_ERRORS:
         return []
     # The node plans its work by the count in the reference, so a batch must not hold more commands than that.
-    held = sum([request.count if isinstance(request, SignedCommands) else 1 for request in requests])
-    is_one_kind = list(map(type, requests)).count(ReadRequest) == (len(requests) if reads else 0)
-    return list(zip(requests, commands, strict=True)) if held == count and is_one_kind else []
+    return opened if held == count else []
 
 
 def contents_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:

@@ -151,9 +151,11 @@ class Session(msgspec.Struct, array_like=True):
     """The authority in `holder` (not persisted)."""
     is_suspended: bool = False
     """Whether the session came from a backup, and has no grant from a current authority (not persisted)."""
+    tag: bytes = b""
+    """The suffix of `nonce` that routes replies (not persisted)."""
 
     def __post_init__(self) -> None:
-        self.authority = authority_of(self.holder)
+        self.authority, self.tag = authority_of(self.holder), self.nonce[-TAG_BYTES:]
 
     @property
     def size(self) -> int:
@@ -170,7 +172,7 @@ class Session(msgspec.Struct, array_like=True):
         return self.kept if self.kept_bytes > INLINE_BYTES or len(self.kept) > INLINE_ENVELOPES else {}
 
 
-class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=0):
+class _StoredSession(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=0, gc=False):
     """The serialized form of a session."""
 
     id: SessionId
@@ -198,6 +200,7 @@ class _ResultsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True, t
 _Row = _StoredSession | _ResultsRow | Revocation | ReplayWindow | PeriodHeights
 _MAX_ROWS = HIGHEST["authority_bytes"] // TOMBSTONE_BYTES
 _stored = msgspec.msgpack.Decoder(Annotated[list[_Row], Meta(max_length=_MAX_ROWS)])
+_encode = msgspec.msgpack.Encoder().encode  # rows contain no maps or sets, so their encoding is canonical
 _stored_row = msgspec.msgpack.Decoder(_Row)
 
 
@@ -424,26 +427,25 @@ class SessionTable:
         Returns:
             None to execute the envelope, or else the stored reply or refusal to send.
         """
-
-        def refuse(text: str, code: RefusalCode = RefusalCode.INVALID) -> Refusal:
-            return Refusal(session.id, first, count, Reason(code, text))
-
-        if count > self._limits.session_window:
-            return refuse("the envelope has more commands than session_window allows")
+        window = self._limits.session_window
+        if count > window:
+            reason = Reason.invalid("the envelope has more commands than session_window allows")
         # This comes before the check of `low`: an envelope is kept until all of its sequences are acknowledged, so its
         # first one may be at or below `low` already.
-        kept = session.kept.get(first)
-        if kept is not None and kept.count == count:
+        elif (kept := session.kept.get(first)) is not None and kept.count == count:
             return Reply(session.id, first, count, kept.height, kept.results)
-        if first <= session.low:
-            return refuse("executed and acknowledged earlier, or below the window", RefusalCode.EXECUTED)
+        elif first <= session.low:
+            reason = Reason(RefusalCode.EXECUTED, "executed and acknowledged earlier, or below the window")
         # Use what this envelope acknowledges, not `low`: that rises later, and a refused envelope must never execute.
-        if first + count - 1 > min(acknowledged, first - 1) + self._limits.session_window:
-            ahead, window = first + count - 1 - min(acknowledged, first - 1), self._limits.session_window
-            return refuse(f"the sequences are beyond the session's window: {ahead:,}, and session_window is {window:,}")
-        if session.executed >> (first - session.low - 1) & ((1 << count) - 1):
-            return refuse("some of the sequence numbers were executed in another envelope")
-        return None
+        elif (ahead := first + count - 1 - acknowledged) > window:
+            reason = Reason.invalid(
+                f"the sequences are beyond the session's window: {ahead:,}, and session_window is {window:,}"
+            )
+        elif session.executed >> (first - session.low - 1) & ((1 << count) - 1):
+            reason = Reason.invalid("some of the sequence numbers were executed in another envelope")
+        else:
+            return None
+        return Refusal(session.id, first, count, reason)
 
     def begin(self, session: Session, first: int, acknowledged: int, height: int) -> None:
         """Apply an admitted envelope's acknowledgement.
@@ -451,7 +453,7 @@ class SessionTable:
         Call this before any command in the batch runs.
         """
         # A client cannot have the results of commands that it is only sending now.
-        self._acknowledge(session, min(acknowledged, first - 1))
+        self._acknowledge(session, acknowledged if acknowledged < first else first - 1)
         self.last_height = session.last_height = height
         self._block_room[session.authority] = BLOCK_RESULT_BYTES
         self._touch(session.id)
@@ -476,10 +478,10 @@ class SessionTable:
     ) -> Reply | Deferred:
         """Record the results of an envelope's executed commands and return the reply.
 
-        If there are fewer than `count` results, the remaining sequence numbers stay unused.
+        If there are fewer than `count` results, the remaining sequence numbers stay unused. Call this in the block
+        in which `begin` has marked the session as changed.
         """
         done = len(results)
-        self._touch(session.id)
         if done < count:
             session.deferred = max(session.deferred, first + count - 1)
             if not done:
@@ -529,6 +531,9 @@ class SessionTable:
             return
         session.executed >>= acknowledged - session.low
         session.low = acknowledged
+        if not session.executed:  # the usual case: the client has all results
+            session.kept, session.kept_order, session.kept_bytes = {}, [], 0
+            return
         removed = 0
         for first in session.kept_order:
             results = session.kept[first].results
@@ -566,16 +571,21 @@ class SessionTable:
             rows[key] = self.grants.row(key)
         for id in changed:
             entry = self._sessions.get(id) or self._tombstones.get(id) or self._mark.get(id)
-            separate, written = {} if entry is None else entry.separate, self._written.pop(id, {})
-            rows[id] = None if entry is None else canonical(_store(entry, with_results=not separate))
-            for first in sorted(written.keys() - separate.keys()):
-                rows[*id, first] = None
-            for first, kept in separate.items():
-                if written.get(first) is not kept:
-                    rows[*id, first] = canonical(_ResultsRow(id, first, kept))
-            if separate:
-                self._written[id] = dict(separate)
+            separate = {} if entry is None else entry.separate
+            rows[id] = None if entry is None else _encode(_store(entry, with_results=not separate))
+            if separate or id in self._written:
+                rows.update(self._changed_results(id, separate))
         return rows
+
+    def _changed_results(self, id: SessionId, separate: dict[int, _Kept]) -> Iterator[tuple[RowKey, bytes | None]]:
+        written = self._written.pop(id, {})
+        if separate:
+            self._written[id] = dict(separate)
+        for first in sorted(written.keys() - separate.keys()):
+            yield (*id, first), None
+        for first, kept in separate.items():
+            if written.get(first) is not kept:
+                yield (*id, first), _encode(_ResultsRow(id, first, kept))
 
     def _entries(self) -> dict[SessionId, Session]:
         return self._sessions | self._tombstones | self._mark
