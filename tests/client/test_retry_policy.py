@@ -140,7 +140,18 @@ def test_a_session_keeps_its_contact_in_a_busy_group():
     assert used.count(0) > 0.97 * len(used)
 
 
-@pytest.mark.parametrize(("round_trip_ms", "expected"), [(1, [0]), (100, [0, 1])])
-def test_a_trusted_leader_is_left_only_for_a_slow_link(round_trip_ms, expected):
-    used = contacts_over(100, lambda replica, now: 150, (round_trip_ms, 1, 1, 1), is_trusted_leader=True)
+@pytest.mark.parametrize(("round_trip_ms", "took_ms", "expected"), [(1, 150, [0]), (100, 4, [0]), (100, 150, [0, 1])])
+def test_a_trusted_leader_is_left_only_for_a_slow_link(round_trip_ms, took_ms, expected):
+    used = contacts_over(50, lambda replica, now: took_ms, (round_trip_ms, 1, 1, 1), is_trusted_leader=True)
     assert moves(used) == expected
+
+
+def test_round_trips_are_measured_only_when_commands_become_slower():
+    replicas, wanted = ReplicaSelector(0), []
+    choice = ContactChoice(replicas)
+    for now in range(0, 20_000, 100):
+        choice.record_latency(0, 4 if now < 10_000 else 100, now, Quorum.of(FaultModel.CRASH, 3))
+        wanted += [now] * replicas.round_trips.are_wanted
+        replicas.round_trips.are_wanted = False
+    assert len(wanted) == 1
+    assert 10_000 < wanted[0] < 12_000

@@ -118,7 +118,7 @@ class RoundTrips(msgspec.Struct):
 
     latest_ms: dict[int, int] = {}
     are_wanted: bool = False
-    """Whether the client should measure them again."""
+    """Whether the client should measure them now, instead of at the next renewal of its epoch lease."""
 
     def late_after_ms(self, quorum: Quorum) -> int:
         """Return the latency above which a command is late.
@@ -231,18 +231,19 @@ class ContactChoice:
         if now - since >= SAMPLING_MS and len(samples) >= SAMPLES:
             del self._samples[replica]
             median_ms = sorted(samples)[len(samples) // 2]
+            is_worse = median_ms > max(PROMPT_MS, SWITCH_FACTOR * self._medians.get(replica, (0, 0))[0])
             self._medians[replica] = median_ms, now + AVOIDED_MS
-            self._replicas.round_trips.are_wanted |= median_ms > PROMPT_MS or replica != self._contact
             self._choose(now, quorum)
+            self._replicas.round_trips.are_wanted |= is_worse or (self._is_trusted_leader and bool(self._slow))
 
     def _choose(self, now: int, quorum: Quorum) -> None:
         replicas, contact = self._replicas, self._contact
         usable = sorted(filter(replicas.is_usable, replicas.reachable), key=lambda each: (each < contact, each))
         known = {each: median_ms for each, (median_ms, until) in self._medians.items() if now < until}
         if self._is_trusted_leader:
-            known = replicas.round_trips.latest_ms
-        # One of f + 1 replicas is correct. A replica without a measurement is assumed to be fast.
-        latencies = {each: known.get(each, 0) for each in usable[: max(2, quorum.faults + 1)]}
+            known = {each: min(known[each], replicas.round_trips.latest_ms.get(each, 0)) for each in known}
+        # One of `weak` replicas is honest. A replica without a measurement is assumed to be fast.
+        latencies = {each: known.get(each, 0) for each in usable[: max(2, quorum.weak)]}
         limit_ms = max(replicas.round_trips.late_after_ms(quorum), SWITCH_FACTOR * min(latencies.values(), default=0))
         self._slow = [each for each in latencies if latencies[each] > limit_ms]
         replicas.preferred = next(each for each in latencies if each not in self._slow) if self._slow else contact
