@@ -68,6 +68,16 @@ def test_long_or_unknown_round_trips_make_no_suspect(round_trips_ms):
     assert not Follower(round_trips_ms).decide(30, 900).suspects
 
 
+def test_decisions_that_the_links_explain_cause_one_probe_a_second():
+    assert len({probe.sent_ms for _, probe in Follower((0, 200, 200, 200)).decide(20, 250).messages(Probe)}) == 5
+
+
+def test_links_that_become_slower_make_no_suspect():
+    host = Follower((0, 20, 20, 20)).decide(5, 150)
+    host.round_trips_ms = (0, 200, 200, 200)
+    assert not host.decide(30, 900).suspects
+
+
 def test_one_long_pause_makes_no_suspect_however_many_batches_have_waited():
     assert not Follower().decide(1, 200).decide(1, 30_000, together=6).decide(5, 10).suspects
 

@@ -19,6 +19,9 @@ from bftkit.replication.replica.messages import OfferBodies, Probe
 PROMPT_MS = 100
 """Decision latency, in milliseconds, that is always acceptable and triggers no probe."""
 
+PROBE_MS = 1_000
+"""Interval between probes while the known round trips explain the decision latency."""
+
 ROUND_TRIPS = 6
 """Number of network round trips that a decision may take in addition to `PROMPT_MS`.
 
@@ -78,6 +81,7 @@ class LeaderWatch:
             since, is_known_to_leader = self._opened.pop((ref.origin, ref.number), (now, False))
             took_ms = now - max(since, self._view_since)
             if took_ms > PROMPT_MS and (excess_ms := took_ms - self._allowed_ms()) > 0:
+                self._probe(2 * PROMPT_MS)  # the links may have become slower
                 self._offered_until[ref.origin] = now + HISTORY_MS
                 # Batches that wait together count once, and one long pause of the whole group is no evidence.
                 counted_ms = min(excess_ms, now - self._judged_at, MAX_LATENESS_MS / 4)
@@ -100,15 +104,20 @@ class LeaderWatch:
         If the round-trip measurements are stale, this also probes the peers again.
         """
         context, quorum = self._context, self._context.settings.membership.quorum
-        if context.now >= self._probed_at + 2 * PROMPT_MS:
-            self._probed_at = context.now
-            context.emit(Broadcast(Probe(context.now)))
+        self._probe(PROBE_MS)
         if len(self._round_trips_ms) < quorum.quorum:
+            self._probe(2 * PROMPT_MS)
             return float("inf")
         allowed_ms = PROMPT_MS + ROUND_TRIPS * sorted(self._round_trips_ms.values())[quorum.quorum - 1]
         # One of f + 1 leaders is correct. If all of them were late, the estimate is wrong: nearby members that answer
         # probes and withhold their votes hide how far the others are.
         return allowed_ms << (self._replaced // quorum.weak if context.now < self._replaced_at + HISTORY_MS else 0)
+
+    def _probe(self, interval_ms: int) -> None:
+        """Measure the round trips again, unless the last probe was sent within `interval_ms`."""
+        if (now := self._context.now) >= self._probed_at + interval_ms:
+            self._probed_at = now
+            self._context.emit(Broadcast(Probe(now)))
 
     def on_probe(self, sender: ReplicaIndex, probe: Probe) -> None:
         """Echo a peer's probe, or record the round-trip time of a returned probe."""
