@@ -55,7 +55,7 @@ async def test_jobs_and_calls_are_done_in_order(monkeypatch):
 @pytest.mark.anyio
 async def test_a_short_job_is_done_in_place():
     rig, hands = Rig(), [0.0]
-    rig.stage._worker = BlockingWorker(may_block=True, timer=lambda: hands[0])
+    rig.stage._worker = BlockingWorker(may_block=True, timer=lambda: hands[0], cpu_timer=lambda: hands[0])
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.stage.run)
         await anyio.wait_all_tasks_blocked()
@@ -83,7 +83,7 @@ async def start_with_16_jobs(rig: Rig, tasks: anyio.abc.TaskGroup) -> None:
 @pytest.mark.anyio
 async def test_other_tasks_have_their_turn_between_the_pieces_of_a_long_job_in_place():
     rig, heights = Rig(), set()
-    rig.stage._worker = BlockingWorker(may_block=True, timer=lambda: 0.0)
+    rig.stage._worker = BlockingWorker(may_block=True, timer=lambda: 0.0, cpu_timer=lambda: 0.0)
     rig.stage.reply_threshold = 2
     async with anyio.create_task_group() as tasks:
         await start_with_16_jobs(rig, tasks)
@@ -100,7 +100,7 @@ async def test_commands_that_were_quick_are_answered_together_while_they_stay_so
     rig = Rig()
     executor, rig.stage.reply_threshold = rig.executor, 2
     monkeypatch.setattr(application, "perf_counter", lambda: executor.height * command_s)
-    rig.stage._worker = BlockingWorker(progress=lambda: executor.height, timer=lambda: executor.height * 1e-6)
+    rig.stage._worker = BlockingWorker(progress=lambda: executor.height, cpu_timer=lambda: executor.height * 1e-6)
     async with anyio.create_task_group() as tasks:
         await start_with_16_jobs(rig, tasks)
         await wait_for(lambda: sum(len(outcome.answers) for outcome in rig.outcomes) == 17)
@@ -112,7 +112,7 @@ async def test_commands_that_were_quick_are_answered_together_while_they_stay_so
 async def test_the_replica_learns_how_many_commands_are_executed_in_the_time_for_a_batch():
     rig = Rig()
     executor, command_s = rig.executor, application.BATCH_S / 100.5
-    rig.stage._worker = BlockingWorker(progress=lambda: executor.height, timer=lambda: executor.height * command_s)
+    rig.stage._worker = BlockingWorker(progress=lambda: executor.height, cpu_timer=lambda: executor.height * command_s)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.stage.run)
         for position in range(1, 4):

@@ -45,7 +45,18 @@ class BlockingWorker:
     The *size* of a job is any number proportional to its duration, such as the number of commands to execute.
     """
 
-    __slots__ = ("_ended_s", "_limiter", "_may_block", "_pauses", "_progress", "_recent_s", "_recent_size", "_timer")
+    __slots__ = (
+        "_cpu_timer",
+        "_ended_s",
+        "_limiter",
+        "_may_block",
+        "_pauses",
+        "_progress",
+        "_recent_cpu_s",
+        "_recent_s",
+        "_recent_size",
+        "_timer",
+    )
 
     def __init__(
         self,
@@ -54,6 +65,7 @@ class BlockingWorker:
         pauses: bool = False,
         progress: Callable[[], int] = int,
         timer: Callable[[], float] = time.perf_counter,
+        cpu_timer: Callable[[], float] = time.thread_time,
     ) -> None:
         """Initialize the worker.
 
@@ -63,14 +75,16 @@ class BlockingWorker:
                 than `QUICK_IO_S`. Under load, the event loop has other work to do while a slow device is busy.
             progress: Returns the actual total size of all jobs so far. By default, each job has size 1.
             timer: Returns the current time in seconds.
+            cpu_timer: Returns the CPU time of the current thread in seconds.
         """
         self._may_block = may_block
         self._pauses = pauses
         self._progress = progress
         self._timer = timer
+        self._cpu_timer = cpu_timer
         self._limiter = anyio.CapacityLimiter(1)
-        self._recent_s = self._recent_size = 0.0
-        """Exponentially decayed sums of the durations and sizes of recent jobs."""
+        self._recent_s = self._recent_cpu_s = self._recent_size = 0.0
+        """Exponentially decayed sums of the durations, CPU times and sizes of recent jobs."""
         self._ended_s = 0.0
 
     async def do(self, function: Callable[..., T], *arguments: Any, size: int = 1, may_inline: bool = True) -> T:
@@ -93,14 +107,15 @@ class BlockingWorker:
         return await anyio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
     def size_within(self, seconds: float) -> int | None:
-        """Estimate the size of a job that would take `seconds`.
+        """Estimate the size of a job that would take `seconds` of CPU time.
 
+        Elapsed time would include waiting for the GIL or a core, and so would shrink jobs when the CPU is scarce.
         This method may also be called from the running job.
 
         Returns:
             The estimated size, or None if no job has been measured yet.
         """
-        return int(seconds * self._recent_size / self._recent_s) if self._recent_s > 0 else None
+        return int(seconds * self._recent_size / self._recent_cpu_s) if self._recent_cpu_s > 0 else None
 
     def runs_inline(self, size: int = 1) -> bool:
         """Return whether a job of this size may run inline now."""
@@ -113,12 +128,13 @@ class BlockingWorker:
 
     def do_inline(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in the current thread and record its duration."""
-        began_s, before = self._timer(), self._progress()
+        began_s, began_cpu_s, before = self._timer(), self._cpu_timer(), self._progress()
         try:
             return function(*arguments)
         finally:
             self._ended_s = self._timer()
             self._recent_s = self._recent_s * DECAY + self._ended_s - began_s
+            self._recent_cpu_s = self._recent_cpu_s * DECAY + self._cpu_timer() - began_cpu_s
             self._recent_size = self._recent_size * DECAY + max(1, self._progress() - before)
 
 
