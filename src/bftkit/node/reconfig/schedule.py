@@ -6,6 +6,7 @@ A single node with an operator key is enough to propose the change to the group.
 
 import tomllib
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
 
 import anyio
@@ -35,15 +36,20 @@ def read_schedule(path: Path, before: Sequence[EpochSection] = ()) -> Sequence[E
     an editor may still be writing the file.
     """
     try:
-        content = tomllib.loads(path.read_text(encoding="utf-8"))
-        slots = msgspec.convert(content.get("slots", {}), SlotsSection)
-        entries = msgspec.convert(content.get("epochs", []), tuple[EpochSection, ...])
-        times = (slots.origin, *(entry.from_time for entry in entries))
-        if any(time is not None and time.tzinfo is None for time in times):
-            return before  # the zone may not be written yet
-        return tuple(_with_time(entry, slots) for entry in entries)
+        return _parse(path.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return before
+
+
+@lru_cache(maxsize=8)  # every group reads the file twice a second
+def _parse(text: str) -> Sequence[EpochSection]:
+    content = tomllib.loads(text)
+    slots = msgspec.convert(content.get("slots", {}), SlotsSection)
+    entries = msgspec.convert(content.get("epochs", []), tuple[EpochSection, ...])
+    times = (slots.origin, *(entry.from_time for entry in entries))
+    if any(time is not None and time.tzinfo is None for time in times):
+        raise ValueError("a time has no time zone")
+    return tuple(_with_time(entry, slots) for entry in entries)
 
 
 def _with_time(entry: EpochSection, slots: SlotsSection) -> EpochSection:
