@@ -353,6 +353,8 @@ class ClockReading(ReplicaMessage, frozen=True, tag="clock"):
     """Whether fewer than a quorum of members answered the sender's last request for clock readings."""
     others: Annotated[tuple[SignedReading, ...], Meta(max_length=MAX_MEMBERS)] = ()
     """Recent readings from other members, relayed in reply to `lacks_quorum` if the members trust each other."""
+    is_periodic: bool = False
+    """Whether the request only keeps readings fresh, so that the receiver's own periodic requests can answer it."""
 
 
 class TransitionVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="handoff"):

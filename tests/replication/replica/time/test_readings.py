@@ -104,6 +104,18 @@ def test_old_readings_do_not_serve_after_a_pause():
     assert [ref.time_ms for ref in net.decide()] == [NOON_MS + pause_ms]
 
 
+def test_active_members_keep_their_readings_fresh_without_answers():
+    net = Clocks()
+    for member in range(4):
+        net.submit(member)
+    net.decide()
+    net.wait(2 * PERIOD)
+    before = net.readings
+    net.wait(8 * PERIOD)
+    assert net.readings - before <= 8 * 4 * 3
+    assert all(host.wall_ms - host.replica.readings.time_ms <= PERIOD for host in net.hosts.values())
+
+
 def test_occasional_commands_find_fresh_readings():
     net = Clocks()
     net.submit()

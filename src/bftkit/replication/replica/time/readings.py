@@ -111,7 +111,7 @@ class ClockReadings:
         context = self._context
         if context.now < self._active_until:
             if context.now >= self._asked_at + self.period:
-                self._ask()
+                self._ask(is_periodic=True)
             context.arm(READINGS_TIMER, self._asked_at + self.period - context.now)
 
     def refresh(self, since: int) -> bool:
@@ -161,10 +161,10 @@ class ClockReadings:
 
     # -- messages -----------------------------------------------------------------------------------
 
-    def _ask(self, *, is_for_peer: bool = False) -> None:
+    def _ask(self, *, is_for_peer: bool = False, is_periodic: bool = False) -> None:
         # A request on behalf of a peer must not trigger more requests, or members without a quorum would loop.
         lacks_quorum = self._heard_at < self._asked_at and not is_for_peer
-        message = replace(self._own_reading(asks=True), lacks_quorum=lacks_quorum)
+        message = replace(self._own_reading(asks=True), lacks_quorum=lacks_quorum, is_periodic=is_periodic)
         self._asked_at, self._asked_ms = self._context.now, message.time_ms
         # Early: a reading promises nothing that a crash could break.
         self._context.emit(Broadcast(message, early=True))
@@ -184,7 +184,8 @@ class ClockReadings:
         for other in () if settings.distrusts else message.others:
             if other.signer != settings.own and self._arrived_at[other.signer] <= self._context.now - self.period:
                 self._store(other, is_direct=False)
-        if message.asks:
+        is_answered_soon = message.is_periodic and self._context.now + self.period < self._active_until
+        if message.asks and (not is_answered_soon or (message.lacks_quorum and not settings.distrusts)):
             others = self._pass_on(sender) if message.lacks_quorum and not settings.distrusts else ()
             self._context.emit(Send(sender, replace(self._own_reading(asks=False), others=others), early=True))
 
