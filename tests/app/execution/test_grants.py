@@ -292,7 +292,7 @@ def test_the_executor_accepts_the_fullest_batch_of_a_correct_member_and_no_fulle
     group, mempool = Group(), Mempool(settings_of(limits=Limits()))
     request = group.opening() if signatures == 3 else group.revocation(group.holder()[0])
     for number in range(100):
-        mempool.admit(Submission(number, b"%d" % number, canonical(request), 1, weight=request_weight(request)))
+        mempool.admit(0, Submission(number, b"%d" % number, canonical(request), 1, weight=request_weight(request)))
     (body,) = close(mempool, 1)
     full = decode_batch(body.blob)
     assert 110 < len(list(group.executor.claims_in(body.blob))) == signatures * len(full) < 125

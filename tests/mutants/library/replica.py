@@ -51,10 +51,10 @@ def _body_without_barrier(original: Any) -> Any:
 
 
 def _admitting(original: Any) -> Any:
-    def admit(self: Any, submission: Any) -> Any:
+    def admit(self: Any, now: int, submission: Any) -> Any:
         held, self._collecting.size = self._collecting.size, 0
         try:
-            return original(self, submission)
+            return original(self, now, submission)
         finally:
             self._collecting.size += held
 
@@ -105,9 +105,9 @@ def _look_at_what_is_saved() -> str | None:
 def _look_at_who_makes_room() -> str | None:
     """A client whose request is evicted gets a refusal."""
     mempool, flood = Mempool(World(1, "all").settings), 0
-    while mempool.admit(Submission(flood, b"%d" % flood, bytes(1_000), 1, b"flood")) is None:
+    while mempool.admit(0, Submission(flood, b"%d" % flood, bytes(1_000), 1, b"flood")) is None:
         flood += 1
-    mempool.admit(Submission(flood, b"%d" % flood, bytes(1_000), 1, b"calm"))
+    mempool.admit(0, Submission(flood, b"%d" % flood, bytes(1_000), 1, b"calm"))
     return None if mempool.evicted == [flood - 1] else "it is not told"
 
 

@@ -47,7 +47,7 @@ def decide(node) -> None:
 
 
 def take_a_request(node) -> None:
-    node.replica.mempool.admit(Submission(1, b"key", b"data", 1))
+    node.replica.mempool.admit(0, Submission(1, b"key", b"data", 1))
 
 
 def fetch_a_state(node) -> None:

@@ -102,7 +102,7 @@ def take_requests(node) -> None:
     mempool = node.replica.mempool
     for number in range(100):
         mempool._collecting.size = 0
-        mempool.admit(Submission(number, b"%d" % number, bytes(100), 1))
+        mempool.admit(0, Submission(number, b"%d" % number, bytes(100), 1))
     mempool._collecting.size = sum(len(one.data) for one in mempool._collecting)
 
 

@@ -47,11 +47,11 @@ def submission(number: int, size: int = 10, count: int = 1) -> Submission:
 
 def test_a_third_small_batch_waits_briefly():
     mempool = pool()
-    mempool.admit(submission(1))
+    mempool.admit(0, submission(1))
     (first,) = close(mempool)
-    mempool.admit(submission(2))
+    mempool.admit(0, submission(2))
     (second,) = close(mempool)
-    mempool.admit(submission(3))
+    mempool.admit(0, submission(3))
     assert close(mempool) == []
     assert mempool.waiting_commands == 1
     assert len(close(mempool, now=3)) == 1
@@ -61,7 +61,7 @@ def test_a_third_small_batch_waits_briefly():
 def test_undecided_batches_stay_within_a_number_of_bytes_and_an_empty_one_stands_in_for_a_long_request():
     mempool = pool()
     for number in range(6):
-        mempool.admit(submission(number, size=20))
+        mempool.admit(0, submission(number, size=20))
     (first,) = close(mempool, most_bytes=45)
     assert first.ref.count == 2
     assert close(mempool, most_bytes=45) == []
@@ -73,12 +73,12 @@ def test_undecided_batches_stay_within_a_number_of_bytes_and_an_empty_one_stands
 def test_a_full_batch_does_not_wait():
     mempool = pool()
     for number in range(20, 30):
-        mempool.admit(submission(number))
+        mempool.admit(0, submission(number))
     close(mempool)
     for number in range(2, 11):
-        mempool.admit(submission(number, count=3))
+        mempool.admit(0, submission(number, count=3))
         assert close(mempool) == []
-    mempool.admit(submission(11, count=3))
+    mempool.admit(0, submission(11, count=3))
     (full,) = close(mempool)
     assert 95 < full.ref.size <= 105, "another one would not have fitted"
     assert full.ref.count == 30
@@ -87,53 +87,53 @@ def test_a_full_batch_does_not_wait():
 
 def test_a_request_in_progress_is_not_added_twice():
     mempool = pool()
-    assert mempool.admit(submission(1)) is None
-    assert mempool.admit(submission(1)) is None
+    assert mempool.admit(0, submission(1)) is None
+    assert mempool.admit(0, submission(1)) is None
     assert mempool.waiting_commands == 1
     (body,) = close(mempool)
-    assert mempool.admit(submission(1)) is None
+    assert mempool.admit(0, submission(1)) is None
     assert mempool.waiting_commands == 0
     mempool.on_executing(0, [body.ref])
-    assert mempool.admit(submission(1)) is None
+    assert mempool.admit(0, submission(1)) is None
     assert mempool.waiting_commands == 1, "once decided it may come again: its answer may have been lost"
 
 
 def test_requests_that_are_too_large_or_too_many_are_refused():
     mempool = pool()
-    assert mempool.admit(submission(1, size=101)).text.startswith(
+    assert mempool.admit(0, submission(1, size=101)).text.startswith(
         "a batch containing only this request has 106 bytes, and the limit is 105"
     )
     for number in range(5):
-        assert mempool.admit(submission(number, size=100)) is None
-    assert mempool.admit(submission(9, size=1)) == OVERLOADED
+        assert mempool.admit(0, submission(number, size=100)) is None
+    assert mempool.admit(0, submission(9, size=1)) == OVERLOADED
     close(mempool)
-    assert mempool.admit(submission(9, size=1)) is None
+    assert mempool.admit(0, submission(9, size=1)) is None
 
 
 def test_a_client_finds_room_although_another_has_filled_the_mempool():
     mempool = pool()
     flood = [msgspec.structs.replace(submission(number, size=100), client=b"flood") for number in range(6)]
     calm = msgspec.structs.replace(submission(9, size=100), client=b"calm")
-    assert [mempool.admit(each) for each in flood] == [None] * 5 + [OVERLOADED]
+    assert [mempool.admit(0, each) for each in flood] == [None] * 5 + [OVERLOADED]
     assert not mempool.has_room_for(b"flood", b"another", 100)
     assert mempool.has_room_for(b"flood", flood[0].key, 100), "it is on its way already"
     assert mempool.has_room_for(b"calm", calm.key, 100)
-    assert mempool.admit(calm) is None
+    assert mempool.admit(0, calm) is None
     assert mempool.evicted == [4]
     assert mempool.waiting_bytes == 500
     close(mempool)
-    assert mempool.admit(flood[4]) is None, "it may come again"
+    assert mempool.admit(0, flood[4]) is None, "it may come again"
 
 
 def test_each_retransmission_of_an_evicted_request_is_refused():
     mempool = pool()
     again = [msgspec.structs.replace(submission(1), token=token) for token in range(2, 20)]
-    assert [mempool.admit(each) for each in (submission(1), *again)] == [None] * 19
+    assert [mempool.admit(0, each) for each in (submission(1), *again)] == [None] * 19
     assert mempool.drain() == list(range(1, 2 + MAX_REPEATS))
     assert (mempool.waiting_requests, mempool.known_requests) == (0, 0)
-    mempool.admit(submission(1))
+    mempool.admit(0, submission(1))
     (body,) = close(mempool)
-    mempool.admit(again[0])
+    mempool.admit(0, again[0])
     assert mempool.drain() == [], "what is in a batch may still be ordered"
     mempool.on_executing(0, [body.ref])
     assert mempool.known_requests == 0
@@ -155,7 +155,7 @@ def test_every_request_ends_in_exactly_one_batch_in_order_and_no_batch_is_too_la
             open_batches += made
         else:
             entry = Submission(number, b"%d" % number, canonical(b"%03d" % number + b"." * step), 1)
-            if mempool.admit(entry) is None:
+            if mempool.admit(0, entry) is None:
                 taken.append(entry.data)
     while open_batches or mempool.waiting_commands:
         made = close(mempool, now=1_000)
@@ -173,7 +173,7 @@ def test_a_batch_holds_what_is_executed_quickly_but_has_room_for_many_commands()
         mempool = pool()
         mempool.adapt_to_execution(quick_commands)
         for number in range(5):
-            mempool.admit(submission(number, count=250))
+            mempool.admit(0, submission(number, count=250))
         assert [body.ref.count for body in close(mempool, now=1_000)] == counts
 
 
@@ -181,7 +181,7 @@ def test_a_request_with_more_commands_than_that_gets_a_batch_of_its_own():
     mempool = pool()
     mempool.adapt_to_execution(1)
     for number, count in enumerate((MIN_FULL_COMMANDS + 1, 1)):
-        mempool.admit(submission(number, count=count))
+        mempool.admit(0, submission(number, count=count))
     assert [body.ref.count for body in close(mempool)] == [MIN_FULL_COMMANDS + 1, 1]
 
 
@@ -190,7 +190,7 @@ def test_beyond_a_few_in_flight_a_batch_is_closed_when_it_is_full_of_commands():
     mempool.adapt_to_execution(600)
     closed = []
     for number in range(4):
-        mempool.admit(submission(number, count=300))
+        mempool.admit(0, submission(number, count=300))
         closed.append([body.ref.count for body in close(mempool)])
     assert closed == [[300], [300], [], [600]]
 
@@ -199,13 +199,13 @@ def test_batches_grow_where_those_in_flight_would_hold_little_of_the_load():
     mempool = Mempool(settings_of(tuning=TUNING, limits=msgspec.structs.replace(LIMITS, open_batches=3)))
     mempool.adapt_to_execution(1_000)
     for number in range(12):
-        mempool.admit(submission(number, count=1_000))
+        mempool.admit(0, submission(number, count=1_000))
     batches = close(mempool, 3)
     assert [body.ref.count for body in batches] == [3_000] * 3
     mempool.on_executing(0, [body.ref for body in batches])
     mempool.drain()
     for number in range(20, 22):
-        mempool.admit(submission(number, count=1_000))
+        mempool.admit(0, submission(number, count=1_000))
     assert [body.ref.count for body in close(mempool)] == [1_000] * 2, "with little load they shrink again"
 
 
@@ -213,7 +213,7 @@ def test_batches_grow_where_those_in_flight_would_hold_little_of_the_load():
 def test_no_batch_costs_more_than_its_receivers_accept(size, count):
     mempool = Mempool(settings_of(limits=Limits()))
     for number in range(400):
-        mempool.admit(Submission(number, b"%d" % number, bytes(size), count))
+        mempool.admit(0, Submission(number, b"%d" % number, bytes(size), count))
     prices = [cost_us(request_count(body.blob), body.ref.count, body.ref.size) for body in close(mempool, 1)]
     assert full_us(Limits().max_batch_bytes) // 2 < prices[0] <= full_us(Limits().max_batch_bytes)
 
@@ -226,7 +226,7 @@ def test_the_largest_envelope_of_a_client_fits_into_a_batch(max_bytes):
     commands[0] += bytes(policy.run_bytes % policy.run_commands)
     data = canonical(envelope((1 << 62, 1 << 30), 1 << 62, commands, 1 << 62))
     mempool = Mempool(settings_of(limits=limits))
-    assert mempool.admit(Submission(1, b"key", data, len(commands))) is None
+    assert mempool.admit(0, Submission(1, b"key", data, len(commands))) is None
     assert [body.ref.count for body in close(mempool)] == [len(commands)]
 
 
@@ -234,11 +234,11 @@ def test_the_requests_of_lost_batches_wait_again_in_their_order_before_newer_one
     mempool, requests = pool(), [submission(number) for number in range(5)]
     for some in (requests[:2], requests[2:4], requests[4:]):
         for request in some:
-            mempool.admit(request)
+            mempool.admit(0, request)
         close(mempool, 2, now=1_000)
     assert (mempool.in_flight, mempool.waiting_requests) == (2, 1)
     mempool.take_back(lambda ref: True)
-    assert mempool.admit(requests[0]) is None
+    assert mempool.admit(0, requests[0]) is None
     (body,) = close(mempool)
     assert bytes(body.blob)[1:] == b"".join(request.data for request in requests)
 
@@ -246,10 +246,10 @@ def test_the_requests_of_lost_batches_wait_again_in_their_order_before_newer_one
 def test_a_request_that_was_in_a_batch_is_never_refused():
     """A refusal promises that the request has had no effect, but a snapshot may contain it."""
     mempool = pool()
-    mempool.admit(submission(1))
+    mempool.admit(0, submission(1))
     (lost,) = close(mempool)
-    mempool.admit(msgspec.structs.replace(submission(1), token=2))
-    mempool.admit(submission(3))
+    mempool.admit(0, msgspec.structs.replace(submission(1), token=2))
+    mempool.admit(0, submission(3))
     close(mempool)
     mempool.take_back(lost.ref.__eq__)
     assert (mempool.in_flight, mempool.waiting_requests) == (1, 1)

@@ -34,7 +34,7 @@ def waits(arrivals, decision_ms, *, until, return_ms=0):
         for _ in range(sum(ref.count for ref in deciding[now]) if return_ms else 0):
             arriving[now + random.randrange(return_ms)] += 1
         for index in range(arriving[now]):
-            mempool.admit(Submission(0, b"%d %d" % (now, index), b"%d" % now, 1))
+            mempool.admit(now, Submission(0, b"%d %d" % (now, index), b"%d" % now, 1))
         while mempool.waiting_requests and mempool.in_flight < SLOTS and mempool.closes_at(1 << 30) <= now:
             mempool.close_batch(now, 1 << 30, make)
     return batches
@@ -67,6 +67,10 @@ def test_a_lone_caller_waits_at_most_once_after_a_burst():
     _, first, *later = waits([0] * 100 + [10, 70, 80], lambda now: 5, until=100)
     assert first[0] <= MAX_GATHER_MS
     assert later == [[0], [0]]
+
+
+def test_a_burst_has_no_effect_after_a_pause():
+    assert waits([0] * 100 + [70], lambda now: 5, until=100)[1:] == [[0]]
 
 
 def test_an_outage_delays_later_requests_by_at_most_one_decision():

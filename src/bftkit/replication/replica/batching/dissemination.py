@@ -133,7 +133,7 @@ class Dissemination:
                 problem = Reason.unavailable(divergence)
             else:
                 # While execution lags, further requests would only lengthen the queue of decided batches.
-                problem = OVERLOADED if self._is_overloaded() else self._mempool.admit(submission)
+                problem = OVERLOADED if self._is_overloaded() else self._mempool.admit(event.now, submission)
             if problem is not None:
                 self._refuse((submission.token,), problem)
         if self._mempool.evicted:

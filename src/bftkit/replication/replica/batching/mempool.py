@@ -68,7 +68,7 @@ class Mempool:
             return True
         return not self._collecting.is_heaviest(client, size)
 
-    def admit(self, submission: Submission) -> Reason | None:
+    def admit(self, now: int, submission: Submission) -> Reason | None:
         """Add a client request to the mempool.
 
         Returns:
@@ -88,6 +88,8 @@ class Mempool:
         if self._collecting.size + size > max_bytes:
             return OVERLOADED
         self._known_keys[submission.key] = ()
+        if not self._collecting.count:
+            self._pacer.on_first_request(now)
         self._collecting.append(submission)
         return None
 
@@ -165,11 +167,11 @@ class Mempool:
 
         Later retransmissions are batched again.
         """
-        in_flight = self.batched_requests
+        load = self._collecting.count + self.batched_requests
         for ref in refs:
             if ref.digest in self._in_flight:
                 _, _, closed_at = self._in_flight[ref.digest]
-                self._pacer.on_decided(now, closed_at, self._collecting.count, in_flight)
+                self._pacer.on_decided(now, closed_at, load)
                 for submission in self._pop_in_flight(ref):
                     del self._known_keys[submission.key]
 

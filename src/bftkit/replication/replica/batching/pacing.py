@@ -15,7 +15,7 @@ class BatchPacer:
     def __init__(self) -> None:
         self._recent_load = 0
         """The load before the last decision, whose callers are likely to send their next requests soon."""
-        self._gathering_since = self._closed_at = self._decision_ms = 0
+        self._gathering_since = self._closed_at = self._decided_at = self._decision_ms = 0
 
     def closes_at(self, queued: int, in_flight: int, slots: int) -> int:
         """Return the time from which a batch of the `queued` requests may close, or 0 if it need not wait.
@@ -30,12 +30,16 @@ class BatchPacer:
         # Batches that leave together would use up the slots, and later requests would wait for a whole decision.
         return max(gathered_at, self._closed_at + self._decision_ms // slots) if in_flight else gathered_at
 
-    def on_closed(self, now: int) -> None:
+    def on_first_request(self, now: int) -> None:
         """Start the timeout of the next batch."""
+        self._gathering_since = now
+        if now > self._decided_at + self._decision_ms + MAX_GATHER_MS:
+            self._recent_load = 0
+
+    def on_closed(self, now: int) -> None:
+        """Record that a batch has closed."""
         self._gathering_since = self._closed_at = now
 
-    def on_decided(self, now: int, closed_at: int, queued: int, in_flight: int) -> None:
-        """Record the decision of a batch, whose requests `in_flight` still includes."""
-        self._recent_load, self._decision_ms = queued + in_flight, now - closed_at
-        if not queued:
-            self._gathering_since = now
+    def on_decided(self, now: int, closed_at: int, load: int) -> None:
+        """Record the decision of a batch, whose requests `load` still includes."""
+        self._recent_load, self._decided_at, self._decision_ms = load, now, now - closed_at
