@@ -24,6 +24,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "failpoints": tables.failpoints,
     "http-problems": tables.http_problems,
     "metrics": tables.metrics,
+    "gateway-metrics": tables.gateway_metrics,
     "permissions": tables.permissions,
 }
 GENERATE = re.compile(r"^<!-- generate (.+) -->$", re.MULTILINE)

@@ -1,19 +1,27 @@
 """Generate the tables of metrics, alerts, failpoints, permissions and gateway errors."""
 
+from collections.abc import Sequence
+
 from bftkit.admin.monitoring.alert_rules import duration
 from bftkit.admin.monitoring.signals import ALERTS
 from bftkit.node.failpoints.registry import registered
-from bftkit.node.monitoring.metrics import METRICS
+from bftkit.node.monitoring.metrics import METRICS, NodeMetric
 from bftkit.protocol.wire.permissions import PERMISSIONS
 from bftkit.testing.faults.plan import NOT_SIMULATED
+from bftkit.web.metrics import GATEWAY_METRICS, GatewayMetric
 from bftkit.web.problems import ProblemCode
 from docs.generators.markdown import escaped
 
 
-def metrics() -> str:
+def metrics(defined: Sequence[NodeMetric | GatewayMetric] = METRICS) -> str:
     """List every metric with its type, its own labels and its help text."""
-    lines = [f"| `{one.name}` | {one.kind} | {', '.join(one.labels)} | {escaped(one.text)} |" for one in METRICS]
+    lines = [f"| `{one.name}` | {one.kind} | {', '.join(one.labels)} | {escaped(one.text)} |" for one in defined]
     return "\n".join(["| name | type | labels | meaning |", "|---|---|---|---|", *lines])
+
+
+def gateway_metrics() -> str:
+    """List the gateway's metrics in the same form."""
+    return metrics(GATEWAY_METRICS)
 
 
 def alerts() -> str:

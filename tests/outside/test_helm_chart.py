@@ -78,8 +78,14 @@ def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path, m
     environment = {each["name"]: each.get("value") for each in pods["prod-n0"]["spec"]["containers"][0]["env"]}
     assert (environment["BFTKIT_HISTORY__MAX_BYTES"], environment["BFTKIT_AUDIT__ENABLED"]) == ("1000000000", "false")
     assert yaml.decode(objects["ConfigMap", "prod-monitoring"]["data"][RULES_FILE]) == rules()
-    documents = map(yaml.decode, with_operator.split("\n---\n"))
+    documents = list(map(yaml.decode, with_operator.split("\n---\n")))
     assert [each["spec"] for each in documents if each["kind"] == "PrometheusRule"] == [rules()]
+    (monitor,) = (each["spec"] for each in documents if each["kind"] == "PodMonitor")
+    for pod in (pods["prod-n0"], pods["prod-gateway"]):
+        assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+        assert monitor["podMetricsEndpoints"][0]["port"] in [
+            port["name"] for port in pod["spec"]["containers"][0]["ports"]
+        ]
 
 
 def check_volume_records(plane, records, account, monkeypatch):

@@ -1,4 +1,4 @@
-"""One Byzantine fault-tolerant cluster for each file of tests, on asyncio, which uvicorn needs."""
+"""One Byzantine fault-tolerant cluster for each file of tests, on asyncio, which the WebSocket client needs."""
 
 import pytest
 

@@ -108,4 +108,4 @@ async def test_slow_peers_cannot_hold_all_slots_for_requests_without_a_token(tmp
         await post("honest")
         tasks.cancel_scope.cancel()
     assert statuses == {"honest": 200} | ({"b": 429} if stalls_in == "receive" else {})
-    assert site.gateway._guard._without_rights.taken == 0
+    assert site.gateway._guard.without_rights.taken == 0

@@ -12,7 +12,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 from bftkit import Client, NotReady
 from bftkit.admin.clients import add_client
 from bftkit.web import Right, Tokens, streams, upstream
-from bftkit.web.server import ReaderConnection
+from bftkit.web.websocket_exchange import WebSocketExchange
 from tests.web.market import code_of, site_of, token_of_eve, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
@@ -130,16 +130,16 @@ async def test_many_readers_cost_the_members_and_the_encoder_as_much_as_one(site
 
 
 async def test_an_idle_websocket_is_written_to_directly_unless_it_is_full(site, monkeypatch):
-    write, written = ReaderConnection.write_frames, []
+    write, written = WebSocketExchange.write_frames, []
 
     def full_each_second_time(connection, frames):
         if len(written) % 2:
-            connection.pause_writing()
+            connection._peer.unsent += b"full"
         written.append(write(connection, frames))
-        connection.resume_writing()
+        connection._peer.unsent.clear()
         return written[-1]
 
-    monkeypatch.setattr(ReaderConnection, "write_frames", full_each_second_time)
+    monkeypatch.setattr(WebSocketExchange, "write_frames", full_each_second_time)
     async with site.stream("/events") as other, socket_of(site, "/events") as reader:
         await take(other, 1)
         await reader.recv()

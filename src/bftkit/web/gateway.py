@@ -1,5 +1,7 @@
 """The gateway's ASGI application: admission, routing, and conversion of errors to problem responses."""
 
+import time
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import cast
@@ -16,7 +18,6 @@ from bftkit.app.typed.machine import Interface, interface_of
 from bftkit.app.typed.replicated import Replicated
 from bftkit.client.client import Client
 from bftkit.client.config import cluster_of
-from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
 from bftkit.web.calls import CallRoutes, json_response
@@ -24,9 +25,10 @@ from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
 from bftkit.web.guard import ADMISSION, Guard, is_among_origins, require
+from bftkit.web.metrics import NO_ROUTE, GatewayMetrics
 from bftkit.web.page.owner import ClusterOwner
 from bftkit.web.page.routes import PageRoutes
-from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
+from bftkit.web.problems import PROBLEM, HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.streams import StreamEndpoint, StreamRoutes
 from bftkit.web.tokens import Right, Tokens
@@ -62,11 +64,11 @@ class Gateway:
             owner: Enables the live page's controls.
         """
         self.settings: GatewaySettings = settings
-        self._client = client
         self._guard = Guard(tokens, settings)
         calls, documents = json_calls_of(interface), BlockDocuments(interface)
         self._calls = CallRoutes(client, interface, calls, documents, settings)
-        self._streams = StreamRoutes(client, calls, documents, tokens, settings)
+        problems = Counter[ProblemCode]()
+        self._streams = StreamRoutes(client, calls, documents, tokens, settings, problems)
         self._description = describe(
             interface,
             calls,
@@ -75,6 +77,8 @@ class Gateway:
             open_relay=settings.open_relay,
         )
         self._page = PageRoutes(client, documents, owner)
+        limits = {"calls": self._guard.calls, "anonymous_calls": self._guard.without_rights} | self._streams.limits
+        self.metrics: GatewayMetrics = GatewayMetrics(client, self._page, limits, problems)
         api = self._api(API)
         if len(client.groups) > 1:
             api.append(Route(f"{API}{IN_ALL_GROUPS}/queries/{{name}}", self._calls.query_all, methods=["GET", "POST"]))
@@ -89,12 +93,18 @@ class Gateway:
                 Route("/livez", PlainTextResponse("ok\n"), methods=["GET"]),
                 Route("/readyz", self._readiness),
                 *routes,
+                Route("/metrics", self._scrape),
                 *self._page.routes,
             ],
             exception_handlers=dict.fromkeys((HttpProblem, BftkitError, HTTPException, Exception), _refuse),
             lifespan=self._lifespan,
         )
         self._routes.router.redirect_slashes = False
+        self._templates = {
+            id(each.endpoint): each.path_format
+            for each in self._routes.routes
+            if isinstance(each, Route | WebSocketRoute)
+        }
         self._entrance: ASGIApp = self._admit
         if settings.origins:
             self._entrance = _Cors(
@@ -118,7 +128,19 @@ class Gateway:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI request or lifespan event."""
-        await (self._routes if scope["type"] == "lifespan" else self._entrance)(scope, receive, send)
+        if scope["type"] == "lifespan":
+            await self._routes(scope, receive, send)
+            return
+        began, is_counted = time.monotonic_ns(), False
+
+        async def send_counted(message: Message) -> None:
+            nonlocal is_counted
+            if not is_counted:
+                is_counted, route = True, self._templates.get(id(scope.get("endpoint")), NO_ROUTE)
+                self.metrics.record(route, message, scope.get(PROBLEM), time.monotonic_ns() - began)
+            await send(message)
+
+        await self._entrance(scope, receive, send_counted)
 
     async def start(self) -> None:
         """Start recording the live page's timeline, which otherwise starts with the first viewer."""
@@ -137,16 +159,20 @@ class Gateway:
         require(request, Right.READ)
         return json_response(self._description | {"servers": [{"url": request.scope.get("root_path") or "/"}]})
 
+    async def _scrape(self, request: Request) -> Response:
+        require(request, Right.READ)
+        return await self.metrics.respond(request)
+
     async def _readiness(self, _: Request) -> Response:
         """Report readiness.
 
         This route is unauthenticated, so it uses cached status and reveals no member names.
         """
-        if ClientInternals(self._client.groups[0]).has_ready_observer:
+        if not self.metrics.is_ready():
+            with suppress(NotReady):
+                await self._page.newest()  # the first poll may still be running
+        if self.metrics.is_ready():
             return PlainTextResponse("ok\n")
-        with suppress(NotReady):
-            if any(each.can_decide for each in (await self._page.newest()).values()):
-                return PlainTextResponse("ok\n")
         raise HttpProblem(
             ProblemCode.UNAVAILABLE, "the gateway cannot reach any group that has a quorum", retry_after=1
         )

@@ -4,6 +4,7 @@ import time
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import lru_cache
 from ipaddress import IPv6Address, IPv6Network
 from urllib.parse import urlsplit
 
@@ -38,7 +39,7 @@ class ConcurrencyLimit:
 
     def __init__(self, most: int, what: str) -> None:
         self.taken: int = 0
-        self._most = most
+        self.most: int = most
         self._what = what
         self._by_user: Counter[str] = Counter()
         self.waiting: dict[Admission, anyio.CancelScope] = {}
@@ -50,17 +51,17 @@ class ConcurrencyLimit:
         Raises:
             HttpProblem: The per-user limit or the total limit is reached.
         """
-        if 2 * self._by_user[user] >= self._most:
+        if 2 * self._by_user[user] >= self.most:
             raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has too many {self._what}; retry later", retry_after=1)
-        if self.taken >= self._most and self.waiting:
+        if self.taken >= self.most and self.waiting:
             busiest = max(self.waiting, key=lambda each: self._by_user[each.user])
             if self._by_user[busiest.user] > self._by_user[user]:
                 self.waiting.pop(busiest).cancel()
                 busiest.end()
-        if self.taken >= self._most:
+        if self.taken >= self.most:
             raise HttpProblem(
                 ProblemCode.UNAVAILABLE,
-                f"too many {self._what}: the gateway's limit is {self._most}; retry later",
+                f"too many {self._what}: the gateway's limit is {self.most}; retry later",
                 retry_after=1,
             )
         self.taken += 1
@@ -187,7 +188,7 @@ class Guard:
 
     def __init__(self, tokens: Tokens, settings: GatewaySettings) -> None:
         self.calls: ConcurrencyLimit = ConcurrencyLimit(settings.calls, "requests in flight")
-        self._without_rights = ConcurrencyLimit(settings.calls, "unauthenticated requests in flight")
+        self.without_rights: ConcurrencyLimit = ConcurrencyLimit(settings.calls, "unauthenticated requests in flight")
         """The concurrency limit for unauthenticated requests, which must not take the slots of tokens."""
         self._tokens = tokens
         self._settings = settings
@@ -231,7 +232,7 @@ class Guard:
             and not (is_forwarded or is_embedded or self._settings.require_token)
         ):
             rights |= LOCAL_RIGHTS
-        limit = self.calls if rights else self._without_rights
+        limit = self.calls if rights else self.without_rights
         return Admission(user, token, rights | {Right.RELAY} if self._settings.open_relay else rights, limit)
 
     def _count(self, user: str) -> None:
@@ -268,6 +269,7 @@ def _token_in(request: HTTPConnection) -> str | None:
     return request.query_params.get(TOKEN_PARAMETER) if is_stream else None
 
 
+@lru_cache(maxsize=64)
 def _host_in(authority: str) -> str:
     try:
         return urlsplit(f"//{authority}").hostname or ""

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 from bftkit.errors import (
     BftkitError,
@@ -25,6 +26,8 @@ from bftkit.errors import (
 
 PROBLEM_JSON = "application/problem+json"
 EVENT_STREAM = "text/event-stream"
+PROBLEM = "bftkit.problem"
+"""Key under which a problem response leaves its `ProblemCode` in the ASGI scope, for the metrics."""
 
 
 class ProblemCode(Enum):
@@ -53,6 +56,16 @@ class ProblemCode(Enum):
     def __init__(self, status: int, meaning: str) -> None:
         self.status: int = status
         self.meaning: str = meaning
+
+
+class _ProblemResponse(Response):
+    def __init__(self, code: ProblemCode, body: bytes, status: int, headers: dict[str, str]) -> None:
+        super().__init__(body, status, {"Content-Type": PROBLEM_JSON} | headers)
+        self._code = code
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        scope[PROBLEM] = self._code
+        await super().__call__(scope, receive, send)
 
 
 class HttpProblem(Exception):
@@ -84,7 +97,7 @@ class HttpProblem(Exception):
         headers = {} if self._retry_after is None else {"Retry-After": str(self._retry_after)}
         if self.code is ProblemCode.UNAUTHORIZED:
             headers["WWW-Authenticate"] = "Bearer"
-        return Response(msgspec.json.encode(self.document()), self.code.status, headers, PROBLEM_JSON)
+        return _ProblemResponse(self.code, msgspec.json.encode(self.document()), self.code.status, headers)
 
     def response_to(self, request: HTTPConnection) -> Response:
         """Return the problem as a response that suits the requesting client.
@@ -97,7 +110,7 @@ class HttpProblem(Exception):
             return self.response()
         data = msgspec.json.encode({"type": "problem"} | self.document())
         body = b"retry: %d\nevent: problem\ndata: %s\n\n" % (1000 * self._retry_after, data)
-        return Response(body, headers={"Cache-Control": "no-store", "Content-Type": EVENT_STREAM})
+        return _ProblemResponse(self.code, body, 200, {"Cache-Control": "no-store", "Content-Type": EVENT_STREAM})
 
 
 def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:

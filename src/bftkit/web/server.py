@@ -1,9 +1,9 @@
-"""Serve a gateway with uvicorn, inside a running program.
+"""Serve a gateway inside a running program, with a bound on everything that a peer controls.
 
-Uvicorn implements HTTP and WebSocket, but does not limit connections that have not sent a request, and has no timeout
-for request headers or for peers that stop reading. This module therefore accepts and monitors connections itself.
+The `h11` and `websockets` libraries implement the protocols. This module accepts connections and runs one task for
+each, which reads a request only after the previous response has left. See decision 0126.
 
-Uvicorn's access log is disabled: it would expose the tokens in stream URLs, and any peer could flood it.
+There is no access log: it would expose the tokens in stream URLs, and any peer could flood it.
 """
 
 import logging
@@ -11,36 +11,29 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from functools import partial
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
-from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 import anyio
 import h11
-from anyio.abc import TaskStatus
-from uvicorn import Config
-from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.h11_impl import H11Protocol
-from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
-from uvicorn.server import ServerState
+from anyio.abc import TaskGroup, TaskStatus
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from bftkit.errors import ConfigurationError, TemporaryProblem
 from bftkit.host.config.hosts import for_resolver, is_loopback
-from bftkit.host.embedding.background import BackgroundTask, asyncio_loop
+from bftkit.host.embedding.background import BackgroundTask
 from bftkit.host.platform import open_file_limits
 from bftkit.web.gateway import Gateway
-from bftkit.web.upstream import WRITE_FRAMES
+from bftkit.web.http_exchange import MAX_HEAD_BYTES, HttpExchange
+from bftkit.web.metrics import ConnectionCounts
+from bftkit.web.peer_socket import RECEIVE_BYTES, ConnectionEnd, PeerSocket
+from bftkit.web.websocket_exchange import WebSocketExchange
 
 MAX_CONNECTIONS = 16_384
-MAX_TLS_HANDSHAKES = 256
-"""Maximum number of concurrent TLS handshakes, each of which needs a 256 KiB buffer."""
-RECEIVE_BYTES = 32_768
-"""Socket receive buffer size, which also bounds each read.
-
-Linux doubles this value.
-"""
+MAX_SCRAPERS = 32
+"""Maximum number of connections to the metrics address."""
+ACCEPTS_PER_TURN = 256
 STALL_TIMEOUTS = 3
 """Number of timeout periods after which a peer that has stopped reading is disconnected.
 
@@ -52,94 +45,6 @@ CLOSE_S = 2.0
 _log = logging.getLogger("bftkit")
 
 
-MAX_HEAD_BYTES = 16_384
-READER_RATE, READER_BURST_S = 1_024, 16
-"""Inbound WebSocket rate limit in bytes per second, and its burst length in seconds.
-
-The limit is low because stream readers only need to send pings.
-"""
-
-_errors = logging.getLogger("bftkit.web.server")
-_errors.setLevel(logging.ERROR)
-
-
-class _Flow(FlowControl):
-    """Flow control that keeps reading paused while pipelined requests are queued.
-
-    By default, uvicorn would resume reading for every request body.
-    """
-
-    def __init__(self, transport: Any, parser: h11.Connection) -> None:
-        super().__init__(transport)
-        self._parser = parser
-
-    def resume_reading(self) -> None:
-        # The parser rejects longer headers, so a larger buffer already holds a request that can start.
-        if self.read_paused and len(self._parser.trailing_data[0]) <= MAX_HEAD_BYTES:
-            super().resume_reading()
-
-
-class HttpConnection(H11Protocol):
-    """A connection that speaks HTTP/1.1."""
-
-    logger: logging.Logger
-    access_log: bool
-    flow: FlowControl
-
-    def connection_made(self, transport: Any) -> None:
-        """Set up logging and flow control for a new connection."""
-        self.logger, self.access_log = _errors, False
-        super().connection_made(transport)
-        self.flow = _Flow(transport, self.conn)
-
-
-class ReaderConnection(WebSocketsSansIOProtocol):
-    """A rate-limited WebSocket connection.
-
-    Uvicorn alone would buffer unlimited unread pongs and empty message fragments.
-    """
-
-    logger: logging.Logger
-    _paid_until = 0.0
-    """Monotonic time at which the peer's rate limit is fully replenished."""
-
-    def connection_made(self, transport: Any) -> None:
-        """Set up logging for a new connection."""
-        self.logger = self.conn.logger = _errors
-        self.conn.debug = False
-        super().connection_made(transport)
-
-    async def run_asgi(self) -> None:
-        """Run the application with `write_frames` available as an ASGI extension."""
-        extensions: Any = self.scope["extensions"]
-        extensions[WRITE_FRAMES] = self.write_frames
-        await super().run_asgi()
-
-    def write_frames(self, frames: bytes) -> bool:
-        """Send complete WebSocket frames without waiting.
-
-        Returns:
-            True on success, or False if the send buffer is full or the connection is closing.
-        """
-        if self.close_sent or not self.writable.is_set() or self.transport.is_closing():
-            return False
-        self.transport.write(frames)
-        return True
-
-    def data_received(self, data: bytes) -> None:
-        """Process incoming bytes.
-
-        The peer is disconnected if it exceeds the rate limit or fragments a message.
-        """
-        now = time.monotonic()
-        if self.handshake_initiated:
-            self._paid_until = max(self._paid_until, now) + len(data) / READER_RATE
-        if self._paid_until <= now + READER_BURST_S:
-            super().data_received(data)
-        if self._paid_until > now + READER_BURST_S or self.frames:
-            self.transport.abort()
-
-
 @asynccontextmanager
 async def serving(
     gateway: Gateway,
@@ -147,6 +52,7 @@ async def serving(
     *,
     tls: tuple[Path, Path] | None = None,
     max_connections: int = MAX_CONNECTIONS,
+    metrics_listen: str | None = None,
 ) -> AsyncIterator[str]:
     """Serve a gateway for the duration of an `async with` block, then close it.
 
@@ -156,48 +62,37 @@ async def serving(
         tls: Paths of the certificate chain and its private key, to serve HTTPS.
         max_connections: Maximum number of connections, capped at three quarters of the open file limit. Excess
             connections are closed immediately.
+        metrics_listen: A second address, which serves only `/metrics`, without TLS or tokens.
 
     Yields:
         The gateway's URL, such as `http://127.0.0.1:8080`.
 
     Raises:
-        ConfigurationError: The address or the TLS files are invalid, the address is not loopback and `require_token`
-            is off, or the event loop is neither asyncio nor uvloop.
-        TemporaryProblem: The address cannot be bound.
+        ConfigurationError: An address or the TLS files are invalid, or `listen` is not loopback and `require_token`
+            is off.
+        TemporaryProblem: An address cannot be bound.
     """
-    if asyncio_loop() is None:
-        raise ConfigurationError(
-            "unsupported event loop: uvicorn needs asyncio; on trio, serve `app(client)` with another ASGI server"
-        )
-    host, port = split_address(listen)
+    host, timeout_s = split_address(listen)[0], gateway.settings.timeout_s
     if not (is_loopback(host) or gateway.settings.require_token):
         raise ConfigurationError(
             f"cannot listen on non-loopback address {host} without `GatewaySettings(require_token=True)`"
         )
     context = None if tls is None else _tls_context(*tls)
-    try:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        listener = socket.create_server((host, port), family=family, backlog=4096)
-    except OSError as error:
-        raise TemporaryProblem(f"the gateway cannot listen on {listen}: {error.strerror}") from error
-    with listener:
-        listener.setblocking(False)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
-        most = min(max_connections, open_file_limits()[0] * 3 // 4)
-        server = _Server(gateway, listener, context, most)
-        task = BackgroundTask(server.run)
-        await task.start()
+    counts = gateway.metrics.connections = ConnectionCounts(min(max_connections, open_file_limits()[0] * 3 // 4))
+    async with AsyncExitStack() as servers:
+        if metrics_listen is not None:
+            scraped = HttpServer(gateway.metrics.app, ConnectionCounts(MAX_SCRAPERS), timeout_s)
+            await servers.enter_async_context(scraped.listening(metrics_listen))
+        server = HttpServer(gateway, counts, timeout_s, context)
+        port = await servers.enter_async_context(server.listening(listen))
         try:
             await gateway.start()
             shown = f"[{host}]" if ":" in host else host
-            yield f"{'http' if tls is None else 'https'}://{shown}:{listener.getsockname()[1]}"
+            yield f"{'http' if tls is None else 'https'}://{shown}:{port}"
         finally:
+            server.stop_accepting()
             with anyio.CancelScope(shield=True):
-                await task.cancel()
-                listener.close()
-                await server.stop()
-        if task.failure is not None:
-            raise task.failure
+                await gateway.close()
 
 
 def split_address(listen: str) -> tuple[str, int]:
@@ -215,6 +110,7 @@ def split_address(listen: str) -> tuple[str, int]:
 
 def _tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.options |= ssl.OP_NO_RENEGOTIATION
     try:
         context.load_cert_chain(certificate, key, password="")
     except OSError as error:
@@ -222,92 +118,166 @@ def _tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
-class _Server:
-    """Accepts and monitors the connections of one listening socket."""
+class HttpServer:
+    """Serves an ASGI application over HTTP/1.1 and WebSocket."""
 
-    def __init__(self, gateway: Gateway, listener: socket.socket, tls: ssl.SSLContext | None, most: int) -> None:
-        self._gateway = gateway
-        self._listener = listener
-        self._most = most
-        self._timeout_s = gateway.settings.timeout_s
-        self._tls: dict[str, Any] = {} if tls is None else {"ssl": tls, "ssl_handshake_timeout": self._timeout_s}
-        self._handshakes = anyio.Semaphore(MAX_TLS_HANDSHAKES)
-        self._state = ServerState()
-        config = Config(
-            gateway,
-            http="h11",
-            ws=ReaderConnection,
-            ws_max_size=1024,  # readers send no messages
-            ws_per_message_deflate=False,  # it would compress each message for each reader
-            h11_max_incomplete_event_size=MAX_HEAD_BYTES,
-            proxy_headers=False,
-            log_config=None,
-        )
-        self._protocol = partial(HttpConnection, config, self._state, {})
+    def __init__(
+        self, app: ASGIApp, counts: ConnectionCounts, timeout_s: float, tls: ssl.SSLContext | None = None
+    ) -> None:
+        self._app = app
+        self._counts = counts
+        self._timeout_s = timeout_s
+        self._tls = tls
+        self._accepting = anyio.CancelScope()
+        self._in_flight = 0
+        self._idle_since: dict[PeerSocket, float] = {}
+        """The connections that wait for a request's headers."""
 
-    async def run(self, *, task_status: TaskStatus[None]) -> None:
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._cut_off_stalled)
-            task_status.started()
-            while True:
-                await self._handshakes.acquire()
-                tasks.start_soon(self._begin, await self._accept())
+    @asynccontextmanager
+    async def listening(self, address: str) -> AsyncIterator[int]:
+        """Serve on `address` and yield the port; on exit, wait briefly for in-flight requests.
 
-    async def _accept(self) -> socket.socket:
-        while True:
+        Raises:
+            TemporaryProblem: The address cannot be bound.
+        """
+        host, port = split_address(address)
+        try:
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            listener = socket.create_server((host, port), family=family, backlog=4096)
+        except OSError as error:
+            raise TemporaryProblem(f"the gateway cannot listen on {address}: {error.strerror}") from error
+
+        async def run(*, task_status: TaskStatus[None]) -> None:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(self._abort_idle)
+                task_status.started()
+                with listener, self._accepting:
+                    await self._accept_all(listener, tasks)
+
+        with listener:
+            listener.setblocking(False)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES)
+            task = BackgroundTask(run)
+            await task.start()
             try:
-                connection, _ = self._listener.accept()
-            except BlockingIOError:
-                await anyio.wait_readable(self._listener)
+                yield listener.getsockname()[1]
+            finally:
+                self.stop_accepting()
+                with anyio.CancelScope(shield=True):
+                    with anyio.move_on_after(CLOSE_S):
+                        while self._in_flight:
+                            await anyio.sleep(0.01)
+                    await task.cancel()
+        if task.failure is not None:
+            raise task.failure
+
+    def stop_accepting(self) -> None:
+        """Close the listening socket, and let each connection end after its next response."""
+        self._accepting.cancel()
+
+    async def _accept_all(self, listener: socket.socket, tasks: TaskGroup) -> None:
+        while True:
+            await anyio.wait_readable(listener)
+            try:
+                for _ in range(ACCEPTS_PER_TURN):
+                    accepted, _ = listener.accept()
+                    if self._counts.open < self._counts.limit:
+                        self._counts.open += 1
+                        tasks.start_soon(self._serve, accepted)
+                    else:
+                        self._counts.ended[ConnectionEnd.LIMIT] += 1
+                        accepted.close()
+            except (BlockingIOError, ConnectionAbortedError):
+                continue
             except OSError as error:
                 _log.warning("the gateway cannot accept a connection: %s", error)
                 await anyio.sleep(0.1)
-            else:
-                if len(self._state.connections) + MAX_TLS_HANDSHAKES - self._handshakes.value <= self._most:
-                    return connection
-                connection.close()
-                await anyio.lowlevel.checkpoint()
 
-    async def _begin(self, connection: socket.socket) -> None:
-        loop: Any = asyncio_loop()
+    async def _abort_idle(self) -> None:
+        """Periodically abort connections whose request is overdue, which costs less than a timer for each request."""
+        while True:
+            await anyio.sleep(self._timeout_s / 4)
+            overdue = time.monotonic() - self._timeout_s
+            for peer, since in self._idle_since.items():
+                if since < overdue:
+                    peer.abort(ConnectionEnd.IDLE)
+
+    async def _serve(self, accepted: socket.socket) -> None:
+        end = ConnectionEnd.CLOSED
         try:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            await loop.connect_accepted_socket(self._protocol, connection, **self._tls)
+            accepted.setblocking(False)
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            shared = {
+                "asgi": {"version": "3.0", "spec_version": "2.3"},
+                "scheme": "http" if self._tls is None else "https",
+                "server": accepted.getsockname()[:2],
+                "client": accepted.getpeername()[:2],
+                "root_path": "",
+            }
+            async with anyio.create_task_group() as tasks:
+                with closing(PeerSocket(accepted, self._tls, STALL_TIMEOUTS * self._timeout_s, tasks)) as peer:
+                    await self._answer_all(peer, shared)
+                    await peer.finish()
+                end = peer.end
+                tasks.cancel_scope.cancel()
         except OSError as error:
             _log.debug("a connection to the gateway failed: %s", error)
-            connection.close()
+        except Exception:  # one connection must not stop the server
+            _log.exception("internal error in a connection to the gateway")
         finally:
-            self._handshakes.release()
+            accepted.close()
+            self._counts.open -= 1
+            self._counts.ended[end] += 1
 
-    async def _cut_off_stalled(self) -> None:
-        """Close stalled connections.
+    async def _answer_all(self, peer: PeerSocket, shared: Scope) -> None:
+        """Answer a connection's requests in order."""
+        parser = h11.Connection(h11.SERVER, MAX_HEAD_BYTES)
+        while parser.our_state in (h11.IDLE, h11.DONE) and not (peer.is_lost or self._accepting.cancel_called):
+            exchange = HttpExchange(peer, parser)
+            try:
+                self._idle_since[peer] = time.monotonic()
+                try:
+                    request = await exchange.read_request()
+                finally:
+                    del self._idle_since[peer]
+                if request is None or not await self._answer(exchange, request, shared):
+                    return
+            except h11.RemoteProtocolError as error:
+                await exchange.refuse_malformed(error)
+                return
 
-        A connection is stalled if the peer sends no complete request for one timeout period, or reads nothing for
-        `STALL_TIMEOUTS` periods.
-        """
-        before: dict[Any, tuple[object, int, int]] = {}
-        while True:
-            await anyio.sleep(self._timeout_s)
-            seen = {}
-            connection: Any
-            for connection in list(self._state.connections):
-                cycle, unsent = getattr(connection, "cycle", connection), connection.transport.get_write_buffer_size()
-                awaits_request = isinstance(connection, HttpConnection) and (cycle is None or cycle.response_complete)
-                last_cycle, last_unsent, stalls = before.get(connection, (self, 0, 0))
-                stalls = stalls + 1 if 0 < last_unsent <= unsent else 0
-                if stalls >= STALL_TIMEOUTS or (awaits_request and cycle is last_cycle and not unsent):
-                    connection.transport.abort()
-                seen[connection] = cycle if awaits_request else self, unsent, stalls
-            before = seen
+    async def _answer(self, exchange: HttpExchange, request: h11.Request, shared: Scope) -> bool:
+        """Answer a request, and return False if it asked for a WebSocket, after which no request can follow."""
+        headers = [(name.lower(), value) for name, value in request.headers.raw_items()]
+        named = dict(headers)
+        if b"content-length" in named and b"transfer-encoding" in named:  # request smuggling, RFC 9112 §6.3
+            raise h11.RemoteProtocolError("both Content-Length and Transfer-Encoding are present")
+        path, _, query = request.target.partition(b"?")
+        scope = {
+            **shared,
+            "type": "http",
+            "http_version": request.http_version.decode(),
+            "method": request.method.decode(),
+            "path": unquote(path.decode()),
+            "raw_path": path,
+            "query_string": query,
+            "headers": headers,
+        }
+        is_upgrade = named.get(b"upgrade", b"").lower() == b"websocket"
+        self._in_flight += 1
+        try:
+            if is_upgrade:
+                await WebSocketExchange(exchange, request).run(self._call, scope, self._timeout_s)
+            else:
+                await self._call(scope, exchange.receive, exchange.send)
+            await exchange.refuse(500, "internal error: the route sent no response")
+            await exchange.peer.drain()
+        finally:
+            self._in_flight -= 1
+        return not is_upgrade
 
-    async def stop(self) -> None:
-        """End the streams, wait briefly for in-flight requests, and close all connections."""
-        await self._gateway.close()
-        with anyio.move_on_after(CLOSE_S):
-            while self._state.tasks:
-                await anyio.sleep(0.01)
-        for connection in list(self._state.connections):
-            connection.transport.abort()
-        for task in self._state.tasks:
-            task.cancel()
-        await anyio.lowlevel.checkpoint()
+    async def _call(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await self._app(scope, receive, send)
+        except Exception:
+            _log.exception("internal error in a route of the gateway")

@@ -226,6 +226,7 @@ class StreamRoutes:
         documents: BlockDocuments,
         tokens: Tokens,
         settings: GatewaySettings,
+        problems: Counter[ProblemCode],
     ) -> None:
         self._client = client
         self._calls = calls
@@ -234,6 +235,8 @@ class StreamRoutes:
         self._timeout_s = settings.timeout_s
         self._limit = ConcurrencyLimit(settings.streams, "open streams")
         self._watches = ConcurrencyLimit(settings.watches, "distinct watches")
+        self.limits: dict[str, ConcurrencyLimit] = {"streams": self._limit, "watches": self._watches}
+        self._problems = problems
         self._catching_up = _Turns(CATCHING_UP)
         self._shared: dict[_Subject, _Shared] = {}
         self._readers: set[_Reader] = set()
@@ -339,6 +342,7 @@ class StreamRoutes:
         if not reader.has_begun:
             raise (reader.problem or HttpProblem(ProblemCode.TOO_SLOW, "the reader disconnected")).with_traceback(None)
         if reader.problem is not None:
+            self._problems[reader.problem.code] += 1
             with anyio.move_on_after(FAREWELL_TIMEOUTS * self._timeout_s), suppress(OSError):
                 await reader.end(reader.problem)
 

@@ -32,7 +32,7 @@ class Right(StrEnum):
     """A permission that a token can grant."""
 
     READ = "read"
-    """Run queries and watches, and read the cluster status and the OpenAPI description."""
+    """Run queries and watches, and read the cluster status, the metrics and the OpenAPI description."""
     WRITE = "write"
     """Submit commands."""
     RELAY = "relay"

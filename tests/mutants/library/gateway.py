@@ -39,7 +39,7 @@ MUTANTS = (
         "gateway: peers without a token take the places of tokens",
         "Requests without any right keep no user out.",
         _ADMIT,
-        rewriting(" if rights else self._without_rights", ""),
+        rewriting(" if rights else self.without_rights", ""),
         fails(guard.test_requests_without_any_right_take_no_place_of_a_token),
     ),
 )

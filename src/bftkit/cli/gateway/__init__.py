@@ -36,6 +36,7 @@ def _tokens(cluster: ClusterLocation, file: Path | None) -> "Tokens":
 @click.group(cls=CommandGroup, invoke_without_command=True)
 @cluster_or_observer
 @click.option("--listen", default="127.0.0.1:8080", show_default=True, metavar="HOST:PORT", help="Listen address.")
+@click.option("--metrics-listen", metavar="HOST:PORT", help="Also serve /metrics here, without TLS or tokens.")
 @_tokens_option
 @click.option("--require-token", is_flag=True, help="Require a token for reads even on loopback. Use behind a proxy.")
 @click.option("--open-relay", is_flag=True, help="Relay signed transactions without a token.")
@@ -64,7 +65,6 @@ def gateway(
     require_token: bool,
     certificate: Path | None,
     key: Path | None,
-    max_connections: int | None,
     **settings: Any,
 ) -> int:
     """Serve the cluster's commands, queries, events and blocks over HTTP, until SIGTERM or Ctrl-C.
@@ -90,12 +90,16 @@ def gateway(
     is_public = not is_loopback(host := split_address(listen)[0])
     if is_public and certificate is None:
         print_progress("without --certificate, tokens and data cross the network in plain text")
+    options = {
+        "tls": certificate and key and (certificate, key),
+        "max_connections": settings.pop("max_connections") or MAX_CONNECTIONS,
+        "metrics_listen": settings.pop("metrics_listen"),
+    }
     given = {name: value for name, value in settings.items() if value is not None} | {
         "hosts": (*settings["hosts"], host)
     }
     chosen = GatewaySettings(require_token=require_token or is_public, **given)
     raise_open_file_limit(OPEN_FILES)
-    options = {"tls": certificate and key and (certificate, key), "max_connections": max_connections or MAX_CONNECTIONS}
     with log_to_stderr(READABLE), ignoring_sighup(), cluster.with_explain_hint():
         try:
             anyio.run(_serve, cluster, _tokens(cluster, file), chosen, listen, options, backend_options=_fastest_loop())

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from bftkit.node.monitoring.metrics import Distribution
+from bftkit.node.monitoring.histograms import Distribution
 
 
 class WorkerRequest(IntEnum):

@@ -1,6 +1,6 @@
 """Export node metrics through `prometheus_client`.
 
-This module is loaded lazily and is the only module that imports `prometheus_client`.
+This module is loaded lazily, so that a node without metrics does not import `prometheus_client`.
 """
 
 import threading
@@ -10,11 +10,12 @@ from functools import partial
 from weakref import WeakKeyDictionary
 
 from prometheus_client import REGISTRY, CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from bftkit.errors import ConfigurationError
-from bftkit.node.monitoring.metrics import LIVE, METRICS, NODE_LABELS, Distribution, NodeMetric
+from bftkit.node.monitoring.exposition import metric_family, page_of_families, page_of_process
+from bftkit.node.monitoring.metrics import LIVE, METRICS, NODE_LABELS, NodeMetric
 from bftkit.node.monitoring.metrics_source import MetricsSource, MetricValues
 
 SCRAPE_TIMEOUT_S = 2.0
@@ -77,16 +78,7 @@ def _family(metric: NodeMetric, nodes: dict[_Labels, MetricValues]) -> Metric:
         for of_node, values in nodes.items()
         for own, value in values.get(metric.name, {}).items()
     ]
-    histogram = HistogramMetricFamily(metric.name, metric.text, labels=names)
-    single = (CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily)(
-        metric.name, metric.text, labels=names
-    )
-    for labels, value in series:
-        if isinstance(value, Distribution):
-            histogram.add_metric(labels, value.buckets, value.total)
-        else:
-            single.add_metric(labels, float(value))
-    return histogram if metric.kind == "histogram" else single
+    return metric_family(metric.name, metric.kind, metric.text, names, series)
 
 
 _collectors = WeakKeyDictionary[CollectorRegistry, NodeCollector]()
@@ -121,29 +113,17 @@ def page_of(source: MetricsSource) -> Callable[[], bytes]:
     return partial(generate_latest, registry)
 
 
-class _Collected(Collector):
-    """A collector that returns precomputed metrics."""
-
-    def __init__(self, families: list[Metric]) -> None:
-        self._families = families
-
-    def collect(self) -> list[Metric]:
-        return self._families
-
-
 def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]]) -> bytes:
     """Render observer and process metrics.
 
     `values` holds each metric's name, help text and value.
     """
-    families = list(ProcessCollector(registry=None).collect())
-    for name, text, value in values:
-        family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
-            name, text, labels=list(labels)
+    return page_of_process(
+        metric_family(
+            name, "counter" if name.endswith("_total") else "gauge", text, [*labels], [([*labels.values()], value)]
         )
-        family.add_metric(list(labels.values()), float(value))
-        families.append(family)
-    return generate_latest(_Collected(families))
+        for name, text, value in values
+    )
 
 
 def page_of_groups(nodes: dict[_Labels, MetricValues], workers: dict[int, int]) -> bytes:
@@ -156,4 +136,4 @@ def page_of_groups(nodes: dict[_Labels, MetricValues], workers: dict[int, int]) 
         for own in ProcessCollector(pid=partial(int, pid), registry=None).collect():
             family = families.setdefault(own.name, Metric(own.name, own.documentation, own.type))
             family.samples += [sample._replace(labels={"worker": str(number)}) for sample in own.samples]
-    return generate_latest(_Collected(list(families.values())))
+    return page_of_families(families.values())

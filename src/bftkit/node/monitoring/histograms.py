@@ -5,7 +5,8 @@ Metrics use fixed buckets, and benchmarks use log-linear buckets to estimate qua
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
+from typing import NamedTuple
 
 from bftkit.errors import ConfigurationError
 
@@ -14,6 +15,14 @@ MAX_VALUE = (1 << 63) - 1
 
 Larger values are clamped.
 """
+
+
+class Distribution(NamedTuple):
+    """A snapshot of a histogram, with values converted to seconds."""
+
+    buckets: list[tuple[str, int]]
+    """Upper bound and cumulative count of each bucket."""
+    total: float
 
 
 class Histogram:
@@ -49,6 +58,11 @@ class Histogram:
         """Add a value to the histogram."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.total += value
+
+    def distribution(self, per_second: int) -> Distribution:
+        """Return a snapshot in seconds, given the number of recorded units in a second."""
+        bounds = [*(str(bound / per_second) for bound in self.bounds), "+Inf"]
+        return Distribution(list(zip(bounds, accumulate(self.counts), strict=True)), self.total / per_second)
 
 
 class LogLinearHistogram:

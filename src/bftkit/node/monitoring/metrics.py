@@ -5,14 +5,13 @@ Components keep only plain numbers, so exporting adds no per-command cost. Value
 """
 
 from collections.abc import Callable, Mapping
-from itertools import accumulate
 from typing import Literal, NamedTuple
 
 import msgspec
 
 from bftkit.app.execution.requests import RefusalCode
 from bftkit.host.network.transport import LinkStatistics
-from bftkit.node.monitoring.histograms import Histogram
+from bftkit.node.monitoring.histograms import Distribution, Histogram
 from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
 from bftkit.node.view import NodeView
@@ -27,14 +26,6 @@ _MS, _US = 1_000, 1_000_000
 
 _USUAL_REFUSALS = (RefusalCode.INVALID, RefusalCode.OVERLOADED, RefusalCode.UNAVAILABLE, RefusalCode.CHECKED)
 """Refusal codes whose series are initialized to 0, so that PromQL's `rate` sees the first refusal."""
-
-
-class Distribution(NamedTuple):
-    """A snapshot of a histogram, with values converted to seconds."""
-
-    buckets: list[tuple[str, int]]
-    """Upper bound and cumulative count of each bucket."""
-    total: float
 
 
 Value = float | Distribution
@@ -77,13 +68,7 @@ def _counted(key: str, text: str) -> NodeMetric:
 
 
 def _histogram(name: str, text: str, find: Callable[[NodeView], Histogram], per_second: int) -> NodeMetric:
-    def read(node: NodeView) -> Series:
-        histogram = find(node)
-        bounds = [*(str(bound / per_second) for bound in histogram.bounds), "+Inf"]
-        buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
-        return {(): Distribution(buckets, histogram.total / per_second)}
-
-    return NodeMetric(name, "histogram", text, read)
+    return NodeMetric(name, "histogram", text, lambda node: {(): find(node).distribution(per_second)})
 
 
 def _of_disk(name: str, text: str, field: str) -> NodeMetric:

@@ -111,6 +111,10 @@ class PageRoutes:
         for sampler in self._samplers.values():
             await sampler.close()
 
+    def polled(self) -> dict[int | None, ClusterOverview | None]:
+        """Return each group's latest overview without waiting, or None for a group that has not been polled."""
+        return {group: sampler.overview for group, sampler in self._samplers.items()}
+
     async def newest(self) -> dict[int | None, ClusterOverview]:
         """Return each group's latest overview without counting the caller as a viewer.
 

@@ -42,7 +42,8 @@ class ClusterSampler:
         """A summary of the latest survey, or None if the cluster is not sharded."""
         self._killed = killed
         self._chronicle = TimelineRecorder()
-        self._overview: ClusterOverview | None = None
+        self.overview: ClusterOverview | None = None
+        """The result of the latest poll, if there is one."""
         self._task: BackgroundTask | None = None
         self._viewed_at = self._blocks_viewed_at = -math.inf
         self._viewed: anyio.Event | None = None
@@ -61,7 +62,7 @@ class ClusterSampler:
             self._task = None
             if ended is not None and ended.failure is not None:
                 raise ended.failure
-            self._overview, self._sampled, self._task = None, anyio.Event(), BackgroundTask(self._run)
+            self.overview, self._sampled, self._task = None, anyio.Event(), BackgroundTask(self._run)
             await self._task.start()
 
     async def close(self) -> None:
@@ -92,9 +93,9 @@ class ClusterSampler:
         await self.start()
         if self._sampled is not None:
             await self._sampled.wait()
-        if self._overview is None:
+        if self.overview is None:
             raise NotReady(self._problem)
-        return self._overview
+        return self.overview
 
     async def _run(self, *, task_status: TaskStatus[None]) -> None:
         sampled = self._sampled or anyio.Event()
@@ -109,7 +110,7 @@ class ClusterSampler:
                     self._problem = str(error)
                     tasks.cancel_scope.cancel()
         finally:
-            self._overview = None
+            self.overview = None
             sampled.set()
 
     async def _sample(self, sampled: anyio.Event) -> None:
@@ -117,7 +118,7 @@ class ClusterSampler:
         began = time.monotonic()
         statuses = await self._client.admin.status()
         now = time.monotonic()
-        self._overview = self._chronicle.add(round(now + self._wall_offset, 3), statuses, self._killed())
+        self.overview = self._chronicle.add(round(now + self._wall_offset, 3), statuses, self._killed())
         if (group := self._client.group_number) is not None:
             self.row = group_row(group, statuses)
         sampled.set()
@@ -130,8 +131,8 @@ class ClusterSampler:
     async def _follow_blocks(self, sampled: anyio.Event) -> None:
         await sampled.wait()
         while True:
-            if self._overview is None or time.monotonic() - self._blocks_viewed_at > VIEWER_S:
+            if self.overview is None or time.monotonic() - self._blocks_viewed_at > VIEWER_S:
                 await anyio.sleep(WATCHED_S)
             else:
-                await self.blocks.refresh(self._overview.height)
+                await self.blocks.refresh(self.overview.height)
                 await anyio.sleep(BLOCKS_S)

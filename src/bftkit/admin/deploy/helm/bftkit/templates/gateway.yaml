@@ -38,7 +38,7 @@ spec:
       containers:
         - name: gateway
           {{- include "bftkit.container" . | nindent 10 }}
-          command: [bftkit, gateway, --cluster=/client, "--listen=0.0.0.0:8080"]
+          command: [bftkit, gateway, --cluster=/client, "--listen=0.0.0.0:8080", "--metrics-listen=0.0.0.0:27102"]
           args:
             {{- range concat (list $name $full (print $full ".svc") (print $full ".svc.cluster.local")) .Values.gateway.hosts }}
             - {{ print "--host=" . | quote }}
@@ -52,6 +52,7 @@ spec:
             {{- end }}
           ports:
             - {name: web, containerPort: 8080}
+            - {name: metrics, containerPort: 27102}
           livenessProbe:
             httpGet: {path: /livez, port: web, scheme: {{ $scheme }}}
             timeoutSeconds: 5

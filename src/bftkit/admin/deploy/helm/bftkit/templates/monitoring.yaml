@@ -13,7 +13,7 @@ spec:
   selector:
     matchLabels:
       {{- include "bftkit.labels" . | nindent 6 }}
-      bftkit/runs: node
+  # Members, observers and gateways have this port.
   podMetricsEndpoints:
     - port: metrics
       interval: 5s
