@@ -192,6 +192,11 @@ class ActivityCode(StrEnum):
     """The node is a learner and serves only stale reads."""
     CHANGING_EPOCH = "changing_epoch"
     NO_LEADER = "no_leader"
+    SLOW_APPLICATION = "slow_application"
+    """The call was waiting for slow commands, queries or checks, or was itself interrupted as a slow query.
+
+    Only errors carry this code; the node remains ready.
+    """
 
 
 _Progress = Annotated[int, Meta(gt=-(2**53), lt=2**53)]  # `bftkit.core.bounds.Integer`, from a layer above this one
@@ -222,7 +227,7 @@ class NotReady(ClientError):
     def __init__(self, message: str = "", activity: Activity | None = None, *, is_final: bool = False) -> None:
         super().__init__(message)
         self.activity: Activity | None = activity
-        """What the node is doing, if the call was made on a `Node` and the reason is known."""
+        """What the node is doing, if known. A `Client` reports only `SLOW_APPLICATION`."""
         self.is_final: bool = is_final or (activity is not None and activity.code is ActivityCode.STOPPED)
         """Whether retrying is pointless because the client or node is closed, has failed, or cannot be used here."""
 
@@ -349,10 +354,16 @@ class OutcomeUnknown(ClientError):
         command_id: The id to pass to `resubmit`.
         reason: Why there is no result.
         is_final: Whether the result is permanently unavailable.
+        activity: What delayed the command, if known.
     """
 
     def __init__(
-        self, command_id: tuple[tuple[int, int], int], reason: str = "no answer in time", *, is_final: bool = False
+        self,
+        command_id: tuple[tuple[int, int], int],
+        reason: str = "no answer in time",
+        *,
+        is_final: bool = False,
+        activity: Activity | None = None,
     ) -> None:
         advice = (
             "check its effect before you submit it again"
@@ -364,5 +375,7 @@ class OutcomeUnknown(ClientError):
         """The id to pass to `resubmit` to keep waiting without executing the command twice."""
         self.reason = reason
         """Human-readable reason for the missing result."""
+        self.activity: Activity | None = activity
+        """What delayed the command, if known (see `NotReady.activity`)."""
         self.is_final = is_final
         """Whether `resubmit` is pointless, because the replicas or this client no longer store the result."""

@@ -110,7 +110,8 @@ async def test_one_member_relays_signed_confirmations():
 )
 async def test_only_the_status_and_stale_reads_pass_without_a_lease(operation, is_held):
     rig = Rig()
-    number, query = rig.client._queries._send_to_all(operation, lambda member, request: True)
+    number, query = rig.client._queries._open(operation)
+    query.missing.add(0)
     rig.client.on_answer(0, AdminResponse(number, b"answer"))
     assert bool(query.responses) != is_held
     rig.confirm(0, 1, 2)

@@ -8,6 +8,7 @@ import anyio
 import anyio.abc
 import anyio.lowlevel
 import anyio.to_thread
+import msgspec
 import pytest
 
 from bftkit.app.execution.requests import SESSION_NOT_OPEN_YET
@@ -158,3 +159,11 @@ async def test_clients_do_not_see_an_unchecked_snapshot():
     driven.send(line, request)
     driven.turn()
     assert len(only(Submitted, driven.inputs)) == 1, "the state was refused, and the session is there as before"
+
+
+def test_no_call_that_may_reach_an_ordered_read_runs_on_the_event_loop():
+    rig = Rig()
+    rig.stage.reply_threshold = 1
+    *commands, last = (rig.job(position) for position in range(1, 5))
+    assert rig.stage._next_commands([*commands, last])
+    assert not rig.stage._next_commands([*commands, msgspec.structs.replace(last, refs=(), reads=last.refs)])

@@ -326,7 +326,9 @@ def _emit_error(text: str, error: BaseException, *, as_json: bool) -> None:
     """With `--json`, print the error as a JSON document."""
     if as_json:
         with suppress(OSError):  # the error may be that standard output is full
-            click.echo(json.dumps({"error": text, "kind": type(error).__name__}))
+            activity = error.activity if isinstance(error, NotReady | OutcomeUnknown) else None
+            cause = {} if activity is None else {"activity": activity.code}
+            click.echo(json.dumps({"error": text, "kind": type(error).__name__, **cause}))
 
 
 def main() -> None:

@@ -55,4 +55,4 @@ async def submit_once(cluster: ClusterLocation, command: bytes, timeout: float) 
             return await client.submit(command, timeout=timeout)
         except OutcomeUnknown as error:
             # No later process can repeat the command under the same id, so the outcome stays unknown.
-            raise OutcomeUnknown(error.command_id, error.reason, is_final=True) from error
+            raise OutcomeUnknown(error.command_id, error.reason, is_final=True, activity=error.activity) from error

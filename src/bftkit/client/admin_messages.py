@@ -61,6 +61,12 @@ CONFIRMATION = -3
 SESSION_CHECK = -4
 """Id of the responses to `CheckSession`."""
 
+SLOW_APPLICATION = -5
+"""Response id of notifications about slow application code, which a client uses only to explain its timeouts.
+
+`refusal` is set while commands, queries or checks keep the node busy.
+"""
+
 OperatorsCommand = ProposeChange | CancelChange
 """A command that operators can submit to the log."""
 

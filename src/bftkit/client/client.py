@@ -32,6 +32,7 @@ from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
 from bftkit.client.repeated import RepeatedCommand
+from bftkit.client.replies import blame_slow_code
 from bftkit.client.runtime import ClientRuntime, reach_any
 from bftkit.client.tracing import find_spans
 from bftkit.core.epoch import Limits
@@ -401,7 +402,11 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return self._runtime.feed
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
-        await self._schema.require(procedure, call, timeout)
+        try:
+            await self._schema.require(procedure, call, timeout)
+        except NotReady as error:
+            blame_slow_code(error, self._runtime.slow_code())
+            raise
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         self._runtime.require_open()

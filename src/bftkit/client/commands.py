@@ -16,7 +16,7 @@ from bftkit.client.reply_quorum import DISPUTED, is_disputed
 from bftkit.client.retry_policy import refusal_error
 from bftkit.client.session import ClientSession, CommandRun, NoAnswer, NotAccepted, RunExecuted, RunRefused, Split
 from bftkit.client.session_pool import SessionPool
-from bftkit.errors import ClientError, NotReady, OutcomeUnknown, Rejected
+from bftkit.errors import Activity, ClientError, NotReady, OutcomeUnknown, Rejected
 from bftkit.host.clock import SystemClock
 from bftkit.protocol.wire.trace_note import TraceContext
 
@@ -34,15 +34,22 @@ class ClientCommands:
     """The asynchronous interface through which tasks submit commands to a client's sessions."""
 
     def __init__(
-        self, sessions: SessionPool, settings: ClientSettings, memory: ClientMemory, on_submitted: Callable[[], None]
+        self,
+        sessions: SessionPool,
+        settings: ClientSettings,
+        memory: ClientMemory,
+        on_submitted: Callable[[], None],
+        slow_code: Callable[[], Activity | None] = lambda: None,
     ) -> None:
         """Create the command interface for a session pool.
 
-        The `on_submitted` callback must schedule a call to `SessionPool.flush`.
+        The `on_submitted` callback must schedule a call to `SessionPool.flush`. `slow_code` returns any slow
+        application code that explains a timeout.
         """
         self._sessions = sessions
         self._settings = settings
         self._memory = memory
+        self._slow_code = slow_code
         self._clock = SystemClock()
         self._on_submitted = on_submitted
         self._closed = ""
@@ -171,9 +178,12 @@ class ClientCommands:
             raise NotReady(f"command not sent: {self._closed}")
         refusal = run.session.refusal if run.refusals else None
         reason = f"no answer in time: {refusal.text}" if refusal else self._closed or "no answer in time"
+        slow = None
         if is_disputed(run.replies, run.session.quorum):
             reason = DISPUTED
-        raise OutcomeUnknown(self._with_group(self._memory.keep(run, offset)), reason)
+        elif slow := self._slow_code():
+            reason = f"no answer in time: {slow.text}"
+        raise OutcomeUnknown(self._with_group(self._memory.keep(run, offset)), reason, activity=slow)
 
     def _with_group(self, command_id: CommandId) -> CommandId:
         if self._settings.group is None:

@@ -131,6 +131,8 @@ class Reachability:
     def __init__(self, names: Sequence[str]) -> None:
         self.names: tuple[str, ...] = tuple(names)
         """Names of the replicas, by index."""
+        self.slow: dict[int, Reason | None] = {}
+        """What each connected replica last reported about slow application code."""
         self.connected: set[int] = set()
         """The replicas that are currently connected."""
         self._failures: dict[int, Reason] = {}

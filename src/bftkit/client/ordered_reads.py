@@ -10,7 +10,7 @@ import anyio
 import msgspec
 
 from bftkit.app.execution.requests import Busy, ReadReply, ReadRequest, Reason, read_statement, sign_revocation
-from bftkit.client.replies import value_of
+from bftkit.client.replies import read_error, value_of
 from bftkit.client.reply_quorum import DISPUTED, has_refusal_quorum, is_disputed
 from bftkit.client.retry_policy import AvoidedReplicas, pause_after_refusals_ms
 from bftkit.client.session import RequestInFlight, RequestSender, Transmit
@@ -249,7 +249,7 @@ class ClientReads:
                         return QueryResult(value_of(answer), height, ordered=True)
                     # The answers of one batch share a size limit: a read that exceeded it is ordered once more.
                     case ReadReply(problem=Reason() as problem) if not problem.is_temporary:
-                        raise Rejected(problem.text)
+                        raise read_error(problem)
                     case Busy(reason=refusal):
                         raise Rejected(refusal.text)
         raise NotReady("the client was closed" if self._closed else reason)

@@ -9,7 +9,9 @@ from bftkit.app.execution.requests import (
     CommandFailure,
     Deferred,
     ReadReply,
+    Reason,
     Refusal,
+    RefusalCode,
     ReplyMessage,
     Result,
     Results,
@@ -21,7 +23,16 @@ from bftkit.app.execution.requests import (
 )
 from bftkit.core.bounds import Number
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.errors import CommandFailed, MalformedMessage, Rejected
+from bftkit.errors import (
+    Activity,
+    ActivityCode,
+    ClientError,
+    CommandFailed,
+    MalformedMessage,
+    NotReady,
+    OutcomeUnknown,
+    Rejected,
+)
 
 
 class ReplyHead(ReplyMessage, frozen=True, tag=1):
@@ -84,3 +95,22 @@ def results_of(reply: ReplyHead) -> tuple[Result, ...]:
         return _decode_results(reply.results)
     except DECODE_ERRORS:
         return ()
+
+
+def read_error(refusal: Reason) -> ClientError:
+    """Return the exception for a refused read."""
+    if refusal.code is RefusalCode.QUERY_TOO_SLOW:
+        return NotReady(refusal.text, Activity(ActivityCode.SLOW_APPLICATION, refusal.text))
+    return NotReady(refusal.text) if refusal.is_temporary else Rejected(refusal.text)
+
+
+def blame_slow_code(error: NotReady | OutcomeUnknown, slow: Activity | None) -> None:
+    """Raise a timeout again with slow application code as its cause, if there is any and no other cause is known."""
+    if slow is None or error.is_final or error.activity is not None:
+        return
+    reason = f"no answer in time: {slow.text}"
+    if isinstance(error, NotReady):
+        raise NotReady(reason, slow) from None
+    blamed = OutcomeUnknown(error.command_id, reason, activity=slow)
+    blamed.failures = error.failures
+    raise blamed from None

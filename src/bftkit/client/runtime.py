@@ -20,6 +20,7 @@ from bftkit.client.admin_messages import (
     LEADERSHIP,
     NOTIFICATION,
     SESSION_CHECK,
+    SLOW_APPLICATION,
     WITHOUT_LEASE,
     AdminRequest,
     AdminResponse,
@@ -40,7 +41,7 @@ from bftkit.client.following.feed import Feed
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.ordered_reads import ClientReads, OrderedReads, QueryResult
 from bftkit.client.proofs import ClientProofs
-from bftkit.client.replies import ReplyHead, answer_in, decode_reply
+from bftkit.client.replies import ReplyHead, answer_in, blame_slow_code, decode_reply, read_error
 from bftkit.client.schema_check import SchemaCheck
 from bftkit.client.session import Transmit
 from bftkit.client.session_pool import SessionPool
@@ -50,7 +51,7 @@ from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import NotReady, Rejected
+from bftkit.errors import Activity, ActivityCode, NotReady
 from bftkit.host.clock import SystemClock
 from bftkit.host.embedding.home import Home
 from bftkit.host.embedding.scheduled_call import ScheduledCall
@@ -100,7 +101,9 @@ class ClientRuntime:
         self._memory = ClientMemory(settings.max_pending_bytes)
         self._flush = ScheduledCall(self._flush_submitted)
         self._tick = ScheduledCall(self._on_tick, TICK_S)
-        self.commands: ClientCommands = ClientCommands(self._sessions, settings, self._memory, self._flush.schedule)
+        self.commands: ClientCommands = ClientCommands(
+            self._sessions, settings, self._memory, self._flush.schedule, self.slow_code
+        )
         """The interface for submitting commands."""
         self._ordered = OrderedReads(key, domain, quorum, contact=settings.contact or 0, avoided=self._sessions.avoided)
         self._reads = ClientReads(self._ordered, self._send_open, self._sessions.new_nonce)
@@ -142,7 +145,7 @@ class ClientRuntime:
         `in_background`, the client opens immediately and keeps trying to reach its group indefinitely.
         """
         self._home = Home("this client")
-        problem, was_open = "", False
+        problem, was_open, slow = "", False, None
         try:
             async with anyio.create_task_group() as tasks:
                 self._scope = tasks.cancel_scope
@@ -152,6 +155,7 @@ class ClientRuntime:
                     tasks.start_soon(self._open_in_background, tasks)
                 else:
                     problem = await self._open(tasks)
+                    slow = self.slow_code()
                 if problem or self._is_closed:
                     tasks.cancel_scope.cancel()
                 else:
@@ -164,6 +168,7 @@ class ClientRuntime:
         finally:
             self.close()
         if not was_open:
+            _blame_for_opening(slow)
             target = "cluster" if self._observer is None else "observer"
             raise NotReady(f"cannot reach the {target}{problem}" if problem else self._refusal)
 
@@ -247,6 +252,7 @@ class ClientRuntime:
                 await self.opening.wait()
             self.require_open()
             return scope.deadline - anyio.current_time()
+        _blame_for_opening(self.slow_code())
         raise NotReady(f"cannot reach group {self._settings.group}{self.opening_problem(timeout)}")
 
     def opening_problem(self, waited_s: float) -> str:
@@ -262,6 +268,13 @@ class ClientRuntime:
             if (trouble := self._unavailable_reasons.get(replica)) is not None:
                 reasons.append(f"{self._replicas.names[replica]}: {trouble.text}")
         return f"{within}: {'; '.join(reasons) or 'no replica answers'}"
+
+    def slow_code(self) -> Activity | None:
+        """Return the slow application code that a correct replica reports, provided that a quorum is connected."""
+        reports, quorum = [each.text for each in self._replicas.slow.values() if each is not None], self._epochs.quorum
+        if self._is_closed or len(reports) < quorum.weak or len(self._replicas.connected) < quorum.quorum:
+            return None
+        return Activity(ActivityCode.SLOW_APPLICATION, max(reports, key=reports.count))
 
     def _problems(self) -> list[str]:
         return [UNCONFIRMED.text] * bool(self._gate.held) + self._replicas.problems()
@@ -339,6 +352,9 @@ class ClientRuntime:
         self._memory.take(size)
         try:
             return await self._read(request, timeout, stale_ok)
+        except NotReady as error:
+            blame_slow_code(error, self.slow_code())
+            raise
         finally:
             self._memory.release(size)
 
@@ -364,7 +380,7 @@ class ClientRuntime:
         if answer is not None and answer.refusal is None:
             return QueryResult(answer_in(answer.body), None if stale_ok and not self._observer else answer.height)
         if answer is not None and answer.refusal and answer.refusal.code is not RefusalCode.READS_ARE_ORDERED:
-            raise Rejected(answer.refusal.text)
+            raise read_error(answer.refusal)
         took_s = anyio.current_time() - began
         return await self._reads.read(request, timeout - took_s, took_s)
 
@@ -453,6 +469,7 @@ class ClientRuntime:
         # A reconnecting replica must catch up first, and may be too busy to report that.
         self._sessions.avoided.unavailable.add(replica)
         self._gate.take(replica)
+        self._replicas.slow.pop(replica, None)
         self._queries.on_down(replica)
         self._epochs.on_down(replica)
         self._on_leadership(replica, b"", leads=False)
@@ -509,6 +526,8 @@ class ClientRuntime:
             self._on_epoch_answer(replica, answer)
         elif answer.id == LEADERSHIP:
             self._on_leadership(replica, answer.body[:MAX_NAME], leads=answer.refusal is None)
+        elif answer.id == SLOW_APPLICATION:
+            self._replicas.slow[replica] = answer.refusal
         elif answer.id == AVAILABILITY:
             self._unavailable_reasons[replica] = answer.refusal
             self._on_availability(replica, is_available=answer.refusal is None)
@@ -694,6 +713,11 @@ class ClientRuntime:
         self._tick.schedule()
 
 
+def _blame_for_opening(slow: Activity | None) -> None:
+    if slow is not None:
+        raise NotReady(f"timed out opening a session: {slow.text}", slow)
+
+
 async def reach_any(groups: Sequence[ClientRuntime]) -> None:
     """Wait until any of the runtimes has reached its group.
 
@@ -717,4 +741,5 @@ async def reach_any(groups: Sequence[ClientRuntime]) -> None:
             for group in groups:
                 tasks.start_soon(wait, group)
     if all(map(problem_of, groups)):
+        _blame_for_opening(groups[0].slow_code())
         raise NotReady(f"no group is reachable ({len(groups)} tried); cannot reach group 0{problem_of(groups[0])}")

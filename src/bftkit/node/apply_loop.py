@@ -7,7 +7,8 @@ execute.
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
+from threading import Lock, get_ident
 from time import perf_counter
 from typing import Any, NamedTuple
 
@@ -131,6 +132,10 @@ class ApplyLoop:
         """
         self._worker = BlockingWorker(may_block=may_block, progress=lambda: executor.applied)
         self._stopped = False
+        self.work_thread: int | None = None
+        """The thread that is in `work`, if any."""
+        self.work_exit: Lock = Lock()
+        """A lock whose holder keeps that thread from returning to the event loop."""
         self.is_replaying: bool = False
         """Whether the node is still replaying the log that it found at startup."""
         self.held_to: int = 0
@@ -181,6 +186,16 @@ class ApplyLoop:
     def depth(self) -> int:
         """Return the number of queued jobs."""
         return len(self._jobs)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether any jobs are queued or running."""
+        return bool(self._jobs) or not self._is_waiting
+
+    @property
+    def is_in_thread(self) -> bool:
+        """Whether the worker thread is in use."""
+        return self._worker.is_in_thread
 
     async def run(self) -> None:
         """Run jobs until the loop is stopped.
@@ -254,7 +269,7 @@ class ApplyLoop:
         times.done()
         return count
 
-    def _next_commands(self, jobs: Iterable[Any]) -> int:
+    def _next_commands(self, jobs: Sequence[Any]) -> int:
         """Estimate how many commands the next `work` call will execute.
 
         Returns 0 if the call also involves work of unknown duration, such as a commit, a snapshot or a query. Otherwise
@@ -264,14 +279,14 @@ class ApplyLoop:
             return 0
         commands, executed = 0, self.executor.height
         for job in jobs:
-            if type(job) is not Execute:
+            if type(job) is not Execute or job.reads:
                 return 0
             for ref in job.refs[max(0, executed + 1 - job.first_height) :]:
                 if commands >= max(self.reply_threshold, self._quick_commands):
-                    return commands
+                    # `work` may get further than estimated, and no query may ever run on the event loop.
+                    return 0 if any(type(each) is Execute and each.reads for each in jobs) else commands
                 commands += max_commands(ref)
-            # Queries run in the thread, because command timings do not predict their duration.
-            if job.roots or job.snapshot or job.reads or job.position in job.provable:
+            if job.roots or job.snapshot or job.position in job.provable:
                 return 0
         return max(1, commands)
 
@@ -333,7 +348,12 @@ class ApplyLoop:
 
         This method is usually called in the worker thread.
         """
-        return near_fixed_depth(self._work, jobs)
+        self.work_thread = get_ident()
+        try:
+            return near_fixed_depth(self._work, jobs)
+        finally:
+            with self.work_exit:
+                self.work_thread = None
 
     def _work(self, jobs: list[Any]) -> ApplyResult:
         result, applied = ApplyResult(), self.executor.applied

@@ -11,6 +11,7 @@ from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.clock import Clock, SystemClock
+from bftkit.host.config.node_schema import QUERY_TIMEOUT_S
 from bftkit.host.network.addresses.exchange import AddressExchange
 from bftkit.host.network.certificate_watch import CertificateWatch
 from bftkit.host.network.listener import Refusals
@@ -105,6 +106,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
 
     Recent blocks are always kept in memory.
     """
+    query_timeout_s: float = QUERY_TIMEOUT_S
+    """Seconds after which a query or check is interrupted."""
     max_observers: int = 1
     """Maximum number of observers served concurrently."""
     workers: int = 0

@@ -262,6 +262,7 @@ def connected_parts(
         evidence=FileStorage(config.node.data),
         skip=config.node.skipped_commands(),
         accept_other_results=config.node.accept_other_results,
+        query_timeout_s=config.runtime.query_timeout_s,
         max_observers=config.runtime.max_observers,
         history_bytes=config.history.limit(),
         certificate=None if credentials is None else CertificateWatch(credentials, users, clock, hello),

@@ -106,6 +106,11 @@ class BlockingWorker:
         """
         return await anyio.to_thread.run_sync(function, *arguments, limiter=self._limiter)
 
+    @property
+    def is_in_thread(self) -> bool:
+        """Whether a job is running in a thread, or is about to."""
+        return bool(self._limiter.borrowed_tokens)
+
     def size_within(self, seconds: float) -> int | None:
         """Estimate the size of a job that would take `seconds` of CPU time.
 

@@ -49,6 +49,7 @@ from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.node.frontend.proofs import Prover
 from bftkit.node.frontend.revocation_watch import RevocationWatch
 from bftkit.node.health.monitor import HealthMonitor
+from bftkit.node.health.slow_code import SlowCodeMonitor
 from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.store import BlockStore
 from bftkit.node.history.watches import Watches
@@ -386,6 +387,9 @@ class NodeRuntime(NodeTasks):
         self.audit: AuditRecorder = AuditRecorder(parts, replica, executor)
         self.freezer: Freezer = Freezer(parts, replica, self.apply_loop, disk)
         self.reads: LocalReads = LocalReads(self.apply_loop, driver.read, driver.done)
+        self.slow_code: SlowCodeMonitor = SlowCodeMonitor(
+            self.apply_loop, parts.port, parts.query_timeout_s, self.reads.deliver, self._is_window_filling
+        )
         self.changes: Changes = Changes(parts, self.member, driver.handle, self.audit, verifier.verify)
         self.workers: SignatureWorkers = SignatureWorkers(parts.workers, settings, driver.done)
         spans = find_spans()
@@ -396,7 +400,14 @@ class NodeRuntime(NodeTasks):
         group = parts.first_genesis.config.group if parts.first_genesis.groups else None
         holder = None if parts.certificate is None else holder_in(parts.certificate.files, clock)
         self.local: MemberClient = MemberClient(
-            replica, self.clients, self.reads, self.member.health.activity, spans, group, holder
+            replica,
+            self.clients,
+            self.reads,
+            self.member.health.activity,
+            self.slow_code.activity,
+            spans,
+            group,
+            holder,
         )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
         """The callback that receives frames from peers."""
@@ -453,7 +464,7 @@ class NodeRuntime(NodeTasks):
             audit=self.audit,
             freezer=self.freezer,
             certificate=self._parts.certificate,
-            health=HealthMonitor(self._parts, self.driver, self.apply_loop, self._events),
+            health=HealthMonitor(self._parts, self.driver, self.apply_loop, self.slow_code, self._events),
             transport=self._parts.transport,
             clock=self._parts.clock,
             machine=partial(machine_report, self._parts, self.replica),
@@ -476,6 +487,7 @@ class NodeRuntime(NodeTasks):
             loop.save_states,
             loop.schedule_upkeep,
             self.reads.run,
+            self.slow_code.run,
             blocks.run,
             blocks.transactions.run,
             blocks.waiting.run,
@@ -627,6 +639,12 @@ class NodeRuntime(NodeTasks):
     def _on_observer(self, connection: ClientConnection) -> None:
         records = self._parts.addresses.records if self._parts.addresses else ()
         self.member.observers.connect(connection, tuple(map(canonical, records)))
+
+    def _is_window_filling(self) -> bool:
+        settings = self.replica.settings
+        return 2 * self.replica.commits.waiting > min(
+            settings.limits.checkpoint_interval, settings.tuning.execution_lag
+        )
 
     def _announce(self, subject: int, problem: str, body: bytes = b"") -> None:
         if self._parts.port is not None:

@@ -46,6 +46,7 @@ _PROBLEM = {
         "code": {"enum": [code.name.lower() for code in ProblemCode]},
         "detail": _TEXT,
         "retry_after": _INTEGER,
+        "activity": {"type": "string"},
     },
 }
 _IDEMPOTENCY_KEY = {

@@ -131,11 +131,17 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
         case Overloaded():
             return HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=error.retry_after)
         case NotReady():
-            return HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=1)
+            return HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=1, **_cause_of(error))
         case OutcomeUnknown():
             advice = "it may have been executed, so retry only with the same Idempotency-Key or transaction"
-            return HttpProblem(ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}; {advice}")
+            return HttpProblem(
+                ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}; {advice}", **_cause_of(error)
+            )
     return HttpProblem(ProblemCode.DEFECT, str(error))
+
+
+def _cause_of(error: NotReady | OutcomeUnknown) -> dict[str, Any]:
+    return {} if error.activity is None else {"activity": error.activity.code}
 
 
 def block_problem(error: BftkitError) -> HttpProblem:

@@ -11,7 +11,7 @@ MUTANTS = (
         "checks: a lagging member refuses",
         "A check refuses only in a state that has every acknowledged command.",
         "bftkit.replication.member.checks:Checks.on_checked",
-        rewriting("held.refusals or not any(refusals)", "True"),
+        rewriting("held.refusals or is_final", "True"),
         (
             GroupTest(
                 test_checks.test_a_lagging_member_does_not_refuse_what_an_acknowledged_command_has_made_valid, ("pbft",)

@@ -47,7 +47,8 @@ class Machine:
     """An application stage whose state machine is a number."""
 
     def __init__(self) -> None:
-        self.executor = self
+        self.executor = self.runner = self
+        self.pauses_queries = False
         self.height = 0
         self.limits = Limits(max_answer_bytes=1_000)
         self.calls: list[int] = []
@@ -59,7 +60,7 @@ class Machine:
 
     async def call(self, function, *arguments):
         await anyio.lowlevel.checkpoint()
-        self.calls.append(len(*arguments))
+        self.calls.append(len(arguments[-1]))
         return function(*arguments)
 
 

@@ -10,6 +10,8 @@ from bftkit.app.execution.blocks import after_block
 from bftkit.app.execution.context import CommandContext, executing, set_context
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import (
+    CHECK_TOO_SLOW,
+    OVERLOADED,
     CommandFailure,
     Reason,
     RefusalCode,
@@ -17,6 +19,7 @@ from bftkit.app.execution.requests import (
     decode_commands,
     decode_request,
 )
+from bftkit.app.execution.user_code import INTERRUPTED
 
 
 def state_check_of(application: object) -> Callable[[bytes], None] | None:
@@ -41,11 +44,15 @@ def _refusal(executor: Executor, data: bytes) -> Reason | None:
     # the money has been spent.
     if session is None or sessions.admit(session, request.first, request.count, request.acknowledged) is not None:
         return None
+    if executor.runner.pauses_queries:
+        return OVERLOADED
     context = CommandContext(
         session.public_key, executor.application_version, executor.limits, cluster_id=executor.runner.cluster_id
     )
     with after_block(executor.last_block.header, executor.limits):
         outcome = executor.runner.query(request.commands, executor.height, partial(_check_all, check, context))
+    if outcome is INTERRUPTED:
+        return CHECK_TOO_SLOW
     if not isinstance(outcome, CommandFailure):
         return None
     return Reason(RefusalCode.CHECKED, f"its check raised {outcome.kind}" if outcome.kind else outcome.reason)

@@ -2,14 +2,14 @@
 
 These reads are linearizable, because their batch is ordered between the client's call and the answer. A client accepts
 an answer once enough replicas return identical bytes. Answers must therefore depend only on the log, and never include
-exception messages.
+exception messages. Only refusals of slow queries may differ between replicas.
 """
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 
-from bftkit.app.execution.requests import ReadReply, ReadRequest, Reason, RefusalCode, Result
-from bftkit.app.execution.user_code import CommandRunner
+from bftkit.app.execution.requests import QUERY_TOO_SLOW, ReadReply, ReadRequest, Reason, RefusalCode, Result
+from bftkit.app.execution.user_code import INTERRUPTED, CommandRunner
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import excess
 
@@ -22,15 +22,17 @@ Once the limit is reached, the remaining reads are refused.
 RECENT_READS, RECENT_BYTES = 16_384, 32 * 1024 * 1024
 """Maximum entry count and total answer size of the cache for retried reads."""
 
-CROWDED = Reason(RefusalCode.OVERLOADED, "other reads used up this batch's answer budget; try again")
-"""Refusal of a read that exceeds the batch's answer budget.
+CROWDED = Reason(RefusalCode.OVERLOADED, "other reads used up this batch's budget; try again")
+"""Refusal of a read that exceeds the batch's budget of bytes or time.
 
 The client may retry with a new nonce.
 """
 
 
 def answer_problem(answer: Result, limits: Limits) -> Reason | None:
-    """Return a refusal reason if `answer` exceeds `max_answer_bytes`, and None otherwise."""
+    """Return a refusal reason if the query was interrupted or its answer is too long, and None otherwise."""
+    if answer is INTERRUPTED:
+        return QUERY_TOO_SLOW
     if isinstance(answer, bytes) and len(answer) > limits.max_answer_bytes:
         return Reason.invalid(excess("the answer", len(answer), limits, "max_answer_bytes"))
     return None
@@ -68,6 +70,8 @@ class OrderedQueries:
             # them have a retried read in their cache.
             if room <= 0:
                 reply = reply or ReadReply(read.nonce, height, b"", CROWDED)
+            elif reply is None and read.request is not None and self._runner.pauses_queries:
+                reply = ReadReply(read.nonce, height, b"", CROWDED)
             elif reply is None:
                 answer, problem = self._ask(read.request, height, changed_at, limits)
                 # An oversized answer is withheld but still charged, because it was expensive to compute.

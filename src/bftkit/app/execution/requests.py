@@ -181,6 +181,8 @@ class RefusalCode(IntEnum):
     """
     NOT_ADMITTED = 18
     """The grant has expired or is revoked, or its issuer is not a current key of its authority."""
+    QUERY_TOO_SLOW = 19
+    """The node interrupted the query. Retrying it elsewhere would only occupy further nodes."""
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -221,6 +223,7 @@ _FINAL = (
     RefusalCode.UNCHECKABLE,
     RefusalCode.CHECKED,
     RefusalCode.EXECUTED,
+    RefusalCode.QUERY_TOO_SLOW,
     RefusalCode.READS_ARE_ORDERED,
 )
 
@@ -229,6 +232,10 @@ UNKNOWN_SESSION = Reason(RefusalCode.UNKNOWN_SESSION, "the session is not known"
 EVICTED = Reason(RefusalCode.EVICTED, "the session was evicted before these commands")
 SESSION_NOT_OPEN_YET = Reason(RefusalCode.SESSION_NOT_OPEN_YET, "the session is not open here yet")
 READS_ARE_ORDERED = Reason(RefusalCode.READS_ARE_ORDERED, "the read must be ordered in the log")
+QUERY_TOO_SLOW = Reason(
+    RefusalCode.QUERY_TOO_SLOW, "the query was interrupted: it exceeded query_timeout_s or held up too many commands"
+)
+CHECK_TOO_SLOW = Reason(RefusalCode.CHECKED, "its check was too slow and was interrupted")
 STILL_READING = Reason(RefusalCode.STILL_READING, "the query is running")
 
 

@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from contextvars import copy_context
 from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext, setcontext
 from functools import partial
+from threading import get_ident
 from typing import Any, ParamSpec, TypeVar
 
 import msgspec
@@ -31,7 +32,7 @@ from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.limits import excess
 from bftkit.core.skip import skip_advice
 from bftkit.errors import ApplicationError, Rejected
-from bftkit.protocol.state.rows import StateFailure
+from bftkit.protocol.state.rows import QueryInterrupted, RunningQuery, StateFailure
 
 P = ParamSpec("P")
 A = TypeVar("A")
@@ -82,6 +83,9 @@ _NO_GROUP = nullcontext()
 
 SKIPPED = CommandFailure("Skipped")
 """The result of a command that the operators have excluded with the `skip` setting."""
+
+INTERRUPTED = CommandFailure(QueryInterrupted.__name__)
+"""The result of a query or check that the node has interrupted."""
 
 
 class FailedCall(msgspec.Struct, frozen=True):
@@ -140,6 +144,10 @@ class CommandRunner:
         self.takes_evidence: bool = bool(self._hooks.on_evidence)
         self.group_calls: GroupCalls | None = None
         """The reconfiguration requests made in the last block, or None if that block had no `GroupView`."""
+        self.running_query: RunningQuery | None = None
+        """The query or check that is being executed, if any. Any thread may read this attribute."""
+        self.pauses_queries: bool = False
+        """Whether no further query or check should begin, because they have delayed commands for too long."""
         self.hooks_run: int = 0
         """Number of hooks and scheduled commands run in the last block."""
         self.hook_failures: list[CommandFailure] = []
@@ -361,9 +369,18 @@ class CommandRunner:
         if query is None:
             return CommandFailure("", NO_QUERIES)
         # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
+        running = RunningQuery(get_ident(), check is not None)
         try:
             with localcontext(_DECIMALS):
-                answer = query(request)
+                try:
+                    self.running_query = running
+                    answer = query(request)
+                finally:
+                    running.thread = self.running_query = None
+                    if running.is_interrupted:
+                        _receive_interruption()
+            if running.is_interrupted:  # the query may have caught the exception and returned a partial answer
+                raise QueryInterrupted
             if type(answer) is not bytes:
                 raise TypeError(f"query() must return bytes, not {type(answer).__name__}")
         except StateFailure as failure:
@@ -371,8 +388,12 @@ class CommandRunner:
         except BaseException as error:
             if not isinstance(error, Rejected):
                 self._report(FailedCall(height, None, error, is_check=check is not None))
-            return failure_of(error)
+            return INTERRUPTED if running.is_interrupted else failure_of(error)
         return answer
+
+
+def _receive_interruption() -> None:
+    """Do nothing: entering a function raises any pending asynchronous exception, which must not reach a command."""
 
 
 def _within_limit(result: Result, limits: Limits) -> Result:

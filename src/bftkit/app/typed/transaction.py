@@ -21,7 +21,7 @@ from bftkit.core.epoch import Limits
 from bftkit.core.limits import excess
 from bftkit.errors import BftkitError, ConfigurationError, Rejected, StorageError
 from bftkit.protocol.state.nodes import PIECE_BYTES
-from bftkit.protocol.state.rows import Rows, StateFailure
+from bftkit.protocol.state.rows import QueryInterrupted, Rows, StateFailure
 from bftkit.protocol.state.tree import Tree
 
 R = TypeVar("R")
@@ -253,6 +253,8 @@ class ObjectState:
         if key in self._written:
             return self._written[key]
         if key != self._last_read[0]:
+            if (query := self.rows.interrupted) is not None and query.thread == self.thread is not None:
+                raise QueryInterrupted
             if self._cleared and key.startswith(self._cleared):
                 return None
             nest(READ_FRAMES)
@@ -264,6 +266,8 @@ class ObjectState:
 
     def page(self, start: bytes, stop: bytes, reverse: bool) -> tuple[list[bytes], list[bytes]]:
         """Return the next keys of a range, and their data for `load_scanned` (see `Tree.page`)."""
+        if (query := self.rows.interrupted) is not None and query.thread == self.thread is not None:
+            raise QueryInterrupted
         if (read := self.rows.read) is not None:
             read.add(None)
         nest(READ_FRAMES)

@@ -159,6 +159,8 @@ class ClusterLocation:
         try:
             yield
         except (NotReady, OutcomeUnknown, HandshakeRefused) as error:
+            if not isinstance(error, HandshakeRefused) and error.activity is not None:
+                raise
             first = "read the observer's log; for the members, " if self.observer else ""
             command = shlex.join(["bftkit", "cluster", "explain", *self._arguments()])
             error.add_note(f"to find the cause, {first}run `{command}`")

@@ -223,6 +223,14 @@ class SignerSection(msgspec.Struct, frozen=True, kw_only=True):
     ] = "keys/signer"
 
 
+QUERY_TIMEOUT_S = 5
+"""Default for `query_timeout_s`, which equals the default timeout of a client's query."""
+
+QueryTimeout = Annotated[
+    int, key("Seconds after which a query or check of a typed class is interrupted.", RESTART, ge=1, le=86_400)
+]
+
+
 class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[runtime]`: the node's process, queue and connection settings."""
 
@@ -259,6 +267,7 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     max_observers: Annotated[
         int, key("Maximum number of observers served directly. Others follow those observers.", RESTART, ge=0, le=64)
     ] = 1
+    query_timeout_s: QueryTimeout = QUERY_TIMEOUT_S
 
 
 class MetricsSection(msgspec.Struct, frozen=True, kw_only=True):

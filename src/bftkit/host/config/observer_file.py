@@ -11,7 +11,15 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.errors import Problem, render
 from bftkit.host.config.loader import NODE_FILE, RETIRED_FILE
-from bftkit.host.config.node_schema import MAX_CLIENTS, HistorySection, MetricsSection, file_rule, skip_rule
+from bftkit.host.config.node_schema import (
+    MAX_CLIENTS,
+    QUERY_TIMEOUT_S,
+    HistorySection,
+    MetricsSection,
+    QueryTimeout,
+    file_rule,
+    skip_rule,
+)
 from bftkit.host.config.schema import RELOAD, RESTART, address_rule, key, optional_address_rule, reachable_address_rule
 from bftkit.host.config.toml_file import ConfigFile
 from bftkit.host.storage.plain_file import reading_files
@@ -55,6 +63,7 @@ class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
     group: Annotated[int | None, key("The group to follow, in a sharded cluster.", RESTART)] = None
     max_observers: Annotated[int, key("Maximum number of downstream observers.", RESTART, ge=1, le=64)] = 8
     max_clients: Annotated[int, key("Maximum number of client connections.", RESTART, ge=1, le=100_000)] = MAX_CLIENTS
+    query_timeout_s: QueryTimeout = QUERY_TIMEOUT_S
     genesis: Annotated[str, key("Path of the genesis file.", RESTART, file_rule)] = GENESIS_FILE
     data: Annotated[str, key("Directory for the state and the history.", RESTART, file_rule)] = "data/observer"
     signing_key: Annotated[

@@ -228,6 +228,15 @@ class FramedConnection:
         self.flush()
         return accepted
 
+    def send_while_blocked(self, frame: bytes) -> None:
+        """Write a short frame from another thread, which must keep the event loop from running meanwhile.
+
+        The frame is dropped unless the connection is idle. The next regular write completes a partial write.
+        """
+        if self.reason is None and self.outbox.idle_writer is not None and not self.outbox.waiting_messages:
+            with suppress(*CONNECTION_ERRORS):  # the event loop notices a lost connection by itself
+                self._stream.write(frame)
+
     def flush(self) -> None:
         """Write the queued messages.
 

@@ -200,6 +200,10 @@ class ClientConnection:
         # Queue each piece separately, so that the event loop can do other work between writes.
         return all(self._connection.send(piece, CLIENTS) for piece in pieces_of(message)) or self._give_up()
 
+    def notify_while_blocked(self, message: bytes) -> None:
+        """Write a short message from another thread (see `FramedConnection.send_while_blocked`)."""
+        self._connection.send_while_blocked(message)
+
     def _give_up(self) -> bool:
         self._connection.close("the client is reading replies too slowly", tell=True)
         return False
@@ -342,6 +346,13 @@ class ClientListener:
         for connection in self.connections:
             if connection.role != "observer":
                 connection.notify(frame)
+
+    def broadcast_while_blocked(self, news: AdminResponse) -> None:
+        """Like `broadcast`, but from another thread (see `FramedConnection.send_while_blocked`)."""
+        frame = reply_frame(FrameType.ADMIN_REPLY, news)
+        for connection in self.connections:
+            if connection.role != "observer":
+                connection.notify_while_blocked(frame)
 
     def announce(self, news: AdminResponse) -> None:
         """Broadcast a notification to current and future clients.

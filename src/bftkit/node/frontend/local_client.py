@@ -20,11 +20,12 @@ from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.internals import ClientInternals
 from bftkit.client.opening import SessionHolder
 from bftkit.client.receipt import CommandId, HeightProofs, Receipt
+from bftkit.client.replies import answer_in, blame_slow_code
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.epoch import Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
-from bftkit.errors import Activity, NotReady, OutcomeUnknown
+from bftkit.errors import Activity, ActivityCode, NotReady, OutcomeUnknown
 from bftkit.node.frontend.client_frames import ClientFrames
 from bftkit.node.frontend.local_reads import LocalReads
 from bftkit.protocol.wire.auth import SigningKey
@@ -59,10 +60,12 @@ class LocalClient:
         edge: ClientFrames,
         limits: Callable[[], Limits],
         group: int | None,
+        slow_code: Callable[[], Activity | None],
         why_not_ready: Callable[[], str] = str,
     ) -> None:
         self._name, self._holder, self._limits, self._group = name, holder, limits, group
         self._edge, self._requests, self._why_not_ready = edge, edge.requests, why_not_ready
+        self._slow_code = slow_code
         self._proofs = HeightProofs()
         self._client: Client | None = None
         self._connector: LocalConnector | None = None
@@ -156,8 +159,12 @@ class LocalClient:
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
-        """Provide a context around each client call, in which subclasses can add the node's state to errors."""
-        yield
+        """Name slow application code as the cause of a timeout."""
+        try:
+            yield
+        except (NotReady, OutcomeUnknown) as error:
+            blame_slow_code(error, None if self._requests.closed else self._slow_code())
+            raise
 
 
 class MemberClient(LocalClient):
@@ -169,12 +176,13 @@ class MemberClient(LocalClient):
         edge: ClientFrames,
         reads: LocalReads,
         activity: Callable[[], Activity | None],
+        slow_code: Callable[[], Activity | None],
         spans: "Spans | None",
         group: int | None = None,
         holder: SessionHolder | None = None,
     ) -> None:
         name = replica.settings.name
-        super().__init__(name, holder, edge, lambda: replica.settings.limits, group)
+        super().__init__(name, holder, edge, lambda: replica.settings.limits, group, slow_code)
         self.spans: Spans | None = spans
         """Records tracing spans for local calls, or None if tracing is disabled."""
         self._activity = activity
@@ -190,7 +198,14 @@ class MemberClient(LocalClient):
         self._require_work()
         if key.public_key not in self._clients_by_key:
             client = MemberClient(
-                self._replica, self._edge, self._reads, self._activity, self.spans, self._group, self._holder
+                self._replica,
+                self._edge,
+                self._reads,
+                self._activity,
+                self._slow_code,
+                self.spans,
+                self._group,
+                self._holder,
             )
             client._key, client._proofs = key, self._proofs
             self._clients_by_key[key.public_key] = client
@@ -208,7 +223,7 @@ class MemberClient(LocalClient):
                     )
                 await anyio.sleep(TICK_MS / 1000)
             with self._explained():
-                return await self._reads.stale_answer(request)
+                return answer_in((await self._reads.stale_outcome(request, deadline - anyio.current_time())).body)
         self._require_vote()
         with self._explained():
             began = anyio.current_time()
@@ -254,13 +269,17 @@ class MemberClient(LocalClient):
             replica, settings = self._replica, self._replica.settings
             lack = lack_of_members(settings, replica.peers) or lack_of_witnesses(settings, replica.incarnations)
             activity = self._activity()
+            if activity is None or activity.code in (ActivityCode.STALLED, ActivityCode.CATCHING_UP):
+                blame_slow_code(error, self._slow_code())
             if activity is None or (self._requests.closed and isinstance(error, OutcomeUnknown)):
                 raise
             if self._requests.closed:
                 raise NotReady(str(error), activity) from None
             lack = "; ".join(dict.fromkeys(filter(None, (lack, replica.gate.problem, activity.text))))
             if isinstance(error, OutcomeUnknown):
-                raise OutcomeUnknown(error.command_id, f"{error.reason}, {lack}", is_final=error.is_final) from None
+                raise OutcomeUnknown(
+                    error.command_id, f"{error.reason}, {lack}", is_final=error.is_final, activity=activity
+                ) from None
             raise NotReady(f"{error}: {lack}", activity) from None
 
     async def end_session(self) -> None:

@@ -4,7 +4,7 @@ The member determines when the state is recent enough for each read. Authorities
 application's thread equally, so expensive queries mainly delay the authority that sends them.
 """
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable
 from time import perf_counter
 
@@ -14,10 +14,11 @@ import msgspec
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.ordered_queries import MAX_ANSWERS_BYTES, answer_problem
 from bftkit.app.execution.requests import OVERLOADED, Reason, RefusalCode, encode_result
+from bftkit.app.execution.user_code import near_fixed_depth
 from bftkit.client.admin_messages import AdminResponse
-from bftkit.client.replies import answer_in
+from bftkit.client.replies import answer_in, read_error
 from bftkit.core.fair_share import FairQueue, authority_of
-from bftkit.errors import NotReady, Rejected
+from bftkit.errors import NotReady
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading
 from bftkit.replication.member.reads import NO_READ_INDEX, Read
@@ -83,6 +84,7 @@ class _Reader(msgspec.Struct, eq=False):
     remote: RemoteReader | None
     holder: bytes = b""
     has_run: bool = False
+    is_known_to_member: bool = True
 
 
 class _DueReaders:
@@ -116,6 +118,8 @@ class LocalReads:
         """The reader whose query is currently running in the application's thread."""
         self._noticed: _Reader | None = None
         """The reader that was running at the previous `StillReading` effect, used to detect slow queries."""
+        self._answered: deque[tuple[_Reader, ReadOutcome]] = deque()
+        """The outcomes that the application's thread has produced and `deliver` has not sent yet."""
         self._wake = anyio.Event()
         self._closed: Reason | None = None
         self.count: int = 0
@@ -128,12 +132,15 @@ class LocalReads:
         """
         self._add(_Reader(request, done, remote, read.client), read)
 
-    def _add(self, reader: _Reader, read: Read) -> None:
+    def _add(self, reader: _Reader, read: Read | None) -> None:
         if self._closed is not None:
             reader.done(ReadOutcome(refusal=self._closed))
             return
         self._open[reader] = None
-        self._wait(msgspec.structs.replace(read, reader=reader))
+        if read is None:
+            self.on_due(RunQueries([reader]))
+        else:
+            self._wait(msgspec.structs.replace(read, reader=reader))
 
     async def answer(self, request: bytes, timeout: float) -> bytes | None:
         """Answer a linearizable read from the embedding program.
@@ -145,6 +152,32 @@ class LocalReads:
             Rejected: The query failed.
             NotReady: The node cannot serve the read, or `timeout` seconds have passed.
         """
+        outcome = await self._await_outcome(request, timeout, _OWN)
+        if outcome is None:
+            raise NotReady(NO_READ_INDEX.text)
+        if outcome.refusal is None:
+            return answer_in(outcome.body)
+        if outcome.refusal.code is RefusalCode.READS_ARE_ORDERED:
+            return None
+        raise read_error(outcome.refusal)
+
+    async def stale_outcome(self, request: bytes, timeout: float) -> ReadOutcome:
+        """Answer a read from the embedding program using the current state, which may be stale.
+
+        Raises:
+            Rejected: The answer is too long.
+            NotReady: The node cannot serve the read, or `timeout` seconds have passed.
+        """
+        if self._application.is_replaying:
+            raise NotReady(REPLAYING)
+        outcome = await self._await_outcome(request, timeout, None)
+        if outcome is None:
+            raise NotReady("timed out waiting for the application's thread")
+        if outcome.refusal is not None:
+            raise read_error(outcome.refusal)
+        return outcome
+
+    async def _await_outcome(self, request: bytes, timeout: float, read: Read | None) -> ReadOutcome | None:
         outcomes: list[ReadOutcome] = []
         is_done = anyio.Event()
 
@@ -152,33 +185,13 @@ class LocalReads:
             outcomes.append(outcome)
             is_done.set()
 
-        self._add(reader := _Reader(request, done, None), _OWN)
-        with anyio.move_on_after(timeout):
-            try:
+        self._add(reader := _Reader(request, done, None, is_known_to_member=read is not None), read)
+        try:
+            with anyio.move_on_after(timeout):
                 await is_done.wait()
-            finally:
-                self._finish(reader, _REFUSED)  # an abandoned query would only delay its retry
-            refusal = outcomes[0].refusal
-            if refusal is None:
-                return answer_in(outcomes[0].body)
-            if refusal.code is RefusalCode.READS_ARE_ORDERED:
-                return None
-            raise NotReady(refusal.text) if refusal.is_temporary else Rejected(refusal.text)
-        raise NotReady(NO_READ_INDEX.text)
-
-    async def stale_answer(self, request: bytes) -> bytes:
-        """Answer a read from the embedding program using the current state, which may be stale.
-
-        Raises:
-            Rejected: The query failed.
-            NotReady: The node is replaying its log.
-        """
-        if self._application.is_replaying:
-            raise NotReady(REPLAYING)
-        outcome = await self._application.call(query_state, self._application.executor, request)
-        if outcome.refusal is not None:
-            raise Rejected(outcome.refusal.text)
-        return answer_in(outcome.body)
+        finally:
+            self._open.pop(reader, None)  # an abandoned query would only delay its retry
+        return outcomes[0] if outcomes else None
 
     def on_due(self, effect: RunQueries) -> None:
         """Queue the reads that are now ready to run."""
@@ -215,7 +228,10 @@ class LocalReads:
             await self._wake.wait()
             self._wake = anyio.Event()
             while self._closed is None and (busy := [each for each in self._due.values() if each.chosen or each.queue]):
-                await self._run_some(min(busy, key=lambda each: each.start_s))
+                if self._application.executor.runner.pauses_queries:
+                    await anyio.sleep(CALL_S)
+                else:
+                    await self._run_some(min(busy, key=lambda each: each.start_s))
 
     async def _run_some(self, due: _DueReaders) -> None:
         """Make one call into the application's thread, and charge its duration to the authority."""
@@ -226,27 +242,32 @@ class LocalReads:
         for reader in readers:
             if reader.remote is not None and reader.remote.is_backlogged():
                 self._finish(reader, _REFUSED)
-        outcomes, took_s = await self._application.call(self._answer, readers)
+        count, took_s = await self._application.call(near_fixed_depth, self._answer, readers)
         self._virtual_s = max(self._virtual_s, due.start_s)  # an idle authority saves no time for later
-        due.start_s, due.chosen = self._virtual_s + took_s, readers[len(outcomes) :]
-        self.count += sum(outcome is not _REFUSED for outcome in outcomes)
-        self._done(Queried(readers[: len(outcomes)]))
-        for reader, outcome in zip(readers, outcomes, strict=False):
+        due.start_s, due.chosen = self._virtual_s + took_s, readers[count:]
+        self._done(Queried([reader for reader in readers[:count] if reader.is_known_to_member]))
+        self.deliver()
+
+    def deliver(self) -> None:
+        """Send the answers that are ready, even if a later query of the same call is still running."""
+        while self._answered:
+            reader, outcome = self._answered.popleft()
+            self.count += reader.is_known_to_member
             self._finish(reader, outcome)
 
-    def _answer(self, readers: list[_Reader]) -> tuple[list[ReadOutcome], float]:
-        """Run queries in order, up to `MAX_ANSWERS_BYTES` or `CALL_S`, and return the outcomes and the duration."""
-        outcomes, room, began = list[ReadOutcome](), MAX_ANSWERS_BYTES, perf_counter()
+    def _answer(self, readers: list[_Reader]) -> tuple[int, float]:
+        """Run queries in order, up to `MAX_ANSWERS_BYTES` or `CALL_S`, and return their number and duration."""
+        count, room, began = 0, MAX_ANSWERS_BYTES, perf_counter()
         for reader in readers:
-            self._running, reader.has_run = reader, True
-            is_open = reader in self._open
-            outcomes.append(query_state(self._application.executor, reader.request) if is_open else _REFUSED)
-            room -= len(outcomes[-1].body)
-            was_too_long = is_open and outcomes[-1].refusal
-            if room <= 0 or was_too_long or perf_counter() - began >= CALL_S:
-                break
+            self._running, reader.has_run, count = reader, True, count + 1
+            if reader in self._open:
+                outcome = query_state(self._application.executor, reader.request)
+                self._answered.append((reader, outcome))
+                room -= len(outcome.body)
+                if room <= 0 or outcome.refusal or perf_counter() - began >= CALL_S:
+                    break
         self._running = None
-        return outcomes, perf_counter() - began
+        return count, perf_counter() - began
 
     def close(self, reason: str) -> None:
         """Refuse all pending and future reads.

@@ -15,6 +15,7 @@ from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.components import NodeComponents
 from bftkit.node.driver import MemberDriver
 from bftkit.node.events import AgreedTimeAhead, Stalled, StallEnded
+from bftkit.node.health.slow_code import SlowCodeMonitor
 from bftkit.node.health.stalls import StallSampler
 from bftkit.node.health.watchdog import Watchdog
 from bftkit.node.monitoring.event_stream import NodeEvents
@@ -30,12 +31,20 @@ PAUSE_BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
 class HealthMonitor:
     """Monitors a node for stalls, event loop lag and clock skew."""
 
-    def __init__(self, parts: NodeComponents, driver: MemberDriver, application: ApplyLoop, events: NodeEvents) -> None:
+    def __init__(
+        self,
+        parts: NodeComponents,
+        driver: MemberDriver,
+        application: ApplyLoop,
+        slow_code: SlowCodeMonitor,
+        events: NodeEvents,
+    ) -> None:
         self._driver = driver
         self._parts = parts
         self._events = events
+        self._slow_code = slow_code
         self.stalls: StallSampler = StallSampler(
-            lambda: driver.running_sync, lambda: application.executor.runner.running
+            lambda: driver.running_sync, lambda: application.executor.runner.running, lambda: slow_code.overdue
         )
         """Detects stalled syncs and commands, and a blocked event loop."""
         self.loop_pauses_ms: Histogram = Histogram(PAUSE_BUCKETS_MS)
@@ -46,7 +55,7 @@ class HealthMonitor:
     async def run(self) -> None:
         """Run periodic health checks until cancelled."""
         port = self._parts.port
-        watchdog = Watchdog(self.stalls, None if port is None else port.listener, self._log_stall)
+        watchdog = Watchdog(self.stalls, self._slow_code, None if port is None else port.listener, self._log_stall)
         # An embedded node does no blocking work on the event loop, which belongs to its program.
         with watchdog.watching() if self._parts.may_block else nullcontext():
             while True:

@@ -1,4 +1,4 @@
-"""Detect stalled work: a log sync, a command, or anything else that blocks the event loop."""
+"""Detect stalled work: a log sync, a command, a query, or anything that blocks the event loop."""
 
 import threading
 from collections.abc import Callable
@@ -12,14 +12,20 @@ class StallSampler:
     With sampling, the work itself never needs to read a clock. This class is thread-safe.
     """
 
-    def __init__(self, sync: Callable[[], int | None], command: Callable[[], tuple[int, int] | None]) -> None:
+    def __init__(
+        self,
+        sync: Callable[[], int | None],
+        command: Callable[[], tuple[int, int] | None],
+        query: Callable[[], object] = lambda: None,
+    ) -> None:
         """Initialize the sampler.
 
         `sync` returns the ID of the running sync, and `command` returns the height and index of the running command.
-        Both return None when idle.
+        `query` returns the query that should have ended. All return None when idle.
         """
         self._sync, self._command = sync, command
         self._of_sync, self._of_command, self._of_loop = Duration(), Duration(), Duration()
+        self._query, self._of_query = query, Duration()
         self._lock = threading.Lock()
         self.reason: str = ""
         """A description of the stall found by the last sample, or empty if there was none."""
@@ -37,6 +43,7 @@ class StallSampler:
             command = self._command()
             sync_ms = self._of_sync.sample(self._sync(), now_ms)
             command_ms = self._of_command.sample(command, now_ms)
+            query_ms = self._of_query.sample(self._query(), now_ms)
             loop_ms = self._of_loop.sample(None if blocked_in is None else True, now_ms)
             self.disk_hangs = sync_ms >= STALL_MS
             # Blame the disk first: the command may just be waiting for it.
@@ -45,6 +52,8 @@ class StallSampler:
                 self.reason = disk_stall(sync_ms / 1_000)
             elif self.stalled_command is not None:
                 self.reason = command_stall(*self.stalled_command, command_ms / 1_000)
+            elif query_ms >= STALL_MS:
+                self.reason = f"a query or check cannot be interrupted and is {query_ms / 1_000:.0f} s overdue"
             else:
                 self.reason = loop_stall(blocked_in, loop_ms / 1_000) if blocked_in and loop_ms >= STALL_MS else ""
             return self.reason

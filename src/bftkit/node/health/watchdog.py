@@ -23,6 +23,7 @@ from bftkit.errors import WireError
 from bftkit.host.network.connection import FramedConnection
 from bftkit.host.network.listener import Listener
 from bftkit.node.frontend.client_listener import reply_frame
+from bftkit.node.health.slow_code import SLOW_COMMAND, SlowCodeMonitor, slow_notice
 from bftkit.node.health.stalls import StallSampler
 from bftkit.protocol.wire.framing import Frame, FrameType
 from bftkit.replication.member.requests import CLOSED_RETRY_MS, request_id
@@ -42,12 +43,15 @@ class Watchdog:
     Create the watchdog in the thread that runs the event loop.
     """
 
-    def __init__(self, stalls: StallSampler, listener: Listener | None, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, stalls: StallSampler, slow_code: SlowCodeMonitor, listener: Listener | None, log: Callable[[str], None]
+    ) -> None:
         """Initialize the watchdog for the client port's `listener`.
 
         `log` is called in a thread for each stall.
         """
         self._stalls = stalls
+        self._slow_code = slow_code
         self._listener = listener
         self._log = log
         self._loop_thread = threading.get_ident()
@@ -68,8 +72,10 @@ class Watchdog:
     def _watch(self) -> None:
         beats = self.beats
         while not self._ended.wait(CHECK_S):
-            if beats == self.beats and self._sample():
-                anyio.run(self._serve_during_stall, beats)
+            if beats == self.beats:
+                self._slow_code.on_loop_blocked(self._loop_thread)
+                if self._sample():
+                    anyio.run(self._serve_during_stall, beats)
             beats = self.beats
 
     def _sample(self) -> str:
@@ -95,6 +101,8 @@ class Watchdog:
         self._connections += 1
         try:
             connection.send([reply_frame(FrameType.ADMIN_REPLY, self._refusal(AVAILABILITY))])
+            if self._stalls.stalled_command is not None:
+                connection.send([reply_frame(FrameType.ADMIN_REPLY, slow_notice(SLOW_COMMAND))])
             await connection.run(partial(self._refuse, connection))
         finally:
             self._connections -= 1

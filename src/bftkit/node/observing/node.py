@@ -10,11 +10,10 @@ from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.config import check_query
 from bftkit.client.following.feed import Feed
 from bftkit.client.ordered_reads import QueryResult
-from bftkit.client.replies import answer_in
-from bftkit.errors import NotReady, Rejected
+from bftkit.client.replies import answer_in, blame_slow_code
+from bftkit.errors import NotReady
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.node.frontend.local_client import LocalClient
-from bftkit.node.frontend.local_reads import query_state
 from bftkit.node.history.own_feed import own_feed
 from bftkit.node.node import EmbeddedNode
 from bftkit.node.observing.parts import ObserverParts
@@ -114,11 +113,14 @@ class ObserverNode(EmbeddedNode):
             CommandFailed: The query raised an exception.
             NotReady: The observer had no readable state within the timeout.
         """
-        loop = (await self._readable(timeout)).apply_loop
-        check_query(request, loop.executor.limits)
-        outcome = await loop.call(query_state, loop.executor, request)
-        if outcome.refusal is not None:
-            raise Rejected(outcome.refusal.text)
+        deadline = anyio.current_time() + timeout
+        runtime = await self._readable(timeout)
+        check_query(request, runtime.apply_loop.executor.limits)
+        try:
+            outcome = await runtime.service.reads.stale_outcome(request, deadline - anyio.current_time())
+        except NotReady as error:
+            blame_slow_code(error, runtime.slow_code.activity())
+            raise
         return QueryResult(answer_in(outcome.body), outcome.height)
 
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:

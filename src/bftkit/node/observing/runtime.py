@@ -32,6 +32,7 @@ from bftkit.node.frontend.client_frames import ClientFrames, Reply
 from bftkit.node.frontend.gossip_frames import GossipFrames, gossip_performers
 from bftkit.node.frontend.local_client import LocalClient
 from bftkit.node.frontend.revocation_watch import RevocationWatch
+from bftkit.node.health.slow_code import SlowCodeMonitor
 from bftkit.node.history.store import BlockStore
 from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.failure_log import FailureLog
@@ -131,11 +132,20 @@ class ObserverRuntime(NodeTasks):
         self.apply_loop: ApplyLoop = loop
         self.driver: MachineDriver[ObserverMachine] = driver
         self.service: ObserverService = ObserverService(machine, loop, disk.bodies, history, driver.wake)
+        self.slow_code: SlowCodeMonitor = SlowCodeMonitor(
+            loop, parts.port, parts.file.observer.query_timeout_s, self.service.reads.deliver
+        )
         self.clients: ClientFrames = ClientFrames(machine.requests, driver.wake, self.service, self._start_task, None)
         group = parts.first.config.group if parts.first.groups else None
         holder = None if parts.certificate is None else holder_in(parts.certificate.files, clock)
         self.local: LocalClient = LocalClient(
-            self.name, holder, self.clients, lambda: chain.newest.config.limits, group, self.why_not_ready
+            self.name,
+            holder,
+            self.clients,
+            lambda: chain.newest.config.limits,
+            group,
+            self.slow_code.activity,
+            self.why_not_ready,
         )
         self._links = SourceLinks(parts, machine.sources, driver.wake, self._report_refusal)
         self._links.trust(chain.newest)
@@ -156,6 +166,7 @@ class ObserverRuntime(NodeTasks):
             self.driver,
             self._revocations,
             self.local,
+            self.slow_code,
             service.reads,
             service.blocks,
             service.blocks.transactions,

@@ -4,6 +4,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from threading import RLock
 
+import msgspec
+
 from bftkit.errors import BftkitError, StorageError, StorageFull
 from bftkit.protocol.state.database import MemoryDatabase
 from bftkit.protocol.state.nodes import NodeStore
@@ -21,6 +23,19 @@ class StateFailure(BaseException):
         self.error = error
 
 
+class QueryInterrupted(BaseException):
+    """Ends a query or check that has run for too long, even if it uses `except Exception`."""
+
+
+class RunningQuery(msgspec.Struct, eq=False, gc=False):
+    """One execution of a query or check, which another thread may interrupt."""
+
+    thread: int | None
+    """The thread that runs the query, or None once the query has ended."""
+    is_check: bool
+    is_interrupted: bool = False
+
+
 class Rows:
     """A key-value store backed by Merkle trees.
 
@@ -35,6 +50,8 @@ class Rows:
         """Lock held by every command, query and commit, since the host program may read from any thread."""
         self.failure: BftkitError | None = None
         """The first database error, after which the state must not be used, or None if no error has occurred."""
+        self.interrupted: RunningQuery | None = None
+        """The latest query that was interrupted, which may read no further rows."""
         self.key_changes: int = 0
         """Counter that is incremented whenever a row is added or deleted."""
         self.clears: int = 0

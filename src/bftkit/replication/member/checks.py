@@ -10,7 +10,7 @@ from itertools import islice
 
 import msgspec
 
-from bftkit.app.execution.requests import Reason
+from bftkit.app.execution.requests import CHECK_TOO_SLOW, Reason
 from bftkit.core.fair_share import fair_choice
 from bftkit.replication.member.context import TurnContext
 from bftkit.replication.member.effects import Checked, RunChecks
@@ -85,7 +85,8 @@ class Checks:
             held, refusals = self._held.get(connection), list(islice(results, count))
             if held is None:
                 continue
-            if held.refusals or not any(refusals) or self._reads is None:
+            is_final = all(each in (None, CHECK_TOO_SLOW) for each in refusals)
+            if held.refusals or is_final or self._reads is None:
                 self._held.pop(connection).then(refusals)
             else:
                 held.refusals = refusals
