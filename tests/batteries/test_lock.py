@@ -70,7 +70,7 @@ async def hold_until_cut_off(machine: Machine) -> tuple[datetime, datetime]:
 
 
 @in_virtual_time
-async def test_a_block_keeps_its_lock_for_many_leases_and_a_waiting_one_only_reads():
+async def test_a_block_keeps_its_lock_for_many_leases_and_a_waiting_one_sends_no_heartbeats():
     holder, entered = Machine(Timed(Locks)), []
     other = Machine(holder.locks)
 
@@ -86,7 +86,7 @@ async def test_a_block_keeps_its_lock_for_many_leases_and_a_waiting_one_only_rea
         holder.is_cut_off = False
         await anyio.sleep(26)
     ((token, time, commands),) = entered
-    assert (token, commands) == (2, 1)
+    assert (token, commands) == (2, 2)
     assert 60 < time < 61
 
 
@@ -254,5 +254,5 @@ async def test_a_lock_does_not_wait_for_a_node_or_cluster_that_is_closed():
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 async def test_an_application_without_locks_refuses():
     async with Cluster.in_memory(1, Counter, engine="raft") as cluster:
-        with pytest.raises(Rejected, match="Counter has no such query"):
+        with pytest.raises(Rejected, match="Counter has no such command"):
             await Lock(cluster, "leader").__aenter__()

@@ -38,7 +38,7 @@ def test_a_renewal_never_shortens_a_lease_and_an_idle_cluster_ends_it():
     locks.idle_until(9.999)
     assert locks.call(Locks.lease, "a") == Lease("eve", 1, at(10))
     locks.idle_until(10)
-    assert (locks.call(Locks.lease, "a"), len(locks.application.leases), len(locks.application.timers)) == (None, 0, 0)
+    assert (locks.call(Locks.lease, "a"), len(locks.application.leases), locks.runner.next_due_ms()) == (None, 0, None)
 
 
 def test_a_late_timer_neither_prolongs_its_lease_nor_ends_the_next():

@@ -56,3 +56,10 @@ class Timed:
         self.seconds = seconds
         while (due_ms := self.runner.next_due_ms()) is not None and due_ms <= milliseconds_of(at(seconds)):
             self.block()
+
+    def run_until(self, seconds: float) -> None:
+        """Like `idle_until`, but run each timer on time, as a cluster without an outage does."""
+        while (due_ms := self.runner.next_due_ms()) is not None and due_ms <= milliseconds_of(at(seconds)):
+            self.seconds = (due_ms - milliseconds_of(START)) / 1_000
+            self.block()
+        self.seconds = seconds

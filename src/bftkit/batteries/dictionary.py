@@ -6,8 +6,8 @@ from typing import ClassVar
 
 import msgspec
 
-from bftkit import Rejected, Replicated, Table, TypedCalls, command, now, query, schedule, unschedule
-from bftkit.batteries.ttl import end_of
+from bftkit import Rejected, Replicated, Table, TypedCalls, command, query
+from bftkit.batteries._expiry import Expiry
 
 MAX_SCAN = 10_000
 """Maximum number of keys returned by one scan."""
@@ -20,9 +20,7 @@ class Expiring(msgspec.Struct, frozen=True):
     """The row of a key that has a time to live."""
 
     value: str
-    until: datetime
-    timer: int
-    """The ID of the timer that removes the key."""
+    expiry: Expiry
 
 
 class Dict(Replicated):
@@ -46,24 +44,25 @@ class Dict(Replicated):
         self.entries[key] = value
 
     @command(shard_by="key")
-    def put_for(self, key: str, value: str, ttl: float) -> datetime:
+    def put_for(self, key: str, value: str, ttl: float, grace: float = 0.0) -> datetime:
         """Set the value of a key, with a time to live.
 
         Args:
             key: The key to set.
             value: The new value.
             ttl: The time to live, in seconds.
+            grace: Extra seconds to renew the key if the cluster has an outage before it expires.
 
         Returns:
             The expiry time.
 
         Raises:
-            Rejected: `ttl` is out of range.
+            Rejected: `ttl` or `grace` is out of range.
         """
-        until = end_of(ttl)
+        expiry = Expiry.after(ttl, grace)
         self.delete(key)
-        self.entries[key] = Expiring(value, until, schedule(until, Dict.expire_key, key))
-        return until
+        self.entries[key] = Expiring(value, expiry.start(Dict.expire_key, key))
+        return expiry.until
 
     @command(shard_by="key")
     def delete(self, key: str) -> str | None:
@@ -77,7 +76,7 @@ class Dict(Replicated):
         """
         row = self.entries.pop(key, None)
         if isinstance(row, Expiring):
-            unschedule(row.timer)
+            row.expiry.cancel()
         return _value_in(row)
 
     @command(shard_by="key")
@@ -99,13 +98,18 @@ class Dict(Replicated):
 
     @command(internal=True, shard_by="key")
     def expire_key(self, key: str) -> None:
-        """Remove an expired key, unless it was overwritten after this command was scheduled.
+        """Remove an expired key or start its grace, unless it was overwritten after this command was scheduled.
 
         Args:
             key: The key whose timer fired.
         """
-        if _value_in(self.entries.get(key)) is None:
-            self.entries.pop(key, None)
+        row = self.entries.get(key)
+        if not isinstance(row, Expiring):
+            return
+        if expiry := row.expiry.advance(Dict.expire_key, key):
+            self.entries[key] = Expiring(row.value, expiry)
+        else:
+            del self.entries[key]
 
     @query(shard_by="key")
     def get(self, key: str) -> str | None:
@@ -155,7 +159,7 @@ class Dict(Replicated):
     def __bftkit_move__(self, key: str, row: str | Expiring) -> str:
         """Store an entry that is imported into another number of groups, with a new timer."""
         if isinstance(row, Expiring):
-            row = Expiring(row.value, row.until, schedule(row.until, Dict.expire_key, key))
+            row = Expiring(row.value, row.expiry.start(Dict.expire_key, key))
         self.entries[key] = row
         return key
 
@@ -180,6 +184,5 @@ async def scan(client: TypedCalls, prefix: str = "", limit: int = 100, after: st
 
 def _value_in(row: str | Expiring | None) -> str | None:
     if isinstance(row, Expiring):
-        # A block runs a bounded number of scheduled commands, so a row may remain after it expires.
-        return row.value if now() < row.until else None
+        return None if row.expiry.has_passed() else row.value
     return row

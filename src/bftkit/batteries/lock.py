@@ -3,26 +3,20 @@
 import logging
 import secrets
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from types import TracebackType
 
 import anyio
 
-from bftkit import BftkitError, Clock, NotReady, OutcomeUnknown, Overloaded, Subscriptions, SystemClock, TypedCalls
+from bftkit import BftkitError, Clock, SystemClock, TypedCalls
+from bftkit.batteries._waiting import FIRST_PAUSE_S, LONGEST_PAUSE_S, TRANSIENT_ERRORS, give_up, wait_for_turn
 from bftkit.batteries.locks import Lease, Locks
 from bftkit.batteries.ttl import MAX_TTL_S
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
-"""Initial and maximum backoff between attempts to acquire a lock, in seconds."""
 MAX_EXPIRY_WAIT_S = 8.0
 """Maximum time to wait for an unusably short lease to expire before releasing it, in seconds."""
-RELEASE_S = 2.0
-"""Timeout for releasing a lock, in seconds.
 
-If the release fails, the lease expires on its own.
-"""
-
-_TRANSIENT_ERRORS = (NotReady, OutcomeUnknown, Overloaded)
 _log = logging.getLogger("bftkit")
 
 
@@ -40,9 +34,9 @@ class Lock:
         async with Lock(client, "leader", ttl=10) as lease:
             await write_the_report(fence=lease.token)
 
-    Entering waits indefinitely until the cluster answers and the lock is free; cancel it to give up. The lease lasts
-    `ttl` seconds, and is renewed while the block runs. If that fails, the block is cancelled `margin` seconds before
-    the end of the lease, and `LockLost` is raised.
+    Entering joins the lock's queue and waits indefinitely; cancel it to leave the queue. The lease lasts `ttl` seconds,
+    and is renewed while the block runs. If that fails, the block is cancelled `margin` seconds before the end of the
+    lease, and `LockLost` is raised.
 
     No two blocks overlap if this machine's clock is less than `margin` behind the members' clocks, and the block ends
     when it is cancelled. A suspended process cannot notice that its lease has expired, so pass `lease.token` to the
@@ -118,7 +112,7 @@ class Lock:
                 raise
             failure = group.exceptions[0]  # unwrap: the caller does not expect an exception group
         finally:
-            await self._release(lease.token)
+            await give_up(self._client, Locks.release, self._name, lease.token)
         if failure is not None:
             raise failure
         if is_lost:
@@ -126,55 +120,38 @@ class Lock:
 
     async def _acquire(self) -> tuple[Lease, float]:
         """Acquire a lease that lasts long enough to be renewed, and return it with its deadline."""
-        # A new holder gets a new token, so a release that is still in flight cannot end its lease.
-        holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
-        level, timeout = logging.WARNING, LONGEST_PAUSE_S
+        client, name, timeout = self._client, self._name, LONGEST_PAUSE_S
         while True:
+            # A new holder gets a new token, so a release that is still in flight cannot end its lease.
+            holder = secrets.token_hex(16)
+            # A grace would not help: the block must stop on time, because an outage looks like a partition from here.
+            attempt = partial(client.call, Locks.acquire, name, holder, self._ttl, 0.0)
             try:
-                lease = await self._look(holder)
-                if lease is None or lease.holder == holder:
-                    sent = anyio.current_time()
-                    lease = await self._client.call(Locks.acquire, self._name, holder, self._ttl)
-                    if lease is not None:
-                        deadline = self._deadline(lease, sent)
-                        if deadline - anyio.current_time() > self._ttl / 8:
-                            return lease, deadline
-                        _log.warning(
-                            "the lease of %r ends too soon, at %s: compare the clocks", self._name, lease.until
-                        )
-                        await self._give_back(lease, timeout)
-                        holder, pause = secrets.token_hex(16), FIRST_PAUSE_S
-                        timeout = min(2 * timeout, MAX_EXPIRY_WAIT_S)
-            except _TRANSIENT_ERRORS as error:
-                if isinstance(error, NotReady) and error.is_final:
-                    raise
-                _log.log(level, "could not acquire the lock %r, retrying: %s", self._name, error)
-                level = logging.DEBUG
-            await anyio.sleep(pause)
-            pause = min(2 * pause, LONGEST_PAUSE_S)
+                lease, sent = await wait_for_turn(client, attempt, Locks.awaits_lock, name, holder, self._ttl)
+                deadline = self._deadline(lease, sent)
+                if deadline - anyio.current_time() > self._ttl / 8:
+                    return lease, deadline
+                _log.warning("the lease of %r ends too soon, at %s: compare the clocks", name, lease.until)
+                await self._give_back(lease, timeout)
+            except (Exception, anyio.get_cancelled_exc_class()):
+                await give_up(client, Locks.abandon_lock, name, holder)
+                raise
+            timeout = min(2 * timeout, MAX_EXPIRY_WAIT_S)
 
     async def _give_back(self, lease: Lease, timeout: float) -> None:
         """Wait up to `timeout` seconds for an unusably short lease to expire, and release it if it does not."""
         # If the agreed time is stale, the lease's timer makes a member advance it. Releasing would cancel the timer.
         with anyio.move_on_after(timeout):
-            while await self._client.call(Locks.lease, self._name) == lease:  # no event signals expiry
-                await anyio.sleep(timeout / 16)
-            return
+            try:
+                while await self._client.call(Locks.lease, self._name) == lease:  # no event signals expiry
+                    await anyio.sleep(timeout / 16)
+            except TRANSIENT_ERRORS as error:
+                _log.debug("could not read the lease of %r, releasing it: %s", self._name, error)
+            else:
+                return
         # This machine's clock seems to be ahead, so other holders need their turn.
-        await self._release(lease.token)
+        await give_up(self._client, Locks.release, self._name, lease.token)
         await anyio.sleep(timeout)
-
-    async def _look(self, holder: str) -> Lease | None:
-        """Return the current lease.
-
-        If the client supports watches, first wait until no other holder has the lock.
-        """
-        if not isinstance(self._client, Subscriptions):
-            return await self._client.call(Locks.lease, self._name)
-        async with aclosing(self._client.watch(Locks.lease, self._name)) as leases:
-            while (lease := await anext(leases)) is not None and lease.holder != holder:
-                pass
-        return lease
 
     async def _renew(self, token: int, block: anyio.CancelScope) -> None:
         """Keep renewing the lease, and cancel `block` if the lease is lost.
@@ -188,7 +165,7 @@ class Lock:
             sent = anyio.current_time()
             try:
                 lease = await self._client.call(Locks.renew, self._name, token, self._ttl)
-            except _TRANSIENT_ERRORS as error:
+            except TRANSIENT_ERRORS as error:
                 _log.debug("could not renew the lock %r, retrying: %s", self._name, error)
                 continue
             if lease is None:
@@ -206,10 +183,3 @@ class Lock:
         by_date = anyio.current_time() + (lease.until - self._clock.wall_time()).total_seconds()
         # A slow local clock must not extend the lease either.
         return min(by_date, sent + self._ttl) - self._margin
-
-    async def _release(self, token: int) -> None:
-        with anyio.move_on_after(RELEASE_S, shield=True):
-            try:
-                await self._client.call(Locks.release, self._name, token)
-            except _TRANSIENT_ERRORS as error:
-                _log.debug("could not release the lock %r, so its lease will expire instead: %s", self._name, error)

@@ -8,8 +8,9 @@ from typing import ClassVar
 
 import msgspec
 
-from bftkit import Replicated, Table, command, next_number, now, query, schedule, unschedule
-from bftkit.batteries.ttl import end_of
+from bftkit import Replicated, Table, command, next_number, query
+from bftkit.batteries._expiry import Expiry
+from bftkit.batteries._waiters import Waiters, WaiterTable, require_claim
 
 
 class Lease(msgspec.Struct, frozen=True):
@@ -28,63 +29,83 @@ class Lease(msgspec.Struct, frozen=True):
     """
 
 
+class LeaseRow(msgspec.Struct, frozen=True):
+    """The stored form of a `Lease`."""
+
+    holder: str
+    token: int
+    expiry: Expiry
+
+
 class Locks(Replicated):
     """Named locks for clients that trust each other.
 
-    Any client may renew or release any lease.
+    Waiters get a lock in order of arrival. Any client may renew or release any lease.
     """
 
-    leases: Table[str, Lease]
-    timers: Table[str, int]
-    """The ID of each lease's expiry timer, by lock name."""
+    leases: Table[str, LeaseRow]
+    lock_waiters: WaiterTable
     last_token: int = 0
 
     __bftkit_placement__: ClassVar[dict[str, str]] = {
         "leases": "key",
-        **dict.fromkeys(("timers", "last_token", "expire_lease()"), "rebuilt"),
+        **dict.fromkeys(("lock_waiters", "last_token", "expire_lease()", "expire_lock_waiter()"), "rebuilt"),
     }
 
     @command(shard_by="name")
-    def acquire(self, name: str, holder: str, ttl: float) -> Lease | None:
+    def acquire(self, name: str, holder: str, ttl: float, grace: float = 0.0, claim: float = 0.0) -> Lease | None:
         """Acquire a lock, or renew the lease if `holder` already owns it.
 
         Args:
             name: The lock name.
             holder: A string that uniquely identifies the owner.
             ttl: The lease duration, in seconds.
+            grace: Extra seconds to renew the lease if the cluster has an outage before it expires.
+            claim: If positive, join the queue when the lock is unavailable. Once `awaits_lock` returns False, repeat
+                this call within `claim` seconds, which must not exceed `ttl`.
 
         Returns:
-            The lease, or None if another holder owns the lock.
+            The lease, or None if another holder owns the lock or is ahead in the queue.
 
         Raises:
-            Rejected: `ttl` is out of range.
+            Rejected: `ttl`, `grace` or `claim` is out of range.
         """
-        until, lease = end_of(ttl), self.lease(name)
-        if lease is not None:
-            return self.renew(name, lease.token, ttl) if lease.holder == holder else None
-        self.last_token = next_number(self.last_token)
-        return self._grant(name, Lease(holder, self.last_token, until))
+        expiry, lease, waiters = Expiry.after(ttl, grace), self.lease(name), self._lock_waiters(name)
+        require_claim(claim, ttl)
+        if lease is None:
+            self._end_lease(name)
+            if self._offer_lock(name) in (None, holder):
+                waiters.remove(holder)
+                self.last_token = next_number(self.last_token)
+                return self._grant(name, holder, self.last_token, expiry)
+        elif lease.holder == holder:
+            return self.renew(name, lease.token, ttl, grace)
+        if claim and (evicted := waiters.join(holder, claim)):
+            self.abandon_lock(evicted.name, evicted.client)
+        return None
 
     @command(shard_by="name")
-    def renew(self, name: str, token: int, ttl: float) -> Lease | None:
+    def renew(self, name: str, token: int, ttl: float, grace: float = 0.0) -> Lease | None:
         """Extend a lease.
 
         Args:
             name: The lock name.
             token: The lease's fencing token.
             ttl: The minimum remaining duration, in seconds.
+            grace: Extra seconds to renew the lease if the cluster has an outage before it expires.
 
         Returns:
             The renewed lease, or None if it has expired or was released.
 
         Raises:
-            Rejected: `ttl` is out of range.
+            Rejected: `ttl` or `grace` is out of range.
         """
-        until, lease = end_of(ttl), self.lease(name)
+        expiry, lease = Expiry.after(ttl, grace), self.lease(name)
         if lease is None or lease.token != token:
             return None
         # Never shorten a lease: the holder may rely on any expiry time that it has received.
-        return self._grant(name, Lease(lease.holder, token, max(lease.until, until)))
+        expiry = msgspec.structs.replace(expiry, until=max(lease.until, expiry.until))
+        return self._grant(name, lease.holder, token, expiry)
 
     @command(shard_by="name")
     def release(self, name: str, token: int) -> bool:
@@ -100,21 +121,46 @@ class Locks(Replicated):
         lease = self.lease(name)
         if lease is None or lease.token != token:
             return False
-        self.expire_lease(name)
+        self._end_lease(name)
+        self._offer_lock(name)
         return True
+
+    @command(shard_by="name")
+    def abandon_lock(self, name: str, holder: str) -> None:
+        """Undo `acquire`, whatever its outcome: leave the queue, or release the lease of `holder`.
+
+        Args:
+            name: The lock name.
+            holder: The string that was passed to `acquire`.
+        """
+        self._lock_waiters(name).remove(holder)
+        if name in self.leases and self.leases[name].holder == holder:
+            self._end_lease(name)
+        self._offer_lock(name)
 
     @command(internal=True, shard_by="name")
     def expire_lease(self, name: str) -> None:
-        """Remove a lock's lease.
-
-        In an idle cluster, this timer also advances the time that queries see.
+        """Pass an expired lock on, or start the grace of its lease.
 
         Args:
             name: The lock name.
         """
-        if name in self.leases:
-            del self.leases[name]
-            unschedule(self.timers.pop(name))
+        row = self.leases[name]
+        if expiry := row.expiry.advance(Locks.expire_lease, name):
+            self.leases[name] = LeaseRow(row.holder, row.token, expiry)
+        else:
+            self.abandon_lock(name, row.holder)
+
+    @command(internal=True, shard_by="name")
+    def expire_lock_waiter(self, name: str, holder: str) -> None:
+        """Remove a waiter that has not responded within its claim time.
+
+        Args:
+            name: The lock name.
+            holder: The waiter.
+        """
+        if self._lock_waiters(name).expire(holder):
+            self.abandon_lock(name, holder)
 
     @query(shard_by="name")
     def lease(self, name: str) -> Lease | None:
@@ -124,22 +170,46 @@ class Locks(Replicated):
             name: The lock name.
 
         Returns:
-            The lease, or None if the lock is free.
+            The lease, or None if no client holds the lock.
         """
-        lease = self.leases.get(name)
-        # A block runs a bounded number of scheduled commands, so a row may remain after it expires.
-        return lease if lease is not None and now() < lease.until else None
+        row = self.leases.get(name)
+        return None if row is None or row.expiry.has_passed() else Lease(row.holder, row.token, row.expiry.until)
 
-    def __bftkit_move__(self, name: str, lease: Lease) -> str:
+    @query(shard_by="name")
+    def awaits_lock(self, name: str, holder: str) -> bool:
+        """Check whether a waiter can keep waiting.
+
+        Args:
+            name: The lock name.
+            holder: The string that was passed to `acquire`.
+
+        Returns:
+            False if the waiter must repeat `acquire` now, because it was called or is not in the queue.
+        """
+        return self._lock_waiters(name).is_waiting(holder)
+
+    def __bftkit_move__(self, name: str, row: LeaseRow) -> str:
         """Store a lease that is imported into another number of groups.
 
         The new generation keeps later tokens above those of leases that have ended.
         """
-        self.last_token = max(self.last_token, self._grant(name, lease).token)
+        self.last_token = max(self.last_token, self._grant(name, row.holder, row.token, row.expiry).token)
         return name
 
-    def _grant(self, name: str, lease: Lease) -> Lease:
-        self.expire_lease(name)
-        self.leases[name] = lease
-        self.timers[name] = schedule(lease.until, Locks.expire_lease, name)
-        return lease
+    def _grant(self, name: str, holder: str, token: int, expiry: Expiry) -> Lease:
+        self._end_lease(name)
+        self.leases[name] = LeaseRow(holder, token, expiry.start(Locks.expire_lease, name))
+        return Lease(holder, token, expiry.until)
+
+    def _end_lease(self, name: str) -> None:
+        if (row := self.leases.pop(name, None)) is not None:
+            row.expiry.cancel()
+
+    def _offer_lock(self, name: str) -> str | None:
+        """Reserve a lock for its first waiter if the lock is free, and return that waiter."""
+        waiters = self._lock_waiters(name)
+        first = None if name in self.leases else waiters.first("offered") or waiters.offer()
+        return None if first is None else first.client
+
+    def _lock_waiters(self, name: str) -> Waiters:
+        return Waiters(self.lock_waiters, name, Locks.expire_lock_waiter)

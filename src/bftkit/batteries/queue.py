@@ -3,36 +3,19 @@
 A job is redelivered until a worker acknowledges it.
 """
 
-import logging
-from contextlib import aclosing
+import secrets
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, ClassVar
+from functools import partial
+from typing import Annotated, ClassVar, Literal
 
 import anyio
 import msgspec
+from msgspec.structs import replace
 
-from bftkit import (
-    Index,
-    NotReady,
-    OutcomeUnknown,
-    Overloaded,
-    Replicated,
-    Table,
-    command,
-    next_number,
-    now,
-    query,
-    schedule,
-    shard,
-    unschedule,
-)
-from bftkit.batteries.ttl import end_of
-
-if TYPE_CHECKING:
-    import bftkit
-
-RETRY_S = 0.5
-"""Seconds that `pop` waits before retrying after a transient error."""
+from bftkit import Index, Rejected, Replicated, Table, TypedCalls, command, next_number, now, query, shard
+from bftkit.batteries._expiry import Expiry
+from bftkit.batteries._waiters import Waiters, WaiterTable, require_claim
+from bftkit.batteries._waiting import give_up, wait_for_turn
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -50,20 +33,29 @@ class Job(msgspec.Struct, frozen=True):
     deliveries: int = 0
 
 
+class JobRow(Job, frozen=True):
+    """The stored form of a `Job`."""
+
+    state: Literal["ready", "offered", "taken"] = "ready"
+    worker: str = ""
+    """The worker that was offered the job or has taken it, if that worker has a name."""
+    expiry: Expiry | None = None
+    """The visibility timeout of a taken job."""
+
+
 class Queue(Replicated):
     """Named job queues.
 
-    Each queue delivers the job that has been due the longest.
+    Each queue delivers the job that has been due the longest to the worker that has waited the longest.
     """
 
-    jobs: Annotated[Table[int, Job], Index("queue", "deliveries"), Index("queue", "due")]
-    timers: Table[int, int]
-    """The timer for each taken job's visibility timeout, by job number."""
+    jobs: Annotated[Table[int, JobRow], Index("queue", "state", "worker", "deliveries"), Index("queue", "state", "due")]
+    job_waiters: WaiterTable
     last_number: int = 0
 
     __bftkit_placement__: ClassVar[dict[str, str]] = {
         "jobs": "value.queue",
-        **dict.fromkeys(("timers", "last_number", "expire_job()"), "rebuilt"),
+        **dict.fromkeys(("job_waiters", "last_number", "expire_job()", "expire_job_waiter()"), "rebuilt"),
     }
 
     @command(shard_by="queue")
@@ -78,30 +70,49 @@ class Queue(Replicated):
             The job number.
         """
         number = self._new_number()
-        self.jobs[number] = Job(number, queue, payload, now())
+        self._offer_job(JobRow(number, queue, payload, now()))
         return number
 
     @command(shard_by="queue")
-    def take(self, queue: str, ttl: float) -> Job | None:
+    def take(self, queue: str, ttl: float, grace: float = 0.0, worker: str = "", claim: float = 0.0) -> Job | None:
         """Take the next due job from a queue.
 
         Args:
             queue: The queue name.
             ttl: The visibility timeout: seconds until the job is redelivered unless it is acknowledged.
+            grace: Extra seconds to acknowledge the job if the cluster has an outage before the timeout.
+            worker: A string that uniquely identifies the worker. While the worker has a job, repeating the call
+                returns that job and renews its timeout.
+            claim: If positive, join the waiting workers when no job is available. Once `awaits_job` returns False,
+                repeat this call within `claim` seconds, which must not exceed `ttl`.
 
         Returns:
-            The job, or None if no job is due.
+            The job, or None if no job is due or all due jobs are reserved for other workers.
 
         Raises:
-            Rejected: `ttl` is out of range.
+            Rejected: `ttl`, `grace` or `claim` is out of range, or `claim` is given without `worker`.
         """
-        until, job = end_of(ttl), self.peek(queue)
-        if job is None or now() < job.due:
+        expiry, waiters = Expiry.after(ttl, grace), self._job_waiters(queue)
+        require_claim(claim, ttl)
+        if claim and not worker:
+            raise Rejected("missing worker: a call with a claim time must name its worker")
+        # A block runs a bounded number of scheduled commands, so a job's timer may be late.
+        if (late := self._earliest(queue, "taken")) is not None and late.due <= now():
+            self.expire_job(late.number)
+        job = self._job_of(queue, worker) or self._next_ready(queue)
+        if job is None:
+            if claim and (evicted := waiters.join(worker, claim)):
+                self.abandon_job(evicted.name, evicted.client)
             return None
-        self._cancel_timer(job)
-        self.timers[job.number] = schedule(until, Queue.expire_job, job.number)
-        self.jobs[job.number] = taken = Job(job.number, queue, job.payload, until, job.deliveries + 1)
-        return taken
+        waiters.remove(worker)
+        if job.expiry is None:
+            job = replace(job, state="taken", worker=worker, deliveries=job.deliveries + 1)
+        else:
+            job.expiry.cancel()
+            expiry = replace(expiry, until=max(job.due, expiry.until))
+        taken = replace(job, due=expiry.until, expiry=expiry.start(Queue.expire_job, job.number))
+        self.jobs[job.number] = taken
+        return _job_in(taken)
 
     @command(shard_by="number")
     def ack(self, number: int) -> bool:
@@ -114,33 +125,68 @@ class Queue(Replicated):
             True if the job was removed, or False if it does not exist.
         """
         job = self.jobs.pop(number, None)
+        if job is None:
+            return False
+        if job.expiry is not None:
+            job.expiry.cancel()
+        if job.state == "offered":
+            self._job_waiters(job.queue).withdraw_offer(job.worker)
+            if (other := self._next_ready(job.queue)) is not None:
+                self._offer_job(other)
+        return True
+
+    @command(shard_by="queue")
+    def abandon_job(self, queue: str, worker: str) -> None:
+        """Undo `take`, whatever its outcome: stop waiting, or return the job without counting its delivery.
+
+        Args:
+            queue: The queue name.
+            worker: The string that was passed to `take`.
+        """
+        job = self._job_of(queue, worker)
+        self._job_waiters(queue).remove(worker)
         if job is not None:
-            self._cancel_timer(job)
-        return job is not None
+            if job.expiry is not None:
+                job.expiry.cancel()
+                job = replace(job, due=now(), deliveries=job.deliveries - 1)
+            self._offer_job(job)
 
     @command(internal=True, shard_by="number")
     def expire_job(self, number: int) -> None:
-        """End a job's visibility timeout.
-
-        In an idle cluster, this timer advances the time that `due_job` sees.
+        """End a job's visibility timeout, or start its grace.
 
         Args:
             number: The job number.
         """
-        del self.timers[number]
+        job = self.jobs[number]
+        if expiry := job.expiry and job.expiry.advance(Queue.expire_job, number):
+            self.jobs[number] = replace(job, due=expiry.until, expiry=expiry)
+        else:
+            self._offer_job(job)
 
-    @query(shard_by="queue")
-    def due_job(self, queue: str) -> Job | None:
-        """Return the job that `take` would deliver now.
+    @command(internal=True, shard_by="queue")
+    def expire_job_waiter(self, queue: str, worker: str) -> None:
+        """Remove a waiting worker that has not responded within its claim time.
 
         Args:
             queue: The queue name.
+            worker: The waiter.
+        """
+        if self._job_waiters(queue).expire(worker):
+            self.abandon_job(queue, worker)
+
+    @query(shard_by="queue")
+    def awaits_job(self, queue: str, worker: str) -> bool:
+        """Check whether a worker can keep waiting.
+
+        Args:
+            queue: The queue name.
+            worker: The string that was passed to `take`.
 
         Returns:
-            The job, or None if no job is due.
+            False if the worker must repeat `take` now, because it was called or is not among the waiters.
         """
-        job = self.peek(queue)
-        return job if job is not None and job.due <= now() else None
+        return self._job_waiters(queue).is_waiting(worker)
 
     @query(shard_by="queue")
     def peek(self, queue: str) -> Job | None:
@@ -152,12 +198,8 @@ class Queue(Replicated):
         Returns:
             The job, or None if all jobs have been acknowledged.
         """
-        earliest = self.jobs.filter(queue=queue).order_by("due").first()
-        new = self.jobs.filter(queue=queue, deliveries=0).first()
-        if earliest is None or new is None or (earliest.deliveries and earliest.due <= now()):
-            return earliest
-        # New jobs stay due and in order, even if a restore has reset the agreed time to before their push.
-        return msgspec.structs.replace(new, due=min(new.due, now()))
+        job = self._next_ready(queue) or self._earliest(queue, "offered") or self._earliest(queue, "taken")
+        return None if job is None else _job_in(job)
 
     @query
     def unfinished(self) -> int:
@@ -168,12 +210,13 @@ class Queue(Replicated):
         """
         return len(self.jobs)
 
-    def __bftkit_move__(self, number: int, job: Job) -> int:
+    def __bftkit_move__(self, number: int, job: JobRow) -> int:
         """Store a job that is imported into another number of groups, under a number that its new group owns."""
-        job = msgspec.structs.replace(job, number=self._new_number())
-        self.jobs[job.number] = job
-        if job.deliveries:
-            self.timers[job.number] = schedule(job.due, Queue.expire_job, job.number)
+        job = replace(job, number=self._new_number())
+        if job.expiry is None:
+            self._offer_job(job)
+        else:
+            self.jobs[job.number] = replace(job, expiry=job.expiry.start(Queue.expire_job, job.number))
         return job.number
 
     def _new_number(self) -> int:
@@ -183,37 +226,64 @@ class Queue(Replicated):
             self.last_number += 1
         return self.last_number
 
-    def _cancel_timer(self, job: Job) -> None:
-        if job.number in self.timers:
-            unschedule(self.timers.pop(job.number))
+    def _offer_job(self, job: JobRow) -> None:
+        """Store a due job, and reserve it for the first waiter if there is one.
+
+        No job is therefore ready while a waiter lacks an offer, so a new worker cannot overtake a waiter.
+        """
+        if (waiter := self._job_waiters(job.queue).offer()) is None:
+            self.jobs[job.number] = replace(job, state="ready", worker="", expiry=None)
+        else:
+            self.jobs[job.number] = replace(job, state="offered", worker=waiter.client, expiry=None)
+
+    def _next_ready(self, queue: str) -> JobRow | None:
+        earliest = self._earliest(queue, "ready")
+        if earliest is None or earliest.deliveries:
+            return earliest
+        # New jobs stay in order, even if a restore has reset the agreed time to before their push.
+        return self.jobs.filter(queue=queue, state="ready", worker="", deliveries=0).first()
+
+    def _earliest(self, queue: str, state: str) -> JobRow | None:
+        return self.jobs.filter(queue=queue, state=state).order_by("due").first()
+
+    def _job_of(self, queue: str, worker: str) -> JobRow | None:
+        if not worker:
+            return None
+        state = "offered" if (queue, worker) in self.job_waiters else "taken"
+        return self.jobs.filter(queue=queue, state=state, worker=worker).first()
+
+    def _job_waiters(self, queue: str) -> Waiters:
+        return Waiters(self.job_waiters, queue, Queue.expire_job_waiter)
 
 
-async def pop(client: "bftkit.Client | bftkit.Node | bftkit.Cluster", queue: str, *, ttl: float) -> Job:
+def _job_in(row: JobRow) -> Job:
+    return Job(row.number, row.queue, row.payload, row.due, row.deliveries)
+
+
+async def pop(client: TypedCalls, queue: str, *, ttl: float, grace: float = 0.0) -> Job:
     """Wait indefinitely for a due job and take it.
 
-    No commands are submitted while waiting.
-
-    If the call is cancelled while taking a job, the job is redelivered after `ttl` seconds.
+    Workers get jobs in order of arrival, and send no heartbeats while they wait. A cancelled call spends up to two
+    seconds giving up its place, and any job that it was about to return.
 
     Args:
         client: A client, node or cluster.
         queue: The queue name.
         ttl: The visibility timeout, in seconds; see `Queue.take`.
+        grace: Extra seconds to acknowledge the job if the cluster has an outage before the timeout.
 
     Returns:
         The job. Acknowledge it with `Queue.ack`.
 
     Raises:
         NotReady: The client is closed.
-        Rejected: `ttl` is out of range.
+        Rejected: `ttl` or `grace` is out of range.
     """
-    while True:
-        async with aclosing(client.watch(Queue.due_job, queue)) as jobs:
-            while await anext(jobs) is None:
-                pass
-        try:
-            if (job := await client.call(Queue.take, queue, ttl)) is not None:
-                return job
-        except (NotReady, OutcomeUnknown, Overloaded) as error:  # the next watch raises if the client is closed
-            logging.getLogger("bftkit").debug("could not take a job from %r, retrying: %s", queue, error)
-            await anyio.sleep(RETRY_S)
+    worker = secrets.token_hex(16)
+    attempt = partial(client.call, Queue.take, queue, ttl, grace, worker)
+    try:
+        job, _ = await wait_for_turn(client, attempt, Queue.awaits_job, queue, worker, ttl)
+    except (Exception, anyio.get_cancelled_exc_class()):
+        await give_up(client, Queue.abandon_job, queue, worker)
+        raise
+    return job

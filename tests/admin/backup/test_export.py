@@ -81,6 +81,8 @@ async def origin(tmp_path_factory, anyio_backend):
             await sell_once(client.group(client.group_of(UUID(int=number))), UUID(int=number))
             await calls.call(Shop.put_for, name, name, 3_600)
             found.leases[name] = await calls.call(Locks.acquire, name, "ann", 3_600)
+            await calls.call(Locks.acquire, name, "eve", 60, claim=60)
+            await calls.call(Queue.take, f"idle {name}", 60, worker="eve", claim=60)
             found.timers[name] = await calls.call(Shop.plan, name)
             for payload in "123":
                 await calls.call(Queue.push, name, payload)
@@ -100,6 +102,8 @@ async def test_the_batteries_work_with_any_number_of_groups(origin, groups):
         for name in NAMES:
             assert await calls.call(Shop.get, name) == name
             assert await calls.call(Locks.lease, name) == origin.leases[name]
+            assert await calls.call(Locks.awaits_lock, name, "eve") == (groups == 2)
+            assert await calls.call(Queue.awaits_job, f"idle {name}", "eve") == (groups == 2)
             await calls.call(Queue.push, name, "4")
         await cluster.advance(timedelta(hours=2), timeout=60)
         assert sum(await calls.query_all(Shop.size)) == 0

@@ -47,6 +47,8 @@ class Promises:
         """What each block must have emitted, by its height."""
         self._header, self._epoch = BlockHeader(), -1
         self._leases: dict[str, Lease] = {}
+        self._waiters: set[tuple[str, str]] = set()
+        """The locks and holders that may be in a queue."""
         self._keys: dict[str, tuple[str, datetime | None]] = {}
         self._running: int | None = None
         self._last_body = 0
@@ -136,17 +138,25 @@ class Promises:
         lease = self._leases.get(name)
         return lease if lease is not None and self._header.time < lease.until else None
 
-    def _on_acquire(self, got: Lease | None, name: str, holder: str, ttl: float) -> None:
+    def _on_acquire(
+        self, got: Lease | None, name: str, holder: str, ttl: float, grace: float = 0, claim: float = 0
+    ) -> None:
         held = self._lease(name)
+        self._waiters.discard((name, holder))
+        has_queue = any(lock == name for lock, _ in self._waiters)
+        if got is None and claim:
+            self._waiters.add((name, holder))
         if held is not None:
             self._on_renew(got, name, held.token if held.holder == holder else -1, ttl)
             return
-        expect(got is not None, f"the lock {name} is free, and is not granted")
+        if got is None:
+            expect(has_queue, f"the lock {name} is free, and is not granted")
+            return
         expect(got.token > self.last_token, f"the token {got.token} follows {self.last_token}")
         self._leases[name], self.last_token = got, got.token
         self.stale_grants += name == LEADER and milliseconds_of(got.until) < self.true_ms
 
-    def _on_renew(self, got: Lease | None, name: str, token: int, ttl: float) -> None:
+    def _on_renew(self, got: Lease | None, name: str, token: int, ttl: float, grace: float = 0) -> None:
         held = self._lease(name)
         if held is None or held.token != token:
             expect(got is None, f"{got} is granted while the lock {name} has {held}")
@@ -160,11 +170,16 @@ class Promises:
         if is_released:
             del self._leases[name]
 
+    def _on_abandon_lock(self, _: None, name: str, holder: str) -> None:
+        self._waiters.discard((name, holder))
+        if (held := self._lease(name)) is not None and held.holder == holder:
+            del self._leases[name]
+
     def _on_push(self, number: int, queue: str, payload: str) -> None:
         expect(number > self.last_job, f"the job {number} follows {self.last_job}")
         self.jobs[number], self.last_job = self._header.time, number
 
-    def _on_take(self, job: Job | None, queue: str, ttl: float) -> None:
+    def _on_take(self, job: Job | None, queue: str, ttl: float, *defaults: Any) -> None:
         due = [number for number, time in self.jobs.items() if time <= self._header.time]
         if job is None:
             expect(not due, f"the jobs {due} are lost")
@@ -175,7 +190,7 @@ class Promises:
     def _on_ack(self, was_there: bool, number: int) -> None:
         expect(was_there == (self.jobs.pop(number, None) is not None), f"the job {number} was lost, or done twice")
 
-    def _on_put_for(self, until: datetime, key: str, value: str, ttl: float) -> None:
+    def _on_put_for(self, until: datetime, key: str, value: str, ttl: float, grace: float = 0) -> None:
         self._keys[key] = value, until
 
     def _on_put(self, _: Any, key: str, value: str) -> None:

@@ -8,12 +8,16 @@ from typing import Any
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.store import Store
 from bftkit.blocking import Node
-from tests.batteries import test_lock
+from tests.batteries import test_dictionary, test_expiry, test_lock, test_locks, test_waiters, test_waiting
+from tests.batteries.test_expiry import HeldLock
+from tests.batteries.test_waiters import JobTurns, LockTurns
 from tests.blocking import test_blocking_lock
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import Hunt, Mutant, fails, rewriting
 
 _SCHEDULES, _LIED_TO = BatterySchedules(), BatterySchedules("pbft")
+_model = test_waiters.test_clients_are_served_in_order_of_arrival_whichever_of_them_die_retry_or_leave
+_LOCK_MODEL, _JOB_MODEL = fails(lambda: _model(LockTurns, 0)), fails(lambda: _model(JobTurns, 0))
 
 
 def _mutant(name: str, breaks: str, target: str, old: str, new: str, *hunts: Hunt) -> Mutant:
@@ -67,25 +71,25 @@ MUTANTS = (
         "a renewal may shorten a lease",
         "A lease ends before the time that its holder was told.",
         "locks:Locks.renew",
-        "max(lease.until, until)",
-        "until",
+        "max(lease.until, expiry.until)",
+        "expiry.until",
         _SCHEDULES,
     ),
     _mutant(
         "the timer of an old lease stays",
-        "It ends the lease that has replaced it.",
+        "Each renewal leaves a timer, which fails once the lock is free.",
         "locks:Locks._grant",
-        "self.expire_lease(name)",
+        "self._end_lease(name)",
         "pass",
-        _SCHEDULES,
+        *fails(test_locks.test_a_lock_has_one_holder_and_each_new_lease_a_higher_token),
     ),
     _mutant(
         "only its timer ends a lease",
         "A lease outlasts its end while many timers are due.",
         "locks:Locks.lease",
-        " and now() < lease.until",
+        " or row.expiry.has_passed()",
         "",
-        BatterySchedules(first=64),
+        *fails(test_locks.test_a_late_timer_neither_prolongs_its_lease_nor_ends_the_next),
     ),
     _mutant(
         "a lease is judged by its ttl",
@@ -115,8 +119,8 @@ MUTANTS = (
         "each entry has the same holder",
         "The late release of one block frees the lock under the next.",
         "lock:Lock._acquire",
-        "lease.\n        holder, pause = secrets.token_hex(16),",
-        "lease.\n        holder, pause = str(id(self)),",
+        "secrets.token_hex(16)",
+        "str(id(self))",
         *fails(test_lock.test_a_release_that_arrives_late_does_not_end_the_next_lease),
     ),
     _mutant(
@@ -138,24 +142,24 @@ MUTANTS = (
         "only its timer ends a key",
         "A key outlasts its time while many timers are due.",
         "dictionary:_value_in",
-        "now() < row.until",
-        "True",
-        _SCHEDULES,
+        "row.expiry.has_passed()",
+        "False",
+        *fails(test_dictionary.test_a_key_is_missing_at_its_end_although_its_timer_is_late),
     ),
     _mutant(
         "a timer removes any value of its key",
         "A value without a time to live disappears.",
         "dictionary:Dict.expire_key",
-        "_value_in(self.entries.get(key)) is None",
-        "True",
+        "return\n",
+        "self.entries.pop(key, None); return\n",
         _SCHEDULES,
     ),
     _mutant(
         "a job is delivered before it is due",
         "Two workers have one job at the same time.",
         "queue:Queue.take",
-        " or now() < job.due",
-        "",
+        "self._next_ready(queue)",
+        "self._next_ready(queue) or late",
         _SCHEDULES,
     ),
     _mutant(
@@ -163,8 +167,104 @@ MUTANTS = (
         "It is lost with its worker.",
         "queue:Queue.take",
         "self.jobs[job.number] = taken",
-        "del self.jobs[job.number]; taken",
+        "del self.jobs[job.number]",
         _SCHEDULES,
+    ),
+    _mutant(
+        "a free lock goes to any caller",
+        "A newcomer overtakes the waiters.",
+        "locks:Locks.acquire",
+        "self._offer_lock(name) in (None, holder)",
+        "True",
+        *_LOCK_MODEL,
+    ),
+    _mutant(
+        "a release calls no waiter",
+        "The waiters sleep although the lock is free.",
+        "locks:Locks.release",
+        "self._offer_lock(name)",
+        "pass",
+        *_LOCK_MODEL,
+    ),
+    _mutant(
+        "a leaving waiter ends any lease",
+        "Two holders have one lock.",
+        "locks:Locks.abandon_lock",
+        " and self.leases[name].holder == holder",
+        "",
+        *_LOCK_MODEL,
+    ),
+    _mutant(
+        "a repeated command moves a waiter",
+        "A retry changes the order of the waiters.",
+        "_waiters:Waiters.join",
+        "known.arrival",
+        "known.arrival + 100",
+        *_JOB_MODEL,
+    ),
+    _mutant(
+        "a dead worker keeps its offer",
+        "The job is lost.",
+        "queue:Queue.abandon_job",
+        "self._offer_job(job)",
+        "pass",
+        *_JOB_MODEL,
+    ),
+    _mutant(
+        "dead waiters expire one by one",
+        "A crash loop delays the next turn by hours.",
+        "_waiters:Waiters.expire",
+        "range(2)",
+        "range(1)",
+        *fails(lambda: test_waiters.test_63_dead_waiters_cost_six_claim_times(JobTurns)),
+    ),
+    _mutant(
+        "waiters are never evicted",
+        "Dead waiters fill the state.",
+        "_waiters:Waiters.join",
+        "len(self._table) > MAX_WAITERS",
+        "False",
+        *fails(lambda: test_waiters.test_one_waiter_too_many_evicts_the_oldest_and_passes_on_its_offer(JobTurns)),
+    ),
+    _mutant(
+        "a repeated take gets another job",
+        "Each unknown outcome hides a job until its timeout.",
+        "queue:Queue._job_of",
+        "not worker",
+        "True",
+        *fails(test_waiting.test_unknown_outcomes_do_not_take_further_jobs),
+    ),
+    _mutant(
+        "a repeated take may shorten the timeout",
+        "A job is redelivered before the time that its worker was given.",
+        "queue:Queue.take",
+        "max(job.due, expiry.until)",
+        "expiry.until",
+        *fails(test_waiters.test_a_repeated_take_renews_the_same_delivery_and_never_shortens_it),
+    ),
+    _mutant(
+        "a grace has its own grace",
+        "Late blocks keep a dead holder's lease forever.",
+        "_expiry:Expiry.advance",
+        "self.grace, 0.0",
+        "self.grace, self.grace",
+        *fails(lambda: test_expiry.test_each_renewal_gets_one_grace(HeldLock)),
+    ),
+    _mutant(
+        "a grace needs no outage",
+        "Every dead holder keeps its lease too long.",
+        "_expiry:Expiry.advance",
+        "had_outage and self.grace",
+        "self.grace",
+        *fails(lambda: test_expiry.test_only_an_outage_extends_a_lease(HeldLock, "an idle cluster")),
+    ),
+    _mutant(
+        "queries ignore an unused grace",
+        "Keys disappear after an outage, and then reappear.",
+        "_expiry:Expiry.has_passed",
+        "not self.grace and ",
+        "",
+        *fails(test_expiry.test_keys_do_not_flicker_while_their_timers_wait_for_a_block),
     ),
 )
 """All of them."""

@@ -65,11 +65,11 @@ MUTANTS = (
         _NUMBERS,
     ),
     _mutant(
-        "a job waits for the time of its push",
-        "A job that was never delivered is due, also after a reset of the time.",
-        "batteries.queue:Queue.peek",
-        "min(new.due, now())",
-        "new.due",
+        "new jobs are sorted by the time of their push",
+        "Jobs that were never delivered stay in order, also after a reset of the time.",
+        "batteries.queue:Queue._next_ready",
+        "earliest is None or earliest.deliveries",
+        "True",
         _TIME,
     ),
     _mutant(

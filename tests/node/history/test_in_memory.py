@@ -261,7 +261,7 @@ async def test_pop_waits_for_a_new_job_and_for_one_that_is_due_again():
         await until(lambda: len(runtime._view.watches.waiting))
         await cluster.call(Queue.push, "mail", "hello")
         await until(lambda: jobs and len(runtime._view.watches.waiting))
-        assert runtime.apply_loop.executor.applied == 2
+        assert runtime.apply_loop.executor.applied == 4  # two joins, the push and one claim
         await cluster.advance(timedelta(hours=1))
         await until(lambda: len(jobs) == 2)
         assert [(job.payload, job.deliveries) for job in jobs] == [("hello", 1), ("hello", 2)]

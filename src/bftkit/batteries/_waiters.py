@@ -1,0 +1,116 @@
+"""Replicated first-in, first-out queues of the clients that wait for a lock or a job (decision 0127).
+
+A waiter sends no heartbeats. It watches its own row until it is *called*, and must then repeat its command within its
+claim time or lose its place. `_waiting.py` is the client's side.
+"""
+
+from collections.abc import Callable
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from bftkit import Index, Rejected, Table
+from bftkit.batteries._expiry import Expiry
+
+MAX_WAITERS = 65_536
+"""Maximum number of waiters in a group, for locks and for jobs separately.
+
+A further waiter evicts the oldest one. This bounds the rows of dead waiters whose turn never comes.
+"""
+
+
+class Waiter(msgspec.Struct, frozen=True):
+    """A client's place in the queue for a lock or a job."""
+
+    name: str
+    """The name of the lock or job queue."""
+    client: str
+    arrival: int
+    claim: float
+    """The time that the waiter has to respond to a call, in seconds."""
+    state: Literal["waiting", "probed", "offered"] = "waiting"
+    """A waiter is called either to take its turn ("offered"), or only to show that it is alive ("probed")."""
+    expiry: Expiry | None = None
+    """The deadline for responding, if the waiter was called."""
+
+
+WaiterTable = Annotated[Table[tuple[str, str], Waiter], Index("name", "state", "arrival"), Index("arrival")]
+
+
+def require_claim(claim: float, ttl: float) -> None:
+    """Raise Rejected unless a dead waiter with this claim time delays the others by at most its lease."""
+    if not 0 <= claim <= ttl:
+        raise Rejected(f"claim must be between 0 and ttl ({ttl:g} s), got {claim}")
+
+
+class Waiters:
+    """A view of the waiters for one lock or job queue.
+
+    Each method uses a constant number of rows. `on_timer` is the command that calls `expire`; it takes the name and
+    the client.
+    """
+
+    def __init__(self, table: Table[tuple[str, str], Waiter], name: str, on_timer: Callable[..., None]) -> None:
+        self._table = table
+        self._name = name
+        self._on_timer = on_timer
+
+    def is_waiting(self, client: str) -> bool:
+        """Return whether a client has a place and has not been called."""
+        # A scan or `now()` would make the members rerun the watch of every waiter after each change.
+        waiter = self._table.get((self._name, client))
+        return waiter is not None and waiter.state == "waiting"
+
+    def join(self, client: str, claim: float) -> Waiter | None:
+        """Append a client or confirm its place, and return the waiter that the caller must evict, if any."""
+        by_arrival = self._table.order_by("arrival")
+        if (known := self.remove(client)) is not None:
+            arrival = known.arrival
+        else:
+            arrival = 1 + next((last.arrival for last in by_arrival.values(reverse=True)), 0)
+        self._table[self._name, client] = Waiter(self._name, client, arrival, claim)
+        return by_arrival.first() if len(self._table) > MAX_WAITERS else None
+
+    def remove(self, client: str) -> Waiter | None:
+        """Remove and return a client's place, if it has one."""
+        waiter = self._table.pop((self._name, client), None)
+        if waiter is not None and waiter.expiry is not None:
+            waiter.expiry.cancel()
+        return waiter
+
+    def first(self, *states: str) -> Waiter | None:
+        """Return the earliest waiter that is in one of the given states."""
+        if not self._table:
+            return None
+        heads = (self._table.filter(name=self._name, state=state).first() for state in states)
+        return min(filter(None, heads), key=lambda waiter: waiter.arrival, default=None)
+
+    def offer(self) -> Waiter | None:
+        """Call the earliest waiter without an offer to take its turn, and return that waiter."""
+        if (waiter := self.first("waiting", "probed")) is not None:
+            self._call(waiter, "offered")
+        return waiter
+
+    def withdraw_offer(self, client: str) -> None:
+        """Cancel a waiter's offer without changing its place."""
+        self._call(self._table[self._name, client], "probed")
+
+    def expire(self, client: str) -> bool:
+        """Handle a waiter's timer, and return whether the caller must remove the waiter."""
+        waiter = self._table[self._name, client]
+        if expiry := waiter.expiry and waiter.expiry.advance(self._on_timer, self._name, client):
+            self._table[self._name, client] = replace(waiter, expiry=expiry)
+            return False
+        # Waiters often die together. Calling two for each dead one clears n of them in log2(n) claim times.
+        for _ in range(2):
+            if (successor := self.first("waiting")) is not None:
+                self._call(successor, "probed")
+        return True
+
+    def _call(self, waiter: Waiter, state: Literal["probed", "offered"]) -> None:
+        # The grace keeps a live waiter's place if this block has an old time, as is common after an outage.
+        expiry = waiter.expiry or Expiry.after(waiter.claim, grace=waiter.claim).start(
+            self._on_timer, self._name, waiter.client
+        )
+        self._table[self._name, waiter.client] = replace(waiter, state=state, expiry=expiry)

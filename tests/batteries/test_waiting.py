@@ -1,0 +1,115 @@
+"""What waiting costs `Lock` and `pop`, and what they leave behind."""
+
+from typing import Any
+
+import anyio
+import pytest
+
+from bftkit import Cluster, OutcomeUnknown
+from bftkit.batteries.lock import Lock
+from bftkit.batteries.locks import Locks
+from bftkit.batteries.queue import Queue, pop
+from bftkit.batteries.store import Store
+from tests.batteries.test_lock import Machine
+from tests.batteries.timed import Timed
+from tests.node.history.test_in_memory import until
+from tests.virtual_time import in_virtual_time
+
+WAITERS = 12
+
+
+class LosingReplies(Machine):
+    """A client whose commands are executed, although the first three time out."""
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> Any:
+        receipt = await super().submit(command)
+        if self.commands <= 3:
+            await anyio.sleep(1)
+            raise OutcomeUnknown((b"", self.commands))
+        return receipt
+
+
+class Slow(Machine):
+    """A client whose commands take longer than its initial claim time."""
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> Any:
+        await anyio.sleep(7)
+        self.locks.run_until(anyio.current_time())
+        return await super().submit(command)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+@pytest.mark.parametrize("kind", ["lock", "job"])
+async def test_a_turn_costs_three_commands_and_reruns_only_its_own_watch(kind):
+    async def wait(number: int) -> None:
+        if kind == "lock":
+            async with Lock(cluster, "a", ttl=3_600):
+                order.append(number)
+        else:
+            await cluster.call(Queue.ack, (await pop(cluster, "a", ttl=3_600)).number)
+            order.append(number)
+
+    async with Cluster.in_memory(1, Store, engine="raft") as cluster:
+        order, runtime = [], cluster.nodes[0].runtime
+        watches, lease = runtime._view.watches, await cluster.call(Locks.acquire, "a", "first", 3_600)
+        async with anyio.create_task_group() as tasks:
+            for number in range(WAITERS):
+                tasks.start_soon(wait, number)
+                await until(lambda number=number: len(watches.waiting) > number)
+            await cluster.call(Locks.release, "a", lease.token)
+            for number in range(WAITERS):
+                await cluster.call(Queue.push, "a", "")
+                await until(lambda number=number: len(order) > number)
+        assert order == list(range(WAITERS))
+        assert runtime.apply_loop.executor.applied - (2 + WAITERS) == 3 * WAITERS
+        assert watches.queries <= 3 * WAITERS
+
+
+@in_virtual_time
+async def test_unknown_outcomes_do_not_take_further_jobs():
+    machine = LosingReplies(Timed(Queue))
+    for payload in "12345":
+        machine.locks.call(Queue.push, "a", payload)
+    job = await pop(machine, "a", ttl=60)
+    assert (job.payload, job.deliveries, machine.locks.call(Queue.take, "a", 60).payload) == ("1", 1, "2")
+
+
+@pytest.mark.parametrize("is_available", [False, True])
+@in_virtual_time
+async def test_a_cancelled_pop_gives_up_its_place_or_its_job(is_available):
+    queues = Timed(Queue)
+    if is_available:
+        queues.call(Queue.push, "a", "")
+    with anyio.move_on_after(0.5):
+        await pop(LosingReplies(queues), "a", ttl=60)
+    assert (len(queues.application.job_waiters), queues.runner.next_due_ms()) == (0, None)
+    queues.call(Queue.push, "a", "")
+    job = queues.call(Queue.take, "a", 60)
+    assert (job.number, job.deliveries) == (1, 1)
+
+
+@pytest.mark.parametrize("is_available", [False, True])
+@in_virtual_time
+async def test_a_cancelled_lock_gives_up_its_place_or_its_lease(is_available):
+    locks = Timed(Locks)
+    lease = None if is_available else locks.call(Locks.acquire, "leader", "ann", 60)
+    with anyio.move_on_after(0.5):
+        await LosingReplies(locks).lock().__aenter__()
+    assert (len(locks.application.lock_waiters), locks.call(Locks.lease, "leader")) == (0, lease)
+
+
+@in_virtual_time
+async def test_slow_workers_do_not_keep_missing_their_turns():
+    async def work() -> None:
+        jobs.append(await pop(Slow(queues), "a", ttl=600))
+
+    queues, jobs = Timed(Queue), []
+    async with anyio.create_task_group() as tasks:
+        for _ in range(3):
+            tasks.start_soon(work)
+        await anyio.sleep(10)
+        await Machine(queues).call(Queue.push, "a", "")
+        await anyio.sleep(60)
+        tasks.cancel_scope.cancel()
+    assert [job.deliveries for job in jobs] == [1]
