@@ -19,20 +19,23 @@ def commit_through(state: State, position: int, out: list[EngineOutput]) -> None
 
 
 def note_committed(state: State, refs: tuple[BatchRef, ...]) -> None:
-    """Mark the followers that must be notified immediately of the newly committed entry.
+    """Decide when each follower is notified of the newly committed entry.
 
-    Other followers receive the commit index with the next entry or heartbeat (Raft §3.5).
+    Followers that are waiting for the entry are notified immediately. The others execute small batches in groups, which
+    costs less than one at a time. They receive the commit index with the next heartbeat (Raft §3.5), or with the next
+    entry once a group is complete.
     """
-    position, size = state.commit, 0
+    position, limits = state.commit, state.context.limits
     # All members wait for the start of a term, for a checkpoint, and for a step of a reconfiguration.
-    concerns_all = not refs or position % state.context.limits.checkpoint_interval == 0
+    concerns_all = not refs or position % limits.checkpoint_interval == 0
     for ref in refs:
         state.progress[ref.origin].commit_due = position  # the origin replies to the clients
         concerns_all |= ref.control
-        size += ref.size
-    state.uncommitted_bytes -= size
-    # An extra message is cheap compared with large batches, which count against their origin's limit until it arrives.
-    if concerns_all or size >= SMALL_PROPOSAL_BYTES:
+        state.uncommitted_bytes -= ref.size
+        # A group spans at most one window of an origin's batches, because followers store only a few windows ahead.
+        if ref.size >= SMALL_PROPOSAL_BYTES or ref.number % limits.open_batches == 0:
+            state.group_end = position
+    if concerns_all:
         for progress in state.progress:
             progress.commit_due = position
 

@@ -128,8 +128,9 @@ def is_due(state: State, progress: Progress) -> bool:
 
 def entries_for(state: State, progress: Progress, previous: int, entries: tuple[LogEntry, ...]) -> AppendEntries:
     """Build an AppendEntries message for the entries that follow position `previous`."""
-    progress.commit_sent = state.commit
-    return AppendEntries(state.term, previous, state.log.term_at(previous), entries, state.commit, state.round)
+    if not entries or is_due(state, progress) or progress.commit_sent < max(progress.commit_due, state.group_end):
+        progress.commit_sent = state.commit
+    return AppendEntries(state.term, previous, state.log.term_at(previous), entries, progress.commit_sent, state.round)
 
 
 # --- Replies ----------------------------------------------------------------------------------------------------------

@@ -157,6 +157,8 @@ class State(TimerState):
     """Replication progress of every member, including this one (leader only)."""
     round: int = 0
     """Latest heartbeat round in this term (leader only)."""
+    group_end: int = 0
+    """Position that ends the last complete group of committed batches (leader only; see `note_committed`)."""
     round_sent_at: deque[tuple[int, int]] = field(default_factory=deque)
     """Heartbeat rounds that may still extend the lease, each with its send time."""
     lease_from: int | None = None

@@ -240,13 +240,32 @@ def commit_indices(out: list) -> dict[int, list[int]]:
     return {peer: [one.commit for one in sent_to(out, peer, AppendEntries)] for peer in (1, 2)}
 
 
-def test_the_commit_index_travels_with_the_next_entry_or_heartbeat():
+def numbered(number: int, **fields):
+    return msgspec.structs.replace(batch(f"m{number}", **fields), number=number)
+
+
+def test_entries_carry_the_commit_index_once_per_window_of_small_batches_and_heartbeats_always():
+    lone, indices = leading(interval=64), []
+    window = lone.context.limits.open_batches
+    for number in range(1, 2 * window + 2):
+        indices += commit_indices(lone.have(numbered(number)))[1]
+        assert sent(lone.accept(number + 1, by=(1, 2)), AppendEntries) == []
+    assert indices == [1] * window + [1 + window] * window + [1 + 2 * window]
+    assert commit_indices(lone.fire("heartbeat", 50))[1] == [lone.state.commit]
+
+
+def test_the_commit_index_of_a_large_batch_travels_with_the_next_entry():
     lone = leading()
-    lone.have(A)
+    lone.have(numbered(1, size=SMALL_PROPOSAL_BYTES))
     assert sent(lone.accept(2, by=(1, 2)), AppendEntries) == []
-    assert commit_indices(lone.have(B)) == {1: [2], 2: [2]}
-    assert sent(lone.accept(3, by=(1, 2)), AppendEntries) == []
-    assert commit_indices(lone.fire("heartbeat", 50)) == {1: [3], 2: [3]}
+    assert commit_indices(lone.have(numbered(2))) == {1: [2], 2: [2]}
+
+
+def test_an_origin_with_entries_in_flight_gets_the_commit_index_with_the_next_entry():
+    lone = leading()
+    lone.have(numbered(1, origin=2))
+    lone.accept(2, by=(1,))
+    assert commit_indices(lone.have(numbered(2, origin=2))) == {1: [1], 2: [2]}
 
 
 def test_the_origin_of_a_batch_gets_the_commit_index_at_once():
@@ -259,8 +278,8 @@ def test_the_origin_of_a_batch_gets_the_commit_index_at_once():
 
 @pytest.mark.parametrize(
     ("ref", "interval"),
-    [(msgspec.structs.replace(A, control=True), 8), (batch("a", size=SMALL_PROPOSAL_BYTES), 8), (A, 2)],
-    ids=["reconfiguration", "long batch", "checkpoint"],
+    [(msgspec.structs.replace(A, control=True), 8), (A, 2)],
+    ids=["reconfiguration", "checkpoint"],
 )
 def test_all_followers_get_the_commit_index_at_once_where_the_group_waits_for_them(ref, interval):
     lone = leading(interval=interval)
