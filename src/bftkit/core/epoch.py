@@ -35,7 +35,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Number of log positions between consecutive checkpoints (K in PBFT §4.3)."""
     authority_bytes: Annotated[int, Meta(ge=1, le=1 << 38)] = 268_435_456
     """Budget in bytes for the sessions and unacknowledged results of each authority's clients."""
-    replay_bytes: Annotated[int, Meta(ge=1, le=1 << 44)] = 8_589_934_592
+    replay_bytes: Annotated[int, Meta(ge=1, le=1 << 40)] = 8_589_934_592
     """Budget in bytes for the idempotency keys and transaction nonces of each authority's clients."""
     replay_s: Annotated[int, Meta(ge=1, le=2_592_000)] = 3_600
     """Seconds for which an idempotency key may be retried, and the longest lifetime of a signed transaction."""

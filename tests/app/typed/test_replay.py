@@ -9,9 +9,12 @@ from bftkit import Rejected, Replicated, command, encode_call
 from bftkit.app.execution.context import executing
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.execution.user_code import CommandRunner
+from bftkit.app.typed import replay
+from bftkit.app.typed.keys import decode_key
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.replay import (
     RECORD_BYTES,
+    RUN_RECORDS,
     SKEW_MS,
     ClaimOutcome,
     ClaimState,
@@ -23,7 +26,7 @@ from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
 from bftkit.web.settings import GatewaySettings
 
-EVE, BOB = b"e" * 32, b"e" * 31 + b"b"
+EVE, BOB = b"e" * 32, b"b" * 32
 REPEAT_MS, PERIOD_MS = 1_000 * Limits().replay_s, period_ms(Limits())
 KEPT_MS = 2 * PERIOD_MS
 
@@ -123,8 +126,8 @@ def test_a_block_with_an_old_time_does_not_shorten_the_life_of_a_key():
 
 def test_expired_keys_leave_the_state():
     first, second = Replica(), Replica()
-    for number in range(200):
-        first.add(b"%d" % number, 0, at=number * KEPT_MS // 200)
+    for number in range(3 * RUN_RECORDS):
+        first.add(b"%d" % number, 0, at=number * KEPT_MS // (3 * RUN_RECORDS))
     second.add(b"replaced", 0, at=KEPT_MS)
     second.machine.restore(first.machine.snapshot())
     for replica in (first, second):
@@ -222,10 +225,32 @@ def test_the_default_budget_sustains_the_full_rate_of_a_token():
         assert decode_outcome(replica.run(keyed(b"%d" % at, call, at), at=at)).state is ClaimState.EXECUTED
 
 
-def test_rising_keys_change_few_nodes_of_the_tree():
-    replica = Replica()
-    for number in range(1_040):
-        if number == 1_000:
-            replica.machine.rows.flush()
-        replica.add(b"%012d-suffix" % number, 0)
-    assert replica.machine.rows.application.changed_nodes < 12
+@pytest.mark.parametrize("offset", [-1, 0, 1])
+def test_a_restored_replica_finds_all_keys_and_writes_the_same_rows(offset):
+    first, second, keys = Replica(), Replica(), [b"%d" % number for number in range(2 * RUN_RECORDS + 9)]
+    for key in keys[: RUN_RECORDS + offset]:
+        first.add(key, 1)
+    second.add(keys[-1], 1)
+    second.machine.restore(first.machine.snapshot())
+    second.height = first.height
+    for replica in (first, second):
+        for key in keys * 2:
+            replica.add(key, 1)
+        assert replica.tally.total == len(keys)
+    assert first.machine.state_root() == second.machine.state_root()
+
+
+def test_collisions_in_the_index_change_no_result(monkeypatch):
+    replica, keys = Replica(), [b"%d" % number for number in range(RUN_RECORDS + 20)]
+    monkeypatch.setattr(replay, "hash", lambda data: data[-1] % 32, raising=False)
+    assert [replica.add(key, 1).height for key in keys * 2] == [*range(1, len(keys) + 1)] * 2
+
+
+def test_an_import_stores_a_record_once_and_finds_it():
+    origin, merged = Replica(), Replica()
+    origin.add(b"k", 5)
+    for row, record in list(origin.machine.rows.application.items()) * (RUN_RECORDS + 1):
+        if row.startswith(replay.RECORDS.encode()):
+            merged.machine.records.insert(replay.name_in(decode_key(row)[1]), record)
+    assert merged.rows() == 2, "the record and the list of periods"
+    assert merged.add(b"k", 5).state is ClaimState.REPEATED

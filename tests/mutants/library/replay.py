@@ -16,7 +16,7 @@ MUTANTS = (
         "keys: another call gets the first result",
         "A key belongs to one call (decision 0118).",
         "bftkit.app.typed.replay:ReplayRecords._find",
-        rewriting("record.digest != digest", "False"),
+        rewriting("record.digest != claim.digest", "False"),
         fails(keys.test_a_key_belongs_to_one_call),
     ),
     Mutant(
@@ -53,6 +53,20 @@ MUTANTS = (
         "bftkit.app.typed.replay:ReplayRecords._prepare",
         rewriting("time_ms < claim.valid_ms.start", "False"),
         fails(keys.test_a_block_with_an_old_time_does_not_shorten_the_life_of_a_key),
+    ),
+    Mutant(
+        "keys: a restart forgets the full runs",
+        "The index finds every stored record (decision 0125).",
+        "bftkit.app.typed.replay:_Period.__init__",
+        rewriting("_FULL_RUN.unpack(full)", "()"),
+        fails(keys.test_a_restored_replica_finds_all_keys_and_writes_the_same_rows, 1),
+    ),
+    Mutant(
+        "keys: a run lists its fingerprints in order of arrival",
+        "The state does not depend on when a replica restarts (decision 0125).",
+        "bftkit.app.typed.replay:_Period.extend",
+        rewriting("sorted(", "list("),
+        fails(keys.test_a_restored_replica_finds_all_keys_and_writes_the_same_rows, -1),
     ),
     Mutant(
         "keys: expired keys stay",

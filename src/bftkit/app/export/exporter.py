@@ -11,7 +11,7 @@ from bftkit.app.export.lines import DataLine, FieldLine, IdempotencyLine, RowLin
 from bftkit.app.typed.encoding import decode_plain, decoder_for
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key
-from bftkit.app.typed.replay import RECORDS
+from bftkit.app.typed.replay import RECORDS, name_in
 from bftkit.app.typed.schema import Schema
 from bftkit.app.typed.timers import LIBRARY_FIELDS, TIMERS_TABLE, Timer
 from bftkit.errors import ConfigurationError
@@ -40,7 +40,7 @@ def exported_lines(rows: Iterable[tuple[bytes, bytes]], schema: Schema, group: i
         elif name == TIMERS_TABLE and key is not None:
             yield _timer_line(key, _decode_timer(data), schema, group)
         elif name.startswith(RECORDS):
-            yield IdempotencyLine(key, data, group=group)
+            yield IdempotencyLine(name_in(key), data, group=group)
         elif not name.startswith(LIBRARY_FIELDS):
             raise ConfigurationError(f"cannot export {name}: the schema in the backup has no such field")
     for name, default in defaults.items():

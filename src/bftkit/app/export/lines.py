@@ -105,7 +105,7 @@ class TimerLine(_FromGroup, frozen=True):
 
 
 class IdempotencyLine(_FromGroup, frozen=True):
-    """The opaque name of an idempotency key or of a transaction's nonce, and the outcome of its call."""
+    """The digest of an idempotency key or of a transaction's nonce, and the outcome of its call."""
 
     idempotency_key: Digest
     outcome: bytes

@@ -164,9 +164,14 @@ def _float(value: float) -> bytes:
     return _FLOAT + (_SIGN_BIT - magnitude if value < 0 else _SIGN_BIT + magnitude).to_bytes(8)
 
 
+def encode_bytes(value: bytes) -> bytes:
+    """Encode a key of type `bytes`."""
+    return _BYTES + value.replace(b"\x00", b"\x00\xff") + _END_OF_TEXT
+
+
 _BY_CLASS: dict[type, Encode] = {
     str: _text,
-    bytes: lambda value: _BYTES + value.replace(b"\x00", b"\x00\xff") + _END_OF_TEXT,
+    bytes: encode_bytes,
     int: _integer,
     UUID: lambda value: _UUID + value.bytes,
     date: lambda value: _DATE + value.toordinal().to_bytes(3),

@@ -4,32 +4,39 @@ A session deduplicates commands only for the lifetime of one client. A record is
 also covers a retry through another gateway or after a restart (decision 0118).
 
 The agreed time is divided into *periods*. The records of a period, and the counters that charge them to a budget, share
-a key prefix and are deleted together at the end of the next period. Expiry therefore needs no index, and no client can
+a key prefix and are deleted together at the end of the next period. Expiry therefore reads no record, and no client can
 delay it. The prefix names the time of the deletion, so a change of `Limits.replay_s` affects only later records.
+
+Names are random, so a table sorted by name would read and rewrite a database page for every call. A period instead
+stores its records in small, consecutive *runs*, and finds a name's run with an index in memory (decision 0125).
 """
 
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 from functools import lru_cache
 from hashlib import sha256
+from secrets import token_bytes
+from struct import Struct
 from typing import Annotated
 
 import msgspec
 
-from bftkit.app.execution.blocks import BlockHeader, block, require_time
+from bftkit.app.execution.blocks import BlockHeader, block, note_block_use, require_time
 from bftkit.app.execution.budget import authority_of
 from bftkit.app.execution.context import CommandContext
 from bftkit.app.execution.events import current_events
 from bftkit.app.execution.requests import Result
 from bftkit.app.execution.user_code import failure_of, is_local
-from bftkit.app.typed.keys import encode_value, field_key
+from bftkit.app.typed.keys import after_prefix, decode_key, encode_bytes, encode_value, field_key
 from bftkit.app.typed.timers import LIBRARY_FIELDS
 from bftkit.app.typed.transaction import ObjectState
 from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.bounds import Digest, Number, Payload
 from bftkit.core.epoch import Limits
-from bftkit.core.ids import DECODE_ERRORS
+from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES
 from bftkit.errors import StorageError
+from bftkit.protocol.state.tree import Tree
 
 SKEW_MS = 600_000
 """Maximum difference between the sender's clock when it sends a keyed call and the agreed time of the call's block."""
@@ -42,6 +49,16 @@ RECORD_BYTES = 256
 RECORDS = LIBRARY_FIELDS + "records."
 """The beginning of the table name of a period's records."""
 _USAGE, _PERIODS_ROW = LIBRARY_FIELDS + "usage.", field_key(LIBRARY_FIELDS + "periods")
+_RUNS = LIBRARY_FIELDS + "runs."
+
+RUN_RECORDS = 256
+"""Number of records in a full run."""
+_FINGERPRINT_BYTES = 8
+"""Length of the part of a name by which the index finds its run."""
+_FULL_RUN = Struct(f"{_FINGERPRINT_BYTES}s" * RUN_RECORDS)
+_BUCKETS, _ENTRY, _HIGH_BITS = 1 << 14, Struct("<iI"), Struct("<i")
+_SALT = token_bytes(16)
+"""A secret of this process, which keeps clients from filling one bucket of the index. No result depends on it."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _TAG = LIBRARY_FIELDS + "once"
@@ -60,7 +77,7 @@ class ReplayClaim(msgspec.Struct, frozen=True, gc=False):
 
     caller: bytes
     name: bytes
-    """32 bytes that identify the caller and its nonce or idempotency key."""
+    """A digest of the caller and its nonce or idempotency key."""
     digest: bytes
     """A digest of the call."""
     valid_ms: range
@@ -80,8 +97,7 @@ class KeyedCall(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
     def claim(self, client: bytes) -> ReplayClaim:
         """Return a caller's claim to the key."""
-        # The digest alone makes the name unique. The rest keeps rising keys, such as UUIDv7, in one leaf of the tree.
-        name = (client[:4] + self.key[:12]).ljust(16) + sha256(b"key" + client + self.key).digest()[:16]
+        name = sha256(b"key" + client + self.key).digest()
         valid_ms = range(self.sent_ms - SKEW_MS, self.sent_ms + SKEW_MS)
         return ReplayClaim(client, name, sha256(self.call).digest(), valid_ms)
 
@@ -154,6 +170,74 @@ def decode_outcome(result: bytes, height: int = 0) -> ClaimOutcome:
     return ClaimOutcome(ClaimState.EXECUTED, height, result)
 
 
+class _RunIndex:
+    """A hash table from fingerprints to runs, which needs a tenth of the memory of a dictionary.
+
+    The low bits of a fingerprint's hash select a bucket. An entry holds the high 32 bits and the number of the run.
+    """
+
+    def __init__(self) -> None:
+        self._buckets = defaultdict[int, bytearray](bytearray)
+
+    def add(self, fingerprints: Iterable[bytes], run: int) -> None:
+        for fingerprint in fingerprints:
+            code = hash(_SALT + fingerprint)
+            self._buckets[code % _BUCKETS].extend(_ENTRY.pack(code >> 32, run))
+
+    def candidates(self, fingerprint: bytes) -> list[int]:
+        """Return all runs that have the fingerprint, and rarely a run that does not."""
+        code = hash(_SALT + fingerprint)
+        bucket, high = self._buckets[code % _BUCKETS], _HIGH_BITS.pack(code >> 32)
+        runs, at = [], -1
+        while (at := bucket.find(high, at + 1)) >= 0:
+            if at % _ENTRY.size == 0:
+                runs.append(_ENTRY.unpack_from(bucket, at)[1])
+        return runs
+
+
+class _Period:
+    """The row keys and the index of one period's records.
+
+    The key of a record is its run followed by its name. A full run has an additional row with its fingerprints, so the
+    index can be rebuilt without reading the records.
+    """
+
+    def __init__(self, tree: Tree, expires_ms: int) -> None:
+        """Build the index from the period's rows in `tree`, if there are any."""
+        self._records, self._runs = _prefix(RECORDS, expires_ms), _prefix(_RUNS, expires_ms)
+        self.index = _RunIndex()
+        self._run = 0
+        """The number of the run that is being filled."""
+        for _, full in tree.items(self._runs, after_prefix(self._runs)):
+            self.index.add(_FULL_RUN.unpack(full), self._run)
+            self._run += 1
+        newest = tree.items(self.key(self._run, b""), after_prefix(self._records))
+        self._fingerprints = [name_in(decode_key(key)[1])[:_FINGERPRINT_BYTES] for key, _ in newest]
+        self.index.add(self._fingerprints, self._run)
+
+    def key(self, run: int, name: bytes) -> bytes:
+        return self._records + encode_bytes(run.to_bytes(4) + name)
+
+    def extend(self, records: dict[bytes, bytes]) -> dict[bytes, bytes]:
+        """Index new records, and return the rows to write."""
+        rows, indexed = {}, len(self._fingerprints)
+        for name, record in records.items():
+            rows[self.key(self._run, name)] = record
+            self._fingerprints.append(name[:_FINGERPRINT_BYTES])
+            if len(self._fingerprints) == RUN_RECORDS:
+                # Sorted, because a restarted replica does not know the order in which the records were added.
+                rows[self._runs + encode_value(self._run)] = _FULL_RUN.pack(*sorted(self._fingerprints))
+                self.index.add(self._fingerprints[indexed:], self._run)
+                self._run, self._fingerprints, indexed = self._run + 1, [], 0
+        self.index.add(self._fingerprints[indexed:], self._run)
+        return rows
+
+
+def name_in(key: bytes) -> bytes:
+    """Return the name of a record, given its key in a table of `RECORDS`."""
+    return key[-DIGEST_BYTES:]
+
+
 class ReplayRecords:
     """The replay records in an application's state.
 
@@ -162,8 +246,8 @@ class ReplayRecords:
 
     def __init__(self, state: ObjectState) -> None:
         self._state, self._rows = state, state.rows
-        self._periods: dict[int, bytes] = {}
-        """The key prefix of each period's records, by the time of their deletion.
+        self._periods: dict[int, _Period] = {}
+        """The periods that have records, by the time of their deletion.
 
         There are at most two periods, unless the limits have changed or a restore has reset the time.
         """
@@ -172,16 +256,25 @@ class ReplayRecords:
         self._expires_ms = 0
         """The time at which the current block's records will be deleted."""
         self._new: dict[bytes, bytes] = {}
-        """The current block's encoded records, by encoded name."""
+        """The current block's encoded records, by name."""
         self._usage: dict[bytes, _Counter] = {}
         """The counters that the current block has used, by row key."""
         self._counters: dict[tuple[str, bytes | None, bytes], list[_Counter]] = {}
         """The counters to charge for each holder, session key and caller."""
 
+    def load(self) -> None:
+        """Rebuild the indexes if the state has been replaced, which takes time in proportion to the records."""
+        if self._generation != self._rows.generation:
+            self._periods, self._new, self._usage, self._counters = {}, {}, {}, {}
+            if data := self._read(_PERIODS_ROW):
+                self._periods = {each: self._open_period(each) for each in _decode_periods(data)}
+            self._generation = self._rows.generation
+
     def find(self, claim: ReplayClaim) -> ClaimOutcome | None:
         """Return the outcome for a claim whose name has a record, or None if the name is unused."""
-        self._load()
-        return self._state.run(self._find, encode_value(claim.name), claim.digest, may_write=False)
+        note_block_use()  # a watched query reads no row for an unused name
+        self.load()
+        return self._state.run(self._find, claim, may_write=False)
 
     def apply(
         self, claim: ReplayClaim, relay: CommandContext, admit: Callable[[], None] | None, execute: Callable[[], bytes]
@@ -194,8 +287,7 @@ class ReplayRecords:
             admit: Runs before a new call. If it raises, the call leaves no record.
             execute: Runs the call. Its exception is recorded, so that a retry cannot succeed after a rejection.
         """
-        name = encode_value(claim.name)
-        counters = self._prepare(name, claim, relay)
+        counters = self._prepare(claim, relay)
         if not isinstance(counters, list):
             return counters.encode()
         if (events := current_events.get()) is not None:
@@ -206,9 +298,9 @@ class ReplayRecords:
             result = execute()
         except Exception as error:
             if not is_local(error):
-                self._record(name, claim, counters, failure_of(error))
+                self._record(claim, counters, failure_of(error))
             raise
-        self._record(name, claim, counters, result)
+        self._record(claim, counters, result)
         return result
 
     def save(self) -> None:
@@ -220,7 +312,7 @@ class ReplayRecords:
 
     def expire(self, time_ms: int) -> None:
         """Delete the records and counters that have expired at the agreed time."""
-        self._load()
+        self.load()
         while self._periods and (oldest := min(self._periods)) <= time_ms:
             self._state.run(self._drop, oldest, may_write=False)
 
@@ -232,8 +324,10 @@ class ReplayRecords:
         Raises:
             DECODE_ERRORS: The record is malformed.
         """
-        self._load()
-        self._put(_decode_record(record).expires_ms, {encode_value(name): record}, {})
+        self.load()
+        expires_ms = _decode_record(record).expires_ms
+        if expires_ms not in self._periods or self._stored(self._periods[expires_ms], name) is None:
+            self._put(expires_ms, {name: record}, {})
 
     def _read(self, key: bytes) -> bytes | None:
         """Read a row without the cost of a transaction, which only application code needs."""
@@ -243,35 +337,41 @@ class ReplayRecords:
             except StorageError as error:
                 self._state.fail(error)
 
-    def _load(self) -> None:
-        if self._generation != self._rows.generation:
-            data = self._read(_PERIODS_ROW)
-            self._periods = {each: _prefix(RECORDS, each) for each in _decode_periods(data)} if data else {}
-            self._generation = self._rows.generation
-            self._new, self._usage, self._counters = {}, {}, {}
+    def _open_period(self, expires_ms: int) -> _Period:
+        with self._rows.lock:
+            try:
+                return _Period(self._rows.application, expires_ms)
+            except StorageError as error:
+                self._state.fail(error)
 
-    def _find(self, name: bytes, digest: bytes) -> ClaimOutcome | None:
-        data = self._new.get(name)
-        for prefix in self._periods.values():
-            data = data or self._read(prefix + name)
+    def _stored(self, period: _Period, name: bytes) -> bytes | None:
+        for run in period.index.candidates(name[:_FINGERPRINT_BYTES]):
+            if (data := self._read(period.key(run, name))) is not None:
+                return data
+        return None
+
+    def _find(self, claim: ReplayClaim) -> ClaimOutcome | None:
+        data = self._new.get(claim.name)
+        for period in self._periods.values():
+            data = data or self._stored(period, claim.name)
         if data is None:
             return None
         record = _decode_record(data)
-        if record.digest != digest:
+        if record.digest != claim.digest:
             return ClaimOutcome(ClaimState.REUSED)
         return ClaimOutcome(ClaimState.REPEATED, record.height, record.result)
 
     def _begin_block(self, limits: Limits) -> None:
         require_time(limits)
-        self._load()
+        self.load()
         self._header, length_ms = block(), period_ms(limits)
         self._expires_ms = (self._header.time_ms // length_ms + 2) * length_ms
 
-    def _prepare(self, name: bytes, claim: ReplayClaim, relay: CommandContext) -> ClaimOutcome | list[_Counter]:
+    def _prepare(self, claim: ReplayClaim, relay: CommandContext) -> ClaimOutcome | list[_Counter]:
         """Return the counters to charge for a new call, or the outcome if the call must not run."""
         if not self._counters:
             self._begin_block(relay.limits)
-        if (earlier := self._find(name, claim.digest)) is not None:
+        if (earlier := self._find(claim)) is not None:
             return earlier
         time_ms = self._header.time_ms
         if time_ms >= claim.valid_ms.stop:
@@ -298,26 +398,25 @@ class ReplayRecords:
             counters.append(self._usage[key])
         return counters
 
-    def _record(self, name: bytes, claim: ReplayClaim, counters: list[_Counter], result: Result) -> None:
+    def _record(self, claim: ReplayClaim, counters: list[_Counter], result: Result) -> None:
         size = len(result)
         is_kept = size <= KEPT_RESULT_BYTES and size + RECORD_BYTES <= self._state.limits.max_result_bytes
         kept, charged = (result, RECORD_BYTES + size) if is_kept else (None, RECORD_BYTES)
-        self._new[name] = _encode(_Record(claim.digest, self._expires_ms, self._header.height, kept))
+        self._new[claim.name] = _encode(_Record(claim.digest, self._expires_ms, self._header.height, kept))
         for counter in counters:
             counter.used += charged
 
     def _put(self, expires_ms: int, records: dict[bytes, bytes], usage: dict[bytes, _Counter]) -> None:
         rows = {key: each.used.to_bytes(8) for key, each in usage.items() if each.used}  # a refused signer gets no row
         if expires_ms not in self._periods:
-            self._periods[expires_ms] = _prefix(RECORDS, expires_ms)
+            self._periods[expires_ms] = self._open_period(expires_ms)
             rows[_PERIODS_ROW] = _encode(list(self._periods))
-        prefix = self._periods[expires_ms]
-        self._rows.put(rows | {prefix + name: record for name, record in records.items()})
+        self._rows.put(rows | self._periods[expires_ms].extend(records))
 
     def _drop(self, expires_ms: int) -> None:
-        prefix = self._periods.pop(expires_ms)
+        del self._periods[expires_ms]
         remaining = _encode(list(self._periods)) if self._periods else None
-        self._rows.put({_PERIODS_ROW: remaining}, [prefix, _prefix(_USAGE, expires_ms)])
+        self._rows.put({_PERIODS_ROW: remaining}, [_prefix(table, expires_ms) for table in (RECORDS, _RUNS, _USAGE)])
 
 
 def _prefix(table: str, expires_ms: int) -> bytes:
