@@ -56,7 +56,7 @@ def test_most_of_many_callers_share_each_batch(decision_ms):
 @pytest.mark.parametrize("decision_ms", [200, 400, 900])
 def test_on_long_links_a_request_waits_for_a_fraction_of_a_decision(decision_ms):
     batches = waits(Random(2).sample(range(10_000), 200), lambda now: decision_ms, until=10_000)
-    assert max(map(max, batches[2 * SLOTS :])) <= decision_ms / 5
+    assert max(map(max, batches[2 * SLOTS :])) <= decision_ms / 4
 
 
 def test_batches_do_not_keep_growing_if_requests_arrive_at_a_fixed_rate():

@@ -28,7 +28,9 @@ class BatchPacer:
             return 0
         gathered_at = self._gathering_since + min(load, MAX_GATHER_MS)
         # Batches that leave together would use up the slots, and later requests would wait for a whole decision.
-        return max(gathered_at, self._closed_at + self._decision_ms // slots) if in_flight else gathered_at
+        # A third of the slots is kept for decisions that take longer than the last one.
+        spacing_ms = 3 * self._decision_ms // (2 * slots)
+        return max(gathered_at, self._closed_at + spacing_ms) if in_flight else gathered_at
 
     def on_first_request(self, now: int) -> None:
         """Start the timeout of the next batch."""
