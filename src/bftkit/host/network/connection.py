@@ -224,7 +224,11 @@ class FramedConnection:
         Returns:
             True if the frames were queued, False if they were dropped.
         """
-        accepted = self.outbox.push(priority, buffers)
+        outbox = self.outbox
+        if outbox.idle_writer and not outbox.waiting_messages and sum(map(len, buffers)) <= DIRECT_WRITE_BYTES:
+            self._write_directly(outbox.join(buffers, 1))
+            return True
+        accepted = outbox.push(priority, buffers)
         self.flush()
         return accepted
 
@@ -245,11 +249,12 @@ class FramedConnection:
         outbox = self.outbox
         if outbox.idle_writer is None or outbox.waiting_bytes > DIRECT_WRITE_BYTES:
             outbox.wake()
-            return
-        data = outbox.take()
-        if not data:
-            return
-        self._sent_at = self._clock.now_ms()
+        elif data := outbox.take():
+            self._write_directly(data)
+
+    def _write_directly(self, data: bytes) -> None:
+        """Write without blocking. The writer task must be idle."""
+        outbox, self._sent_at = self.outbox, self._clock.now_ms()
         try:
             if not self._stream.write(data):
                 # The kernel accepted only part of the data. The writer task sends the rest.

@@ -152,10 +152,15 @@ class Outbox:
             count, size = self._take_some(room, taken)
         self.waiting_bytes -= size
         self.waiting_messages -= count
-        self.statistics.messages_sent += count
-        self.statistics.bytes_sent += size
-        self.statistics.writes += count > 0
-        return b"".join(taken)
+        return self.join(taken, count)
+
+    def join(self, buffers: Sequence[bytes | memoryview], messages: int) -> bytes:
+        """Concatenate the buffers of one write, and count its messages as sent."""
+        data, statistics = b"".join(buffers), self.statistics
+        statistics.messages_sent += messages
+        statistics.bytes_sent += len(data)
+        statistics.writes += 1
+        return data
 
     def drop_backlog(self) -> None:
         """Drop the queued consensus messages, because the protocol tolerates their loss.
