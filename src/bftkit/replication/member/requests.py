@@ -199,6 +199,8 @@ class ClientRequests(ABC):
         self._clients: dict[Connection, ConnectedClient] = {}
         self._listeners: dict[bytes, dict[bytes | None, list[ConnectedClient]]] = {}
         """The connections to send replies to, by public key and then by tag."""
+        self._quorum_listeners = 0
+        """Number of connections that need replies from more than one member."""
         self._tokens: OrderedDict[int, _Token] = OrderedDict()
         self._next_token = 0
         self._served_last = b""
@@ -246,8 +248,10 @@ class ClientRequests(ABC):
 
     def _add_listener(self, client: ConnectedClient) -> None:
         self._listeners.setdefault(client.public_key, {}).setdefault(client.tag, []).append(client)
+        self._quorum_listeners += not client.one_suffices
 
     def _remove_listener(self, client: ConnectedClient) -> None:
+        self._quorum_listeners -= not client.one_suffices
         by_tag = self._listeners[client.public_key]
         by_tag[client.tag].remove(client)
         if not by_tag[client.tag]:
@@ -539,6 +543,8 @@ class Requests(ClientRequests):
             # reconfiguration all members reply, because the next epoch may require more replies.
             origin = batch.trusted_origin if batch.epoch == replica.settings.epoch else None
             is_answered = origin not in (None, replica.settings.own) and replica.changes.state.open is None
+            if is_answered and not self._quorum_listeners:
+                continue
             for answer in batch.answers:
                 by_tag, frame = listeners.get(answer.public_key), b""
                 for client in (*by_tag.get(answer.tag, ()), *by_tag.get(None, ())) if by_tag else ():
