@@ -51,7 +51,7 @@ from bftkit_raft.recovery import restore, start_again
 from bftkit_raft.replication import on_append_accepted, on_append_rejected, propose, send_appends
 from bftkit_raft.state import Role, State
 from bftkit_raft.timers import ELECTION, HEARTBEAT, READ, RELAY, arm_timers, on_heartbeat_timeout, on_relay_timeout
-from bftkit_raft.validation import check, claims, commit_problem, routing_key, window_length
+from bftkit_raft.validation import check, claims, commit_problem, references, routing_key, window_length
 
 MESSAGE_HANDLERS: dict[type, Handler] = {
     RequestVote: on_request_vote,
@@ -158,6 +158,7 @@ SPEC = EngineSpec(
     build=build,
     check=check,
     claims=claims,
+    references=references,
     proposals=frozenset((AppendEntries,)),
     routing_key=routing_key,
     commit_problem=commit_problem,

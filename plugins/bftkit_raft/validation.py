@@ -94,6 +94,11 @@ def claims(sender: ReplicaIndex, message: RaftMessage) -> Iterable[MemberSignatu
     return ()
 
 
+def references(message: RaftMessage) -> list[BatchRef]:
+    """Return the batches in a message's entries."""
+    return [ref for entry in message.entries for ref in entry.refs] if isinstance(message, AppendEntries) else []
+
+
 def routing_key(message: RaftMessage) -> bytes:
     """Return the same routing key for every message, so that messages are processed in the order they were sent."""
     return b"log"
