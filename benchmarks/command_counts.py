@@ -35,6 +35,7 @@ from bftkit.host.platform import sync_file
 from bftkit.node.components import NodeComponents
 from bftkit.protocol.wire.auth import verify
 from bftkit.replication.member.health import Health
+from bftkit.replication.member.member import MemberMachine
 
 COMMAND = b"c" * 128
 WARM_UP_CALLS = 20
@@ -53,6 +54,8 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     calls: float
     """Python calls in all threads of the members. Each resumption of a generator or coroutine is one."""
     client_calls: float
+    turns: float
+    """Number of passes in which a member processed its queued inputs."""
     steps: float
     """Number of inputs processed by replicas."""
     messages: float
@@ -210,6 +213,7 @@ class _Run:
         return Counts(
             calls=members.calls.total() / commands,
             client_calls=self.of_clients.calls.total() / commands,
+            turns=members.calls[MemberMachine.turn.__code__.co_filename, "MemberMachine.turn"] / commands,
             steps=sum(calls for (_, name), calls in members.calls.items() if name == "Replica.step") / commands,
             messages=self._messages / commands,
             writes=members.native["_SSLSocket.write"] / commands,
