@@ -57,7 +57,7 @@ MUTANTS = (
         "After a pause, a correct origin gives its commands the time from before it.",
         "bftkit.replication.replica.time.readings:ClockReadings.refresh",
         rewriting("since - FRESH_PERIODS * self.period", "0"),
-        (BatterySchedules("pbft"),),
+        fails(readings.test_old_readings_do_not_serve_after_a_pause),
     ),
     Mutant(
         "time: a Byzantine member may pass on readings",
