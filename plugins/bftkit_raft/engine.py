@@ -123,7 +123,7 @@ class RaftEngine:
         if state.leads:
             propose(state, out)
             reads = state.reads
-            if reads.tokens or reads.requests or reads.confirming is not None:
+            if reads.tokens or reads.requests or reads.confirming:
                 serve_reads(state, out)
             send_appends(state, out)
         elif state.reads.tokens:
@@ -205,8 +205,8 @@ def missing_for_leader(state: State) -> tuple[str, tuple[ReplicaIndex, ...]]:
         position = state.commit + 1
         behind = (member for member, one in enumerate(state.progress) if one.match < position)
         return f"acknowledgements of position {position}", tuple(behind)
-    if state.reads.confirming is not None:
-        confirming = state.reads.confirming.round
+    if state.reads.confirming:
+        confirming = state.reads.confirming[0].round
         silent = (peer for peer in state.others if state.progress[peer].round < confirming)
         return f"replies to round {confirming}, to serve reads", tuple(silent)
     if len(state.pending):

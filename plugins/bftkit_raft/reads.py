@@ -48,10 +48,10 @@ def serve_reads(state: State, out: list[EngineOutput]) -> None:
     reads = state.reads
     if state.options.lease_reads:
         renew_lease(state)
-    if reads.confirming is not None and is_confirmed(state, reads.confirming.round):
-        confirmed, reads.confirming = reads.confirming, None
-        reply(state, confirmed, out)
-    if reads.confirming is not None or not (reads.tokens or reads.requests) or not may_read(state):
+    while reads.confirming and is_confirmed(state, reads.confirming[0].round):
+        reply(state, reads.confirming.pop(0), out)
+    # The member paces its own requests, so their rounds may overlap. Followers cannot cause an additional round.
+    if not (reads.tokens or (reads.requests and not reads.confirming)) or not may_read(state):
         return
     waiting = Confirmation(0, state.commit, reads.tokens, reads.requests)
     reads.tokens, reads.requests = [], []
@@ -63,7 +63,7 @@ def serve_reads(state: State, out: list[EngineOutput]) -> None:
     if is_confirmed(state, waiting.round):
         reply(state, waiting, out)  # a single member is its own quorum
     else:
-        reads.confirming = waiting
+        reads.confirming.append(waiting)
 
 
 def may_read(state: State) -> bool:

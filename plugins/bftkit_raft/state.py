@@ -67,8 +67,8 @@ class Reads:
     """Tokens of local reads for which no read index has been requested yet."""
     requests: list[tuple[ReplicaIndex, int, int]] = field(default_factory=list)
     """Follower requests waiting for the next heartbeat round (leader only)."""
-    confirming: Confirmation | None = None
-    """Reads whose heartbeat round is in progress (leader only)."""
+    confirming: list[Confirmation] = field(default_factory=list)
+    """Reads whose heartbeat rounds are in progress, oldest first (leader only)."""
     sent: RequestedReadIndex | None = None
     """Reads whose request has been sent to the leader (follower only)."""
     number: int = 0
@@ -81,9 +81,8 @@ class Reads:
 
         Follower requests are dropped, since followers retry.
         """
-        if self.confirming is not None:
-            self.tokens = self.confirming.tokens + self.tokens
-            self.confirming = None
+        self.tokens = [token for each in self.confirming for token in each.tokens] + self.tokens
+        self.confirming.clear()
         if self.sent is not None:
             self.tokens = self.sent.tokens + self.tokens
             self.sent = None
@@ -92,7 +91,7 @@ class Reads:
     @property
     def count(self) -> int:
         """Return the number of waiting local reads."""
-        confirming = len(self.confirming.tokens) if self.confirming is not None else 0
+        confirming = sum(len(each.tokens) for each in self.confirming)
         return len(self.tokens) + confirming + (len(self.sent.tokens) if self.sent is not None else 0)
 
 

@@ -8,6 +8,7 @@ import pytest
 from bftkit.client.admin_messages import AdminResponse, LinearizableQuery, StaleQuery
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.core.quorum import FaultModel, Quorum
+from tests.long_links import Bank, on_long_links
 from tests.virtual_time import in_virtual_time
 
 LINEARIZABLE, STALE = LinearizableQuery(b"q", 0), StaleQuery(b"q")
@@ -105,3 +106,12 @@ async def test_reads_leave_a_slow_leader_and_return_when_it_recovers():
     assert (await members.read(50)).count(300) < 10
     members.round_trips_ms[0] = 10
     assert (await members.read(200))[-1] == 10
+
+
+def test_concurrent_raft_reads_do_not_wait_for_each_other():
+    async def scenario(net):
+        async with net.client() as client:
+            await net.in_sequence(client, Bank.balance, 2)
+            return await net.at_rate(client, Bank.balance, 50, 20) + await net.in_sequence(client, Bank.balance, 8)
+
+    assert max(on_long_links("raft", scenario)) <= 4.5

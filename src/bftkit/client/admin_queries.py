@@ -368,7 +368,8 @@ class AdminQueries:
         number, query = self._open(operation)
         turns, began, query.on_refusal = 0, self._clock.now_ms(), on_refusal
         contact, members = self._contacts[type(operation)], self.quorum.members
-        if (replica := contact.member % members) in self._unavailable:
+        first = contact.member
+        if (replica := first % members) in self._unavailable:
             replica = min(((replica + step) % members for step in range(members)), key=self._unavailable.__contains__)
         try:
             while not self._closed and is_valid():
@@ -381,9 +382,9 @@ class AdminQueries:
                             await query.changed()
                 for other, response in query.responses.items():
                     if response.is_final and is_valid():
-                        if turns:
+                        if turns and contact.member == first:  # unless the leader has changed meanwhile
                             contact.member = other
-                        elif contact.should_compare(began, self._clock.now_ms()):
+                        if contact.should_compare(began, self._clock.now_ms()):
                             self._compare_replicas(operation, send)
                         return response
                     if response.refusal is not None:

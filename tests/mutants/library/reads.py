@@ -22,8 +22,9 @@ from bftkit.testing.faults.profile import Profile
 from tests.app.execution import test_ordered_queries
 from tests.client import test_equal_answers
 from tests.mutants.library.schedules import BYZANTINE_REPLIES, READING
-from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, rewriting
 from tests.replication.member import test_reads
+from tests.replication.replica.sync import test_read_index
 
 KEY = SigningKey(bytes(range(32)))
 NONCE = bytes(16)
@@ -46,11 +47,11 @@ OWN = "bftkit.replication.replica.sync.voted_positions:VotedPositions.own"
 
 
 def _at_once(original: Any) -> Any:
-    def add(self: Any, reader: Any, now: int, *more: Any) -> Any:
-        question = original(self, reader, now, *more)
+    def start_query(self: Any, now: int) -> Any:
+        question = original(self, now)
         return None if question is None else self.ready(ReadIndexReady(question.token, 0), now)
 
-    return add
+    return start_query
 
 
 def _before_execution(original: Any) -> Any:
@@ -58,10 +59,10 @@ def _before_execution(original: Any) -> Any:
 
 
 def _joins_late(original: Any) -> Any:
-    def add(self: Any, reader: Any, now: int, *more: Any) -> Any:
-        question = original(self, reader, now, *more)
-        if question is None and self._asked is not None:
-            self._asked.readers.append(self._gathering.pop())
+    def add(self: Any, reader: Any, now: int, *more: Any, **options: Any) -> Any:
+        question = original(self, reader, now, *more, **options)
+        if question is None and self._asked:
+            self._asked[-1].readers.append(self._gathering.pop())
         return question
 
     return add
@@ -177,9 +178,16 @@ def _forgetful(original: Any) -> Any:
 
 MUTANTS = (
     Mutant(
+        "reads: an answer serves later requests",
+        "Of overlapping requests for a read index, an earlier one serves the readers of a later one.",
+        "bftkit.replication.replica.sync.read_index:ReadQueue.ready",
+        rewriting("self._asked[:count], self._asked[count:]", "self._asked, []"),
+        (GroupTest(test_read_index.test_an_answer_serves_earlier_requests_but_no_later_one),),
+    ),
+    Mutant(
         "reads: the state as it is will do",
         "A replica answers a read from its state without asking whether that is recent.",
-        "bftkit.replication.replica.sync.read_index:ReadQueue.add",
+        "bftkit.replication.replica.sync.read_index:ReadQueue.start_query",
         _at_once,
         (Schedules("solo", 1, READING),),
     ),

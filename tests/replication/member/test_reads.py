@@ -60,7 +60,10 @@ def test_a_read_waits_for_its_read_index_and_the_execution_up_to_it():
 
 
 def test_readers_that_come_during_a_question_share_the_next_one():
-    driven = with_readers(*"abc")
+    driven = with_readers("a")
+    for reader in "bc":
+        driven.member.read(Read(reader))
+        driven.turn()
     assert [only(RunQueries, ready(driven, 0)) for _ in range(2)] == [[RunQueries(["a"])], [RunQueries(["b", "c"])]]
     assert len(questions(driven)) == 2
 

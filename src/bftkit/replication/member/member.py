@@ -211,7 +211,9 @@ class MemberMachine:
 
     def read(self, read: Read) -> None:
         """Queue a read that bypasses the log."""
-        self._done.append(partial(self.reads.add, read))
+        if not self.reads.arrived:
+            self._done.append(partial(self.reads.add_arrived))
+        self.reads.arrived.append(read)
 
     def done(self, *results: effects.Result | GossipChunkRead | ReplicaInput) -> None:
         """Queue effect results and other replica inputs for the next call to `turn`."""

@@ -71,6 +71,8 @@ class Readers:
         self._queue: ReadQueue[Read] = ReadQueue(first_token)
         self._running: dict[Any, list[Read]] = {}
         """The unanswered reads that have been passed to the state machine, by reader. Readers may be equal."""
+        self.arrived: list[Read] = []
+        """The reads that the driver has submitted since the last turn."""
         self.has_readers: bool = False
         """Whether any reads may be queued.
 
@@ -80,15 +82,27 @@ class Readers:
     def __len__(self) -> int:
         return len(self._queue)
 
-    def add(self, read: Read) -> None:
-        """Queue a read until the local state satisfies its consistency requirement, or refuse the read."""
+    def add(self, *reads: Read) -> None:
+        """Queue reads until the local state satisfies their consistency requirements, or refuse them.
+
+        The reads share one request for a read index.
+        """
         context = self._context
-        problem = self._queue_up(read) if self._queue.has_room_for(read.client) else OVERLOADED
-        if problem is not None:
-            self._refuse(read, problem)
-            return
-        self.has_readers = True
-        context.call_later(TICK_MS, self._tick)
+        for read in reads:
+            problem = self._queue_up(read) if self._queue.has_room_for(read.client) else OVERLOADED
+            if problem is not None:
+                self._refuse(read, problem)
+        if self._queue:
+            # Only the latest voted positions are kept, so overlapping requests for them could starve under load.
+            self._queue.may_overlap = context.settings.spec.voted_position is None
+            self._ask(self._queue.start_query(context.now))
+            self.has_readers = True
+            context.call_later(TICK_MS, self._tick)
+
+    def add_arrived(self) -> None:
+        """Queue the reads in `arrived`."""
+        reads, self.arrived = self.arrived, []
+        self.add(*reads)
 
     def _refuse(self, read: Read, reason: Reason) -> None:
         if read.then is None:
@@ -108,7 +122,7 @@ class Readers:
         elif problem := self._replica.checkpoints.divergence:
             return Reason.unavailable(problem)
         elif not is_by_votes or read.epoch is None:
-            self._ask(self._queue.add(read, now, read.client, ORDER_AFTER_MS if is_by_votes else READ_TIMEOUT_MS))
+            self._queue.add(read, now, read.client, ORDER_AFTER_MS if is_by_votes else READ_TIMEOUT_MS, asks=False)
         elif (position := self._replica.voted_positions.own()) is not None:
             self._queue.add_with_index(read, now, read.client, position)
         else:
@@ -167,5 +181,4 @@ class Readers:
 
     def enter_epoch(self) -> None:
         """Requeue all pending reads under the new epoch's rules."""
-        for read in self._queue.clear():
-            self.add(read)
+        self.add(*self._queue.clear())

@@ -171,3 +171,12 @@ def test_a_read_index_of_an_ended_epoch_serves_no_reader():
     assert queue.due(replica.readable_position(0)) == []
     queue.ready(ReadIndexReady(3, 0), 8)
     assert queue.due(replica.readable_position(0)) == ["again"]
+
+
+def test_an_answer_serves_earlier_requests_but_no_later_one():
+    queue: ReadQueue[str] = ReadQueue(1)
+    queue.may_overlap = True
+    requests = [queue.add(reader, now) for reader, now in zip("abcd", (0, 1, 50, 100), strict=True)]
+    assert [request and request.token for request in requests] == [1, None, 2, 3]
+    queue.ready(ReadIndexReady(2, 5), 250)
+    assert queue.due(5) == ["a", "b", "c"]

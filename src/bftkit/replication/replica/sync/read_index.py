@@ -3,8 +3,8 @@
 A reader first waits for a read index from the engine, and then until that index has been executed.
 
 Readers that arrive during a request to the engine share the next one, so there is one request per round trip and not
-one per reader (Raft §6.4). A request without an answer is repeated with a new token: it may have been lost with a
-message or a leader.
+one per reader (Raft §6.4). On long links, requests may overlap so that a reader does not wait for two round trips. A
+request without an answer is repeated with a new token: it may have been lost with a message or a leader.
 """
 
 from heapq import heapify, heappop, heappush
@@ -24,6 +24,9 @@ A single client may use at most half of this capacity.
 
 READ_RETRY_MS = 200
 """Delay before an unanswered read index request is repeated."""
+
+OVERLAP_MS = 25
+"""Age of the newest unanswered request at which further readers get a request of their own."""
 
 READ_TIMEOUT_MS = 4_000
 """Time after which a waiting reader is rejected."""
@@ -67,8 +70,10 @@ class ReadQueue(Generic[R]):
         self._next = first_token
         self._gathering: list[_Waiting[R]] = []
         """Readers that are waiting for the next read index request."""
-        self._asked: _Query[R] | None = None
-        """The read index request that the engine has not answered yet."""
+        self._asked: list[_Query[R]] = []
+        """The read index requests that the engine has not answered yet, oldest first."""
+        self.may_overlap: bool = False
+        """Whether a request may begin before the previous one is answered."""
         self._ready: list[tuple[int, int, list[_Waiting[R]]]] = []
         """A heap of read indices, each with the readers that are waiting for its execution."""
         self._answers = 0
@@ -84,15 +89,15 @@ class ReadQueue(Generic[R]):
         return self._usage.has_room(client, MAX_READERS)
 
     def add(
-        self, reader: R, now: int, client: bytes = b"", timeout_ms: int = READ_TIMEOUT_MS
+        self, reader: R, now: int, client: bytes = b"", timeout_ms: int = READ_TIMEOUT_MS, *, asks: bool = True
     ) -> ReadIndexRequest | None:
         """Queue a reader, and return a read index request if one is due.
 
-        `client` is empty for local reads.
+        `client` is empty for local reads. If `asks` is false, call `start_query` after adding further readers.
         """
         self._usage.add(client)
         self._gathering.append(_Waiting(reader, now + timeout_ms, client))
-        return self._start_query(now)
+        return self.start_query(now) if asks else None
 
     def add_with_index(self, reader: R, now: int, client: bytes, position: int) -> None:
         """Add a reader whose read index is known."""
@@ -107,14 +112,16 @@ class ReadQueue(Generic[R]):
         """Return the readers that are waiting for the application to reach their read index."""
         return [waiting.reader for _, _, readers in self._ready for waiting in readers]
 
-    def _start_query(self, now: int) -> ReadIndexRequest | None:
-        if self._asked is not None or not self._gathering:
+    def start_query(self, now: int) -> ReadIndexRequest | None:
+        """Return a request for the readers that have none, if one is due."""
+        is_due = not self._asked or (self.may_overlap and now - self._asked[-1].asked_at >= OVERLAP_MS)
+        if not is_due or not self._gathering:
             return None
         # Readers that arrive from now on wait for the next request: the answer to this one may be older than a commit
         # that they must see.
-        self._asked = _Query(self._gathering)
+        self._asked.append(_Query(self._gathering))
         self._gathering = []
-        return self._send(self._asked, now)
+        return self._send(self._asked[-1], now)
 
     def _send(self, query: _Query[R], now: int) -> ReadIndexRequest:
         token, self._next = self._next, self._next + 1
@@ -127,14 +134,15 @@ class ReadQueue(Generic[R]):
 
         Responses to unknown or completed requests are ignored.
         """
-        query = self._asked
-        # The answer to any attempt will do: all readers of the query had arrived before its first attempt was sent.
-        if query is None or answer.token not in query.tokens:
+        # The answer to any attempt will do: the readers of that query and of all earlier queries had arrived before its
+        # first attempt was sent.
+        count = next((count for count, query in enumerate(self._asked, 1) if answer.token in query.tokens), 0)
+        if not count:
             return None
-        self._asked = None
+        answered, self._asked = self._asked[:count], self._asked[count:]
         # The engine has only confirmed the position. This replica may not have executed it yet.
-        self._await_execution(answer.position, query.readers)
-        return self._start_query(now)
+        self._await_execution(answer.position, [waiting for query in answered for waiting in query.readers])
+        return self.start_query(now)
 
     def due(self, executed: int) -> list[R]:
         """Remove and return the readers whose read index has been executed."""
@@ -165,17 +173,17 @@ class ReadQueue(Generic[R]):
         self._ready = [entry for entry in self._ready if _drop_expired(entry[2], now, late)]
         # Leaving out entries may have broken the order of the heap.
         heapify(self._ready)
-        query = self._asked
-        if query is None or not _drop_expired(query.readers, now, late):
-            self._asked = None
-            return self._release(late), self._start_query(now)
-        return self._release(late), self._send(query, now) if now - query.asked_at >= READ_RETRY_MS else None
+        self._asked = [query for query in self._asked if _drop_expired(query.readers, now, late)]
+        request = self.start_query(now)
+        if self._asked and now - self._asked[-1].asked_at >= READ_RETRY_MS:
+            request = self._send(self._asked[-1], now)
+        return self._release(late), request
 
     def clear(self) -> list[R]:
         """Remove and return all readers, because read indices become stale when the epoch changes."""
-        asked = [] if self._asked is None else self._asked.readers
+        asked = [waiting for query in self._asked for waiting in query.readers]
         readers = [*(waiting for _, _, group in self._ready for waiting in group), *asked, *self._gathering]
-        self._gathering, self._asked, self._ready = [], None, []
+        self._gathering, self._asked, self._ready = [], [], []
         return self._release(readers)
 
 
