@@ -338,8 +338,8 @@ class MemberDriver(MachineDriver[MemberMachine]):
 
     def read(self, read: Read) -> None:
         """Queue a read that bypasses the log."""
-        self.member.read(read)
-        self._next_turn.schedule()
+        if self.member.read(read):
+            self._next_turn.schedule()
 
     def _transmit(self, effect: effects.TransmitFrame) -> None:
         for peer in effect.peers:

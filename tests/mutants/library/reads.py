@@ -158,8 +158,8 @@ def _weak_suffices(original: Any) -> Any:
 
 
 def _any_epoch(original: Any) -> Any:
-    def queue_up(self: Any, read: Any) -> Any:
-        return original(self, read if read.epoch is None else replace(read, epoch=self._replica.settings.epoch))
+    def queue_up(self: Any, read: Any, voted: int | None) -> Any:
+        return original(self, read if read.epoch is None else replace(read, epoch=self._replica.settings.epoch), voted)
 
     return queue_up
 

@@ -10,6 +10,8 @@ from bftkit.core.outputs import Commit, ReadIndexReady
 from bftkit.core.quorum import FaultModel
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading, TransmitFrame
 from bftkit.replication.member.reads import (
+    ACTIVE_MS,
+    MAX_GATHER_MS,
     NO_READ_INDEX,
     NOTICE_MS,
     ORDER_AFTER_MS,
@@ -278,3 +280,27 @@ def test_ordered_reads_get_batches_of_their_own_and_no_height(engine):
     for one in group.members:
         batches = [(ref.reads, ref.count) for _, ref in one.replica.commits.batches(with_reads=True)]
         assert (batches, one.replica.commits.height, one.executor.height) == ([(True, 3), (False, 3)], 1, 1)
+
+
+def groups_of(connections: int, count: int, pause_ms: int = 0) -> list[int]:
+    """Return the sizes of the groups in which `count` stale reads run, after `connections` were reading."""
+    driven = with_readers()
+
+    def read(connection: int) -> None:
+        if driven.member.read(Read(connection, b"shop", is_stale=True, connection=connection)):
+            driven.turn()
+
+    driven.wait(2 * ACTIVE_MS)
+    for connection in (0, *range(connections)):
+        read(connection)
+    driven.wait(ACTIVE_MS + pause_ms)
+    before = len(driven.of(RunQueries))
+    for number in range(count):
+        read(number % connections)
+    driven.wait(MAX_GATHER_MS)
+    return [len(effect.readers) for effect in driven.of(RunQueries)[before:]]
+
+
+def test_reads_are_gathered_only_while_many_connections_are_reading():
+    assert groups_of(60, 45) == [20, 20, 5]
+    assert groups_of(5, 3) == groups_of(60, 3, pause_ms=100) == [1, 1, 1]

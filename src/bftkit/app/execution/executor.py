@@ -14,7 +14,15 @@ from typing import Protocol
 
 import msgspec
 
-from bftkit.app.execution.blocks import BlockHeader, BlockKeeper, BlockSummary, LastBlock, after_block, block_body
+from bftkit.app.execution.blocks import (
+    BlockHeader,
+    BlockKeeper,
+    BlockSummary,
+    LastBlock,
+    after_block,
+    block_body,
+    current_block,
+)
 from bftkit.app.execution.external_state import DurableState
 from bftkit.app.execution.governing import GovernedBlock, GroupView
 from bftkit.app.execution.grants import IDLE_PERIOD_MS, SessionGrant, issuer_problem
@@ -649,8 +657,11 @@ class Executor:
 
     def query(self, request: bytes) -> Result:
         """Run a query against the current state and return its answer or failure."""
-        with after_block(self.last_block.header, self.limits):
+        token = current_block.set((self.last_block.header, None, self.limits))  # `after_block`, but cheaper
+        try:
             return b"" if request == READY_QUERY else self.runner.query(request, self.height)
+        finally:
+            current_block.reset(token)
 
 
 def _noting(parts: Iterable[bytes], errors: list[BaseException]) -> Iterator[bytes]:

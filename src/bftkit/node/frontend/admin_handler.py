@@ -143,10 +143,11 @@ class AdminHandler:
         """
         node, query, client = self._node, operation.query, b"" if asker is None else asker.holder
         limits, problem = node.replica.settings.limits, None
+        connection = None if asker is None else id(asker)
         if isinstance(operation, admin_messages.LinearizableQuery):
-            read = Read(None, client, operation.epoch)
+            read = Read(None, client, operation.epoch, connection=connection)
         else:
-            read = Read(None, client, is_stale=True)
+            read = Read(None, client, is_stale=True, connection=connection)
             if node.apply_loop.is_replaying or node.replica.commits.lacks_state:
                 problem = Reason.unavailable(REPLAYING if node.apply_loop.is_replaying else NO_STATE)
         # The limits of the client's epoch apply. A member in a different epoch refuses linearizable reads anyway.

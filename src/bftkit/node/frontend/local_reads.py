@@ -6,6 +6,7 @@ application's thread equally, so expensive queries mainly delay the authority th
 
 from collections import defaultdict, deque
 from collections.abc import Callable
+from functools import partial
 from time import perf_counter
 
 import anyio
@@ -34,6 +35,9 @@ MAX_READS_PER_CALL = 64
 
 CALL_S = 0.005
 """Duration after which a call into the application's thread starts no further query."""
+
+_QUERY_FRAMES = 10
+"""Upper bound on the stack frames between `near_fixed_depth` and the `at_fixed_depth` of each query."""
 
 _OWN = Read(None)
 """The template for a linearizable read by the embedding program."""
@@ -242,7 +246,9 @@ class LocalReads:
         for reader in readers:
             if reader.remote is not None and reader.remote.is_backlogged():
                 self._finish(reader, _REFUSED)
-        count, took_s = await self._application.call(near_fixed_depth, self._answer, readers)
+        count, took_s = await self._application.call(
+            partial(near_fixed_depth, room=_QUERY_FRAMES), self._answer, readers
+        )
         self._virtual_s = max(self._virtual_s, due.start_s)  # an idle authority saves no time for later
         due.start_s, due.chosen = self._virtual_s + took_s, readers[count:]
         self._done(Queried([reader for reader in readers[:count] if reader.is_known_to_member]))

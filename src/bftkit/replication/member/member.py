@@ -209,11 +209,11 @@ class MemberMachine:
         self.ingress.drop(peer, only_in_debt=not is_up)
         self._done.append(partial(self._on_link, peer, is_up))
 
-    def read(self, read: Read) -> None:
-        """Queue a read that bypasses the log."""
-        if not self.reads.arrived:
-            self._done.append(partial(self.reads.add_arrived))
-        self.reads.arrived.append(read)
+    def read(self, read: Read) -> bool:
+        """Queue a read that bypasses the log, and return whether the driver must schedule a turn for it."""
+        if needs_turn := self.reads.receive(read):
+            self._done.append(partial(self.reads.gather))
+        return needs_turn
 
     def done(self, *results: effects.Result | GossipChunkRead | ReplicaInput) -> None:
         """Queue effect results and other replica inputs for the next call to `turn`."""

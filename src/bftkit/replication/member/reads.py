@@ -6,6 +6,9 @@
 | a client, in a Byzantine fault-tolerant epoch | this member's voted position; the client needs a quorum of answers |
 | the embedding program, in a Byzantine fault-tolerant epoch | from the voted positions of a quorum |
 | any, if a stale answer is acceptable | none |
+
+A read index and a switch to the application's thread cost more than a simple query. While many connections are reading,
+reads are therefore gathered in groups that share both.
 """
 
 from collections.abc import Callable
@@ -24,6 +27,15 @@ from bftkit.replication.replica.sync.read_index import READ_TIMEOUT_MS, ReadQueu
 
 TICK_MS = 50
 """Interval between checks for timed-out reads."""
+
+ACTIVE_MS = 50
+"""The period in which the connections that send reads are counted."""
+
+GROUPS = 3
+"""The number of groups into which concurrent readers are gathered, so that clients and members can work in parallel."""
+
+MAX_GATHER_MS = 8
+"""Maximum time for which a read waits for the rest of its group."""
 
 NOTICE_MS = 200
 """Interval between keepalive notices for running queries, which stop clients from retrying at another member."""
@@ -57,6 +69,8 @@ class Read(msgspec.Struct, frozen=True):
 
     The callback receives the refusal reason, or None on success.
     """
+    connection: int | None = None
+    """A number that identifies the client's connection, or None if the read should not wait for other reads."""
 
 
 class Readers:
@@ -71,8 +85,10 @@ class Readers:
         self._queue: ReadQueue[Read] = ReadQueue(first_token)
         self._running: dict[Any, list[Read]] = {}
         """The unanswered reads that have been passed to the state machine, by reader. Readers may be equal."""
-        self.arrived: list[Read] = []
-        """The reads that the driver has submitted since the last turn."""
+        self._arrived: list[Read] = []
+        """The reads of the group that is being gathered."""
+        self._connections: set[int | None] = set()
+        self._counted_since = self._group_size = 0
         self.has_readers: bool = False
         """Whether any reads may be queued.
 
@@ -88,8 +104,9 @@ class Readers:
         The reads share one request for a read index.
         """
         context = self._context
+        voted = self._replica.voted_positions.own()
         for read in reads:
-            problem = self._queue_up(read) if self._queue.has_room_for(read.client) else OVERLOADED
+            problem = self._queue_up(read, voted) if self._queue.has_room_for(read.client) else OVERLOADED
             if problem is not None:
                 self._refuse(read, problem)
         if self._queue:
@@ -99,9 +116,29 @@ class Readers:
             self.has_readers = True
             context.call_later(TICK_MS, self._tick)
 
-    def add_arrived(self) -> None:
-        """Queue the reads in `arrived`."""
-        reads, self.arrived = self.arrived, []
+    def receive(self, read: Read) -> bool:
+        """Add a read to the current group, and return whether the next turn must call `gather`."""
+        self._arrived.append(read)
+        self._connections.add(read.connection)
+        if read.connection is None:
+            self._group_size = min(self._group_size, len(self._arrived))
+        return len(self._arrived) in (1, self._group_size)
+
+    def gather(self) -> None:
+        """Queue the current group if it is complete, and otherwise limit its wait."""
+        context = self._context
+        if (passed_ms := context.now - self._counted_since) >= ACTIVE_MS:
+            is_recent = passed_ms < 2 * ACTIVE_MS and None not in self._connections
+            self._group_size = len(self._connections) // GROUPS if is_recent else 0
+            self._connections, self._counted_since = set(), context.now
+        if len(self._arrived) >= self._group_size:
+            context.timers.cancel(self._add_arrived)
+            self._add_arrived()
+        elif self._arrived:
+            context.call_later(min(self._group_size // 2, MAX_GATHER_MS), self._add_arrived)
+
+    def _add_arrived(self) -> None:
+        reads, self._arrived = self._arrived, []
         self.add(*reads)
 
     def _refuse(self, read: Read, reason: Reason) -> None:
@@ -110,7 +147,7 @@ class Readers:
         else:
             read.then(reason)
 
-    def _queue_up(self, read: Read) -> Reason | None:
+    def _queue_up(self, read: Read, voted: int | None) -> Reason | None:
         now, settings = self._context.now, self._context.settings
         is_by_votes = settings.spec.voted_position is not None
         if read.is_stale:
@@ -123,8 +160,8 @@ class Readers:
             return Reason.unavailable(problem)
         elif not is_by_votes or read.epoch is None:
             self._queue.add(read, now, read.client, ORDER_AFTER_MS if is_by_votes else READ_TIMEOUT_MS, asks=False)
-        elif (position := self._replica.voted_positions.own()) is not None:
-            self._queue.add_with_index(read, now, read.client, position)
+        elif voted is not None:
+            self._queue.add_with_index(read, now, read.client, voted)
         else:
             return VOTES_UNKNOWN
         return None
