@@ -20,9 +20,11 @@ from bftkit.protocol.wire.auth import SigningKey, verify
 from bftkit.replication.replica.sync.read_index import ReadQueue
 from bftkit.testing.faults.profile import Profile
 from tests.app.execution import test_ordered_queries
-from tests.client import test_equal_answers
+from tests.client import test_equal_answers, test_read_targets
 from tests.mutants.library.schedules import BYZANTINE_REPLIES, READING
-from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, rewriting
+from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, fails, rewriting
+from tests.node import test_apply_loop_task
+from tests.node.health import test_slow_code
 from tests.replication.member import test_reads
 from tests.replication.replica.sync import test_read_index
 
@@ -177,6 +179,43 @@ def _forgetful(original: Any) -> Any:
 
 
 MUTANTS = (
+    Mutant(
+        "reads: a part of the chosen quorum suffices",
+        "A client that has asked only a quorum needs matching answers from all of it.",
+        "bftkit.client.admin_queries:AdminQueries.equal_reply",
+        rewriting("EqualAnswers(needed,", "EqualAnswers(quorum.weak,"),
+        fails(test_read_targets.test_chosen_members_must_all_agree),
+    ),
+    Mutant(
+        "reads: an ordered read runs on the event loop",
+        "No query runs on the event loop.",
+        "bftkit.node.apply_loop:ApplyLoop._next_commands",
+        rewriting("and each.reads", "and False"),
+        fails(test_apply_loop_task.test_no_call_that_may_reach_an_ordered_read_runs_on_the_event_loop),
+    ),
+    Mutant(
+        "reads: a query may fill the proposal window",
+        "Queries give way before the member has to stop voting.",
+        "bftkit.node.health.slow_code:SlowCodeMonitor._share_thread",
+        rewriting(" or self._is_window_filling()", ""),
+        fails(test_slow_code.test_queries_get_the_full_deadline_unless_they_keep_holding_up_commands),
+    ),
+    Mutant(
+        "reads: any code is interrupted",
+        "An exception is injected only into the application's own code.",
+        "bftkit.node.health.interruption:Interrupter._raise_in_own_code",
+        rewriting("not in self._packages", "is None"),
+        fails(test_slow_code.test_foreign_code_is_not_interrupted),
+    ),
+    Mutant(
+        "reads: an interrupted query may answer",
+        "A query that catches its interruption has no answer.",
+        "bftkit.app.execution.user_code:CommandRunner._query",
+        rewriting("raise QueryInterrupted", "pass"),
+        fails(
+            test_slow_code.test_an_interrupted_query_has_no_answer_and_leaves_no_trace, test_slow_code.Runaway.swallow
+        ),
+    ),
     Mutant(
         "reads: an answer serves later requests",
         "Of overlapping requests for a read index, an earlier one serves the readers of a later one.",
