@@ -412,21 +412,7 @@ class NodeRuntime(NodeTasks):
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames
         """The callback that receives frames from peers."""
         self.member.observers.slots = parts.max_observers
-        driver.performers |= gossip_performers(disk.bodies, self._report_fault)
-        driver.performers |= self.clients.performers() | {
-            effects.RunQueries: self.reads.on_due,
-            effects.RefuseRead: self.reads.on_refused,
-            effects.StillReading: self.reads.on_still_reading,
-            effects.RunChecks: partial(self._start_task, driver.run_checks),
-            effects.Verify: self.workers.verify,
-            effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
-            effects.AnnounceLead: lambda effect: self._announce(
-                LEADERSHIP, "" if effect.leads else "it is not the leader", effect.leader.encode()
-            ),
-            effects.HandedOver: lambda effect: self._handed_over.set(),
-            LoadEngine: lambda output: self.changes.load(output.name),
-            EnterEpoch: self._on_epoch,
-        }
+        self._add_performers(driver, disk)
         if self.traces is not None:
             self.traces.observe(driver)
         fields = () if (typed := typed_machine_in(self._application)) is None else typed.interface.fields
@@ -446,6 +432,23 @@ class NodeRuntime(NodeTasks):
         )
         if self.damage:
             self._events.publish(DiskDamaged(self.damage))
+
+    def _add_performers(self, driver: MemberDriver, disk: ReplicaDisk) -> None:
+        driver.performers |= gossip_performers(disk.bodies, self._report_fault)
+        driver.performers |= self.clients.performers() | {
+            effects.RunQueries: self.reads.on_due,
+            effects.RefuseRead: self.reads.on_refused,
+            effects.StillReading: self.reads.on_still_reading,
+            effects.RunChecks: partial(self._start_task, driver.run_checks),
+            effects.Verify: self.workers.verify,
+            effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
+            effects.AnnounceLead: lambda effect: self._announce(
+                LEADERSHIP, "" if effect.leads else "it is not the leader", effect.leader.encode()
+            ),
+            effects.HandedOver: lambda effect: self._handed_over.set(),
+            LoadEngine: lambda output: self.changes.load(output.name),
+            EnterEpoch: self._on_epoch,
+        }
 
     def _make_view(self, disk: ReplicaDisk) -> NodeView:
         return NodeView(

@@ -223,7 +223,8 @@ class MemberClient(LocalClient):
                     )
                 await anyio.sleep(TICK_MS / 1000)
             with self._explained():
-                return answer_in((await self._reads.stale_outcome(request, deadline - anyio.current_time())).body)
+                outcome = await self._reads.stale_outcome(request, deadline - anyio.current_time(), self._slow_code)
+            return answer_in(outcome.body)
         self._require_vote()
         with self._explained():
             began = anyio.current_time()

@@ -22,7 +22,7 @@ from bftkit.core.fair_share import FairQueue, authority_of
 from bftkit.errors import NotReady
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading
-from bftkit.replication.member.reads import NO_READ_INDEX, Read
+from bftkit.replication.member.reads import NO_READ_INDEX, TICK_MS, Read
 
 REPLAYING = "the node is replaying its log after a restart: try again later"
 """The message for reads that are refused during log replay.
@@ -165,8 +165,10 @@ class LocalReads:
             return None
         raise read_error(outcome.refusal)
 
-    async def stale_outcome(self, request: bytes, timeout: float) -> ReadOutcome:
+    async def stale_outcome(self, request: bytes, timeout: float, is_slow: Callable[[], object]) -> ReadOutcome:
         """Answer a read from the embedding program using the current state, which may be stale.
+
+        The read times out only while `is_slow` reports slow application code, so a timeout of 0 can succeed.
 
         Raises:
             Rejected: The answer is too long.
@@ -174,14 +176,16 @@ class LocalReads:
         """
         if self._application.is_replaying:
             raise NotReady(REPLAYING)
-        outcome = await self._await_outcome(request, timeout, None)
+        outcome = await self._await_outcome(request, timeout, None, is_slow)
         if outcome is None:
             raise NotReady("timed out waiting for the application's thread")
         if outcome.refusal is not None:
             raise read_error(outcome.refusal)
         return outcome
 
-    async def _await_outcome(self, request: bytes, timeout: float, read: Read | None) -> ReadOutcome | None:
+    async def _await_outcome(
+        self, request: bytes, timeout: float, read: Read | None, may_time_out: Callable[[], object] = lambda: True
+    ) -> ReadOutcome | None:
         outcomes: list[ReadOutcome] = []
         is_done = anyio.Event()
 
@@ -193,6 +197,9 @@ class LocalReads:
         try:
             with anyio.move_on_after(timeout):
                 await is_done.wait()
+            while not outcomes and not may_time_out():
+                with anyio.move_on_after(TICK_MS / 1_000):
+                    await is_done.wait()
         finally:
             self._open.pop(reader, None)  # an abandoned query would only delay its retry
         return outcomes[0] if outcomes else None

@@ -117,7 +117,9 @@ class ObserverNode(EmbeddedNode):
         runtime = await self._readable(timeout)
         check_query(request, runtime.apply_loop.executor.limits)
         try:
-            outcome = await runtime.service.reads.stale_outcome(request, deadline - anyio.current_time())
+            outcome = await runtime.service.reads.stale_outcome(
+                request, deadline - anyio.current_time(), runtime.slow_code.activity
+            )
         except NotReady as error:
             blame_slow_code(error, runtime.slow_code.activity())
             raise
