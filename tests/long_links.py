@@ -165,9 +165,10 @@ class LongLinks:
                 with anyio.fail_after(1_000):
                     for node in self.nodes:
                         await node.ready()
-                    return await scenario(self)
+                    result = await scenario(self)
         finally:
             await asyncio.gather(*self._links)
+        return result
 
 
 def _in_memory(storage: MemoryStorage, parts: NodeComponents) -> NodeComponents:
