@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from bftkit import Client
 from bftkit.cli.main import FINE, run
 from bftkit.errors import EngineError
 from bftkit.plugins import load_engine, load_engines
@@ -52,14 +51,14 @@ def test_a_broken_engine_does_not_affect_clusters_of_other_engines(source: Path,
         load_engines()["late"]
 
 
-def test_only_the_first_client_of_a_process_searches_the_installed_packages(tmp_path, monkeypatch):
-    assert run(["testnet", "new", str(tmp_path / "net"), "--base-port", "0"]) == FINE
+def test_only_the_first_use_of_an_engine_searches_the_installed_packages(source: Path, monkeypatch):
+    source.write_text(ENGINE)
+    monkeypatch.syspath_prepend(source.parent)
     searches = []
     monkeypatch.setattr("bftkit.plugins._FOUND", {})
     monkeypatch.setattr(
         "bftkit.plugins.entry_points", lambda group: searches.append(group) or entry_points(group=group)
     )
     for _ in range(3):
-        Client.open(tmp_path / "net")
-        load_engine("pbft")
+        assert load_engines()["late"].name == load_engine("late").name
     assert len(searches) == 1

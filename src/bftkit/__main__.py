@@ -3,11 +3,15 @@
 This module does not depend on the `cli` extra, so that a missing extra produces a helpful error.
 """
 
+import atexit
 import gc
 import json
 import sys
 
 from bftkit.extras import missing_extra
+
+_SINGLE_CALLS = (["call"], ["query"], ["submit"])
+"""The commands that spend most of their time starting and exiting."""
 
 
 def main() -> None:
@@ -19,6 +23,9 @@ def main() -> None:
         sys.exit(2)
     # Imports create many objects but little garbage. See `freeze_heap` for why gateways and signers need the zeros.
     gc.set_threshold(50_000, 0, 0)
+    if sys.argv[1:2] in _SINGLE_CALLS:
+        gc.set_threshold(500_000, 0, 0)
+        atexit.register(gc.freeze)  # the interpreter would traverse all objects several times while it exits
     from bftkit.cli import main as command_line
 
     command_line.main()

@@ -9,8 +9,8 @@ import site
 import sys
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
-from functools import cached_property
-from importlib.metadata import EntryPoint, entry_points
+from functools import cache, cached_property
+from importlib.metadata import EntryPoint, distributions, entry_points
 from typing import Any
 
 import pluggy
@@ -64,10 +64,17 @@ def load_engine(name: str) -> EngineSpec:
         EngineError: The plugin is not installed, fails to import, or does not provide an engine with this name.
     """
     key = (name, *sys.path)
-    point = _FOUND.get(key) or _find(name)
+    point = _FOUND.get(key) or _bundled().get(name) or _find(name)
     spec = _load(point)
     _FOUND[key] = point  # cache only on success, because a broken engine may be reinstalled
     return spec
+
+
+@cache
+def _bundled() -> dict[str, EntryPoint]:
+    """Return the entry points of bftkit's own engines, which are found without reading other packages' metadata."""
+    own = next(iter(distributions(name="bftkit")), None)
+    return {} if own is None else {point.name: point for point in own.entry_points.select(group=ENTRY_POINT_GROUP)}
 
 
 def _find(name: str) -> EntryPoint:
@@ -134,7 +141,7 @@ class _LazyEngines(Mapping[str, EngineSpec]):
         if name not in self._loaded:
             key = (name, *sys.path)
             if key not in _FOUND:
-                _FOUND[key] = self._points[name]
+                _FOUND[key] = _bundled().get(name) or self._points[name]
             self._loaded[name] = _load(_FOUND[key])
         return self._loaded[name]
 

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 from importlib import import_module
-from importlib.metadata import version
 from itertools import takewhile
 from typing import Any, ClassVar
 
@@ -246,12 +245,17 @@ class Bftkit(LazyGroup):
 
 def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted:
+        from importlib.metadata import version
+
         click.echo(f"bftkit {version('bftkit')}")
         ctx.exit()
 
 
-@click.group(cls=Bftkit, context_settings={"help_option_names": ["-h", "--help"]})
-@click.rich_config({"command_groups": {"bftkit": [{"name": task, "commands": list(TASKS[task])} for task in TASKS]}})
+# The `rich_config` decorator would import rich, which only the help needs.
+_HELP = {"command_groups": {"bftkit": [{"name": task, "commands": list(TASKS[task])} for task in TASKS]}}
+
+
+@click.group(cls=Bftkit, context_settings={"help_option_names": ["-h", "--help"], "rich_help_config": _HELP})
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_show_version, help="Show the version."
 )

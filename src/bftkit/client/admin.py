@@ -22,7 +22,6 @@ from bftkit.client.epochs.tracker import EpochTracker
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.receipt import Receipt
-from bftkit.client.status.causes import Survey
 from bftkit.client.status.node_status import NodeStatus, Sentences, Silence, SilentNode
 from bftkit.core.bounds import Integer
 from bftkit.errors import NotReady
@@ -310,6 +309,8 @@ def status_reports(answers: Mapping[str, AdminResponse]) -> list[NodeStatus | Si
 
 def _busy(answers: Mapping[str, AdminResponse]) -> list[str]:
     """List the replicas that have not answered `GetStatus` although their peers still hear from them."""
+    from bftkit.client.status.causes import Survey  # slow to import, and most clients never ask for a status
+
     survey = Survey(status_reports(answers))
     return [each.id for each in survey.silent if each.id in survey.heard and each.cause is Silence.NO_ANSWER]
 

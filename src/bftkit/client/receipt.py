@@ -1,13 +1,15 @@
 """Receipts for executed commands, and the quorum certificates that nodes attach to them."""
 
 from collections import OrderedDict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from bftkit.app.execution.requests import SessionId
 from bftkit.core.certificate import QuorumCertificate
-from bftkit.replication.replica.outputs import Execute
+
+if TYPE_CHECKING:
+    from bftkit.replication.replica.outputs import Execute
 
 SHOWN_BYTES = 40
 """Maximum number of result bytes shown by `str(receipt)`."""
@@ -61,7 +63,7 @@ class HeightProofs:
     def __init__(self) -> None:
         self._kept: OrderedDict[int, QuorumCertificate] = OrderedDict()
 
-    def note(self, job: Execute) -> None:
+    def note(self, job: "Execute") -> None:
         """Store the certificate for an executed log position, if the engine provides certificates."""
         if job.certificate is not None:
             # One position may hold several batches, each with a height of its own, under one certificate.

@@ -7,6 +7,7 @@ from itertools import count
 from types import ModuleType
 from typing import Annotated
 
+import msgspec
 import pytest
 
 from bftkit import (
@@ -23,6 +24,7 @@ from bftkit import (
 from bftkit.app.typed.encoding import dump
 from bftkit.app.typed.machine import interface_of
 from bftkit.app.typed.schema import decode_schema, differences
+from bftkit.app.typed.shapes import type_info
 from bftkit.errors import ApplicationError
 from bftkit.node.state.program_file import code_digest
 from bftkit.testing import Sandbox
@@ -406,3 +408,8 @@ def test_a_retired_command_stays_until_its_last_timer_has_run():
         sandbox._machine.restore(old._machine.snapshot())
         upgrade(sandbox)
         assert ("remind" in decode_schema(sandbox._machine.schema.encoded()).methods) == stays
+
+
+def test_equal_annotations_do_not_share_a_cached_description():
+    for annotation in (int | str, str | int):
+        assert type_info(annotation) == msgspec.inspect.type_info(annotation)

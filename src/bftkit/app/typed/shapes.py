@@ -177,13 +177,41 @@ def retired() -> msgspec.Meta:
     return msgspec.Meta(extra_json_schema={RETIRED: True})
 
 
+class _Identical:
+    """A cache key that compares by identity, because equal annotations may list their alternatives in another order."""
+
+    def __init__(self, annotation: Any) -> None:
+        self.annotation = annotation
+
+    def __hash__(self) -> int:
+        return id(self.annotation)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identical) and other.annotation is self.annotation
+
+
+@lru_cache(maxsize=64)
+def _type_info(key: _Identical) -> types.Type:
+    return types.type_info(key.annotation)
+
+
+@lru_cache(maxsize=64)
+def _shape_of(key: _Identical, with_aliases: bool) -> Shape:
+    return _shape(_type_info(key), with_aliases)
+
+
+def type_info(annotation: Any) -> types.Type:
+    """Return msgspec's description of a type, which is cached and must not be modified."""
+    return _type_info(_Identical(annotation))
+
+
 def shape_of(annotation: Any, *, with_aliases: bool = False) -> Shape:
     """Return the shape of an encodable type.
 
     Raises:
         TypeError: Two attributes have the same name.
     """
-    return _shape(types.type_info(annotation), with_aliases)
+    return _shape_of(_Identical(annotation), with_aliases)
 
 
 def _shape(kind: Any, with_aliases: bool) -> Shape:

@@ -20,7 +20,7 @@ from msgspec import inspect as types
 
 from bftkit.app.execution.user_code import is_local
 from bftkit.app.typed.encoding import MAX_DEPTH, decode_plain, decoder_for, dump, is_nested_too_deep, raised_by_user
-from bftkit.app.typed.shapes import Shape, contents_of, has_missing_hook, rename, shape_of, wire_type
+from bftkit.app.typed.shapes import Shape, contents_of, has_missing_hook, rename, shape_of, type_info, wire_type
 from bftkit.errors import ConfigurationError
 
 BELOW_A_MICROSECOND = re.compile(r"\.[0-9]{6}0*+[1-9]")
@@ -357,7 +357,7 @@ def _depends_on_unicode(pattern: str) -> bool:
 
 def _parts(annotation: Any) -> Iterator[types.Type]:
     """Yield the msgspec type information for `annotation` and for every type nested in it."""
-    waiting: list[Any] = [(types.type_info(annotation), ())]
+    waiting: list[Any] = [(type_info(annotation), ())]
     while waiting:
         part, around = waiting.pop()
         if isinstance(part, types.Type):

@@ -58,7 +58,6 @@ from bftkit.host.config.schema import split_address
 from bftkit.host.config.toml_file import ConfigFile, Values, dotted
 from bftkit.host.config.toml_positions import KeyPath
 from bftkit.host.platform import private_file_problem
-from bftkit.host.storage.existing import check_dir
 from bftkit.host.storage.plain_file import reading_files
 from bftkit.protocol.reconfig.change import authorities_problem
 
@@ -294,7 +293,7 @@ def _check_file(path: Path, engines: Engines, problems: list[Problem]) -> NodeCo
     found: list[Problem] = []
     try:
         if config := _read_node(path, engines, found):
-            check_dir(config.node.data)
+            _check_data_dir(config.node.data)
     except UnsupportedFormat as error:
         config, found = None, [Problem(file=str(path), message=str(error))]
     problems += found
@@ -470,7 +469,7 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
     if genesis is None or _errors(problems) > before:
         # Report an incompatible data directory instead: another release's keys look like typos, but fixing them would
         # not let the node start.
-        check_dir(directory / node.get("data", DATA_DIR))
+        _check_data_dir(directory / node.get("data", DATA_DIR))
         return None
     settings = msgspec.convert(values, NodeFile)
     data = str(directory / settings.node.data)
@@ -504,3 +503,9 @@ def _check_key_files(file: ConfigFile, keys: Mapping[str, str], *, insecure: boo
                 file.note(place, f"keys.{name}: there is no file {value}")
         elif name in _PRIVATE_KEYS and (problem := private_file_problem(target, target.stat())):
             file.note(place, f"keys.{name}: {problem[0]}", problem[1])
+
+
+def _check_data_dir(directory: str | Path) -> None:
+    from bftkit.host.storage.existing import check_dir  # clients load this module too, and need no storage
+
+    check_dir(directory)

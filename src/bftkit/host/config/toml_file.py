@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from functools import cached_property
 from pathlib import Path
 from typing import Any, get_args, get_origin
 
@@ -27,7 +28,7 @@ class ConfigFile:
         self.path = path
         self.problems = problems
         self.content: Values = {}
-        self.positions: TomlPositions = TomlPositions("")
+        self._valid_text = ""
         self.is_readable: bool = False
         self._variables: dict[KeyPath, str] = {}
         try:
@@ -44,13 +45,18 @@ class ConfigFile:
             self._note_syntax(text, str(error))
             return
         # The scanner for positions expects valid TOML.
-        self.positions = TomlPositions(text)
+        self._valid_text = text
         problem = toml_format_problem(self.content)
         if problem is not None:
             self.note((FORMAT_KEY,), problem)
             return
         self.content.pop(FORMAT_KEY, None)
         self.is_readable = True
+
+    @cached_property
+    def positions(self) -> TomlPositions:
+        """The positions of the keys and values, which only error messages need."""
+        return TomlPositions(self._valid_text)
 
     def note(
         self, path: KeyPath, message: str, suggestion: str = "", *, severity: Severity = "error", at_key: bool = False
