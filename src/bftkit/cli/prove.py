@@ -77,7 +77,7 @@ def _write_command_proof(
 
 async def _prove(cluster: ClusterLocation, height: int, command: bytes, timeout: float) -> "CommandProof":
 
-    async with cluster.group_client(sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.group_client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
         return await client.admin.prove((height, command), timeout=timeout)
 
 
@@ -111,5 +111,5 @@ def _write_row_proof(
 
 
 async def _prove_row(cluster: ClusterLocation, table: Any, key: Any, timeout: float) -> "RowProof[Any]":
-    async with cluster.group_client(sessions=0, open_timeout_s=timeout) as client:
+    async with cluster.group_client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
         return await client.prove(table, key, timeout=timeout)

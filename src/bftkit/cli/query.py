@@ -53,7 +53,7 @@ def print_answers(
 
     async def read() -> list["QueryResult"]:
         open_client = cluster.client if cluster.group is None else cluster.group_client
-        async with open_client(sessions=0, open_timeout_s=timeout) as client:
+        async with open_client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
             await in_all(
                 client.groups, lambda group: cluster.require_schema(group, request, timeout, stale_ok=stale_ok)
             )

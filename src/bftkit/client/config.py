@@ -110,6 +110,11 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The client's group number in a sharded cluster."""
     open_timeout_s: float = 15.0
     """Timeout for opening the client, in seconds."""
+    wait_for_replica: bool = False
+    """Whether a client with 0 sessions keeps trying for `open_timeout_s` while no replica is reachable.
+
+    A client with sessions always does.
+    """
 
     def __post_init__(self) -> None:
         """Clamp the policy to the group's limits, since the group would refuse larger requests."""

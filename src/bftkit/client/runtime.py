@@ -216,7 +216,7 @@ class ClientRuntime:
             prefetch.cancel_scope.deadline = 2 * anyio.current_time() - began
         while not self._sessions:
             await self._epochs.wait_until_known(by_all=False)
-            if self._replicas.connected or self._replicas.all_tried:
+            if self._replicas.connected or self._has_enough_replicas():
                 return
             # A later epoch has different members, and their handshakes are still in progress.
             self._opened = anyio.Event()
@@ -643,6 +643,8 @@ class ClientRuntime:
             self._opened.set()
 
     def _has_enough_replicas(self) -> bool:
+        if self._settings.wait_for_replica and not self._replicas.connected:
+            return False
         return self._replicas.all_tried or len(self._replicas.connected) >= self._epochs.quorum.quorum
 
     def _use_quorum(self, quorum: Quorum) -> None:

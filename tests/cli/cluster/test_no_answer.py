@@ -56,7 +56,7 @@ def test_a_cluster_that_gives_no_answer(words, kind, argument, monkeypatch, caps
 
 
 def test_an_observer_that_does_not_run(capsys):
-    assert run(["call", "get", "a", "--observer", "127.0.0.1:1"]) == UNREACHABLE
+    assert run(["call", "get", "a", "--observer", "127.0.0.1:1", "--timeout=0.2"]) == UNREACHABLE
     told = capsys.readouterr().err
     assert "cannot reach the observer" in told
     assert "read the observer's log" in told
