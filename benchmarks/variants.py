@@ -119,7 +119,9 @@ class _BlankKey(SigningKey):
 
 def _without_signing(parts: NodeComponents) -> NodeComponents:
     # Use a separate key object, because the node still needs the real key for handshakes.
-    return msgspec.structs.replace(parts, key=_BlankKey(parts.key.seed()))
+    key = _BlankKey.generate()
+    key.public_key = parts.key.public_key
+    return msgspec.structs.replace(parts, key=key)
 
 
 _append = Log.append
