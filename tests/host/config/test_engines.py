@@ -55,7 +55,7 @@ def test_problems_of_a_schedule_are_reported(directory, engine, more, key, word,
 def test_heights_of_a_schedule_ascend(directory):
     text = GENESIS + SCHEDULE.format("pbft", "").replace("100", "200")
     assert only_problem(directory, genesis=text).message.startswith("200 does not follow 200")
-    assert "at least 2" in only_problem(directory, genesis=text.replace("200", "1", 1)).message
+    assert "at least 2" in only_problem(directory, genesis=text.replace("height = 200", "height = 1", 1)).message
 
 
 @pytest.mark.parametrize(
