@@ -72,6 +72,13 @@ MUTANTS = (
         (Schedules(profile=BUSY),),
     ),
     Mutant(
+        "timers: a small batch has no timeout",
+        "A batch that waits for more requests closes even if none arrive.",
+        "bftkit.replication.replica.batching.dissemination:Dissemination.close_batches",
+        rewriting("self._context.arm(BATCH_TIMER, due - now)", "pass"),
+        (Schedules(profile=BUSY),),
+    ),
+    Mutant(
         "timers: batches are made only on other inputs",
         "Requests wait for others until the batch is full, though nothing of this member is on its way.",
         "bftkit.replication.replica.batching.dissemination:Dissemination.close_batches",

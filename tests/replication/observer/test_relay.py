@@ -74,7 +74,7 @@ def test_a_member_counts_the_signatures_of_a_grant_in_its_batch():
     run(overlay, 1_500)
     with patch.object(Mempool, "admit", autospec=True, side_effect=Mempool.admit) as admit:
         call(overlay, observer, canonical(opening(overlay)))
-    assert [each.args[1].weight for each in admit.call_args_list] == [3]
+    assert [each.args[-1].weight for each in admit.call_args_list] == [3]
 
 
 def test_a_repeated_request_gets_around_observers_that_drop_it():

@@ -141,7 +141,7 @@ def test_with_f_byzantine_members_a_replica_gets_its_snapshot_in_bounded_time_af
     assert rounds - healed <= MEMBERS + FAULTS * (2 * 8 * MAX_IDLE_TICKS + MAX_IDLE_TICKS)
 
 
-ASKING_MEMBER_0 = {"pbft": (0, 4, 32, 36, 40), "hotstuff": (5, 10, 15, 18, 26)}
+ASKING_MEMBER_0 = {"pbft": (0, 4, 32, 36, 40), "hotstuff": (10, 15, 18, 19, 26)}
 """Seeds with which the member that returns asks member 0 for a snapshot, by engine."""
 
 
@@ -150,7 +150,7 @@ ASKING_MEMBER_0 = {"pbft": (0, 4, 32, 36, 40), "hotstuff": (5, 10, 15, 18, 26)}
     ("engine", "seed"), [(engine, seed) for engine, seeds in ASKING_MEMBER_0.items() for seed in seeds]
 )
 @pytest.mark.parametrize("name", ["dripping states", "withholding states", "enormous states"])
-@pytest.mark.quick("dripping*-pbft-0", "enormous*-pbft-0", "withholding*-hotstuff-5")
+@pytest.mark.quick("dripping*-pbft-0", "enormous*-pbft-0", "withholding*-hotstuff-10")
 def test_a_simulated_member_gets_its_snapshot_although_it_asks_a_byzantine_member_first(name, engine, seed):
     profile = msgspec.structs.replace(FETCHING, crashes=0)
     world = World(seed, profile, engine=engine, byzantine={0: name})
