@@ -5,7 +5,7 @@ import sys
 import threading
 import time
 from contextlib import asynccontextmanager, suppress
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 
 import anyio
 import anyio.to_thread
@@ -168,7 +168,7 @@ def test_an_interrupted_query_has_no_answer_and_leaves_no_trace(method):
 
 def test_foreign_code_is_not_interrupted():
     foreign = {"__name__": "other_library", "BEGUN": BEGUN, "RELEASED": RELEASED}
-    loop = type(until)(_wait_busily.__code__, foreign)
+    loop = FunctionType(_wait_busily.__code__, foreign)
 
     class Caller(Runaway):
         @query
@@ -183,13 +183,13 @@ def durations_ms(count, *, has_backlog, is_window_filling=False):
     runner, took_ms = CommandRunner(machine := TypedMachine(Runaway())), []
     loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine))
     monitor = slow_code.SlowCodeMonitor(loop, None, 5, lambda: None, lambda: is_window_filling)
-    monitor._favor_event_loop = lambda is_needed: None
     for _ in range(count):
-        runner.running_query, loop.has_backlog = RunningQuery(1, is_check=False), has_backlog
+        runner.running_query, loop.has_backlog = RunningQuery(is_check=False), has_backlog
         took_ms.append(next(ms for ms in range(0, 60_000, 100) if monitor.sample() or monitor.overdue))
         runner.running_query, loop.has_backlog = None, False
         monitor.sample()
         assert not runner.pauses_queries
+    monitor._favor_event_loop(is_needed=False)
     return took_ms
 
 

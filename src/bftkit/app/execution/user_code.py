@@ -12,7 +12,6 @@ from contextlib import nullcontext
 from contextvars import copy_context
 from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext, setcontext
 from functools import partial
-from threading import get_ident
 from typing import Any, ParamSpec, TypeVar
 
 import msgspec
@@ -369,7 +368,7 @@ class CommandRunner:
         if query is None:
             return CommandFailure("", NO_QUERIES)
         # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
-        running = RunningQuery(get_ident(), check is not None)
+        running = RunningQuery(check is not None)
         try:
             with localcontext(_DECIMALS):
                 try:

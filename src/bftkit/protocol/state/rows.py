@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from threading import RLock
+from threading import RLock, get_ident
 
 import msgspec
 
@@ -30,9 +30,9 @@ class QueryInterrupted(BaseException):
 class RunningQuery(msgspec.Struct, eq=False, gc=False):
     """One execution of a query or check, which another thread may interrupt."""
 
-    thread: int | None
-    """The thread that runs the query, or None once the query has ended."""
     is_check: bool
+    thread: int | None = msgspec.field(default_factory=get_ident)
+    """The thread that runs the query, or None once the query has ended."""
     is_interrupted: bool = False
 
 
