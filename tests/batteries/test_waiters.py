@@ -109,7 +109,7 @@ def test_clients_are_served_in_order_of_arrival_whichever_of_them_die_retry_or_l
             case "leave" if live:
                 model.line.remove(client := random.choice(live))
                 turns.timed.call(turns.abandon, "a", client)
-        assert [client for _, client in turns.table] == sorted(model.line)
+        assert [each.client for each in turns.table.values() if each.state != "late"] == sorted(model.line)
     assert 0 < model.responses <= model.served + 2 * len(model.dead)
     for client in model.line:
         turns.timed.call(turns.abandon, "a", client)
@@ -135,6 +135,19 @@ def test_a_waiter_keeps_its_place_if_it_is_called_in_a_block_with_an_old_time(ki
     turns.supply()
     turns.timed.idle_until(600)
     assert [turns.attempt("bob"), turns.attempt("ann")] == [False, True]
+
+
+@both
+def test_a_late_waiter_takes_back_an_unclaimed_turn_only_from_a_later_arrival(kind):
+    turns = kind()
+    for client, claim in ("ann", 1), ("bob", 9), ("eve", 1), ("joe", 9):
+        turns.attempt(client, claim)
+    turns.supply()
+    turns.timed.run_until(2)
+    assert [turns.attempt(client) for client in ("eve", "ann")] == [False, True]
+    for first, second in ("bob", "joe"), ("joe", "eve"):
+        turns.supply()
+        assert [turns.attempt(second), turns.attempt(first)] == [False, True]
 
 
 @both

@@ -99,10 +99,12 @@ async def test_a_cancelled_lock_gives_up_its_place_or_its_lease(is_available):
     assert (len(locks.application.lock_waiters), locks.call(Locks.lease, "leader")) == (0, lease)
 
 
+@pytest.mark.parametrize("ttl", [5, 600])
 @in_virtual_time
-async def test_slow_workers_do_not_keep_missing_their_turns():
+async def test_slow_workers_do_not_keep_missing_their_turns(ttl):
     async def work() -> None:
-        jobs.append(await pop(Slow(queues), "a", ttl=600))
+        jobs.append(await pop(Slow(queues), "a", ttl=ttl))
+        tasks.cancel_scope.cancel()
 
     queues, jobs = Timed(Queue), []
     async with anyio.create_task_group() as tasks:

@@ -18,6 +18,8 @@ MAX_WAITERS = 65_536
 
 A further waiter evicts the oldest one. This bounds the rows of dead waiters whose turn never comes.
 """
+LATE_S = 60.0
+"""How long a waiter that missed its claim time can still take an unclaimed turn, in seconds."""
 
 
 class Waiter(msgspec.Struct, frozen=True):
@@ -29,8 +31,11 @@ class Waiter(msgspec.Struct, frozen=True):
     arrival: int
     claim: float
     """The time that the waiter has to respond to a call, in seconds."""
-    state: Literal["waiting", "probed", "offered"] = "waiting"
-    """A waiter is called either to take its turn ("offered"), or only to show that it is alive ("probed")."""
+    state: Literal["waiting", "probed", "offered", "late"] = "waiting"
+    """A waiter is called either to take its turn ("offered"), or only to show that it is alive ("probed").
+
+    A "late" waiter has missed its claim time, and no longer delays the others.
+    """
     expiry: Expiry | None = None
     """The deadline for responding, if the waiter was called."""
 
@@ -65,7 +70,7 @@ class Waiters:
     def join(self, client: str, claim: float) -> Waiter | None:
         """Append a client or confirm its place, and return the waiter that the caller must evict, if any."""
         by_arrival = self._table.order_by("arrival")
-        if (known := self.remove(client)) is not None:
+        if (known := self.remove(client)) is not None and known.state != "late":
             arrival = known.arrival
         else:
             arrival = 1 + next((last.arrival for last in by_arrival.values(reverse=True)), 0)
@@ -96,12 +101,31 @@ class Waiters:
         """Cancel a waiter's offer without changing its place."""
         self._call(self._table[self._name, client], "probed")
 
+    def reclaim_offer(self, client: str) -> str | None:
+        """If a client is late, withdraw the offer of a waiter that arrived after it, and return that waiter.
+
+        Otherwise waiters that are all slower than their claim times would pass a turn around forever.
+        """
+        waiter = self._table.get((self._name, client))
+        if waiter is None or waiter.state != "late":
+            return None
+        last = next(self._table.filter(name=self._name, state="offered").values(reverse=True), None)
+        if last is None or last.arrival < waiter.arrival:
+            return None
+        self.withdraw_offer(last.client)
+        return last.client
+
     def expire(self, client: str) -> bool:
-        """Handle a waiter's timer, and return whether the caller must remove the waiter."""
+        """Handle a waiter's timer, and return whether the caller must pass on the waiter's offer, if it had one."""
         waiter = self._table[self._name, client]
         if expiry := waiter.expiry and waiter.expiry.advance(self._on_timer, self._name, client):
             self._table[self._name, client] = replace(waiter, expiry=expiry)
             return False
+        if waiter.state == "late":
+            self.remove(client)
+            return False
+        expiry = Expiry.after(LATE_S, 0.0).start(self._on_timer, self._name, client)
+        self._table[self._name, client] = replace(waiter, state="late", expiry=expiry)
         # Waiters often die together. Calling two for each dead one clears n of them in log2(n) claim times.
         for _ in range(2):
             if (successor := self.first("waiting")) is not None:

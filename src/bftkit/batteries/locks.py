@@ -74,7 +74,7 @@ class Locks(Replicated):
         require_claim(claim, ttl)
         if lease is None:
             self._end_lease(name)
-            if self._offer_lock(name) in (None, holder):
+            if self._offer_lock(name) in (None, holder) or waiters.reclaim_offer(holder) is not None:
                 waiters.remove(holder)
                 self.last_token = next_number(self.last_token)
                 return self._grant(name, holder, self.last_token, expiry)
@@ -153,14 +153,14 @@ class Locks(Replicated):
 
     @command(internal=True, shard_by="name")
     def expire_lock_waiter(self, name: str, holder: str) -> None:
-        """Remove a waiter that has not responded within its claim time.
+        """Skip a waiter that has not responded within its claim time.
 
         Args:
             name: The lock name.
             holder: The waiter.
         """
         if self._lock_waiters(name).expire(holder):
-            self.abandon_lock(name, holder)
+            self._offer_lock(name)
 
     @query(shard_by="name")
     def lease(self, name: str) -> Lease | None:

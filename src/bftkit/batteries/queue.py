@@ -100,6 +100,8 @@ class Queue(Replicated):
         if (late := self._earliest(queue, "taken")) is not None and late.due <= now():
             self.expire_job(late.number)
         job = self._job_of(queue, worker) or self._next_ready(queue)
+        if job is None and (successor := waiters.reclaim_offer(worker)):
+            job = self._job_of(queue, successor)
         if job is None:
             if claim and (evicted := waiters.join(worker, claim)):
                 self.abandon_job(evicted.name, evicted.client)
@@ -166,14 +168,14 @@ class Queue(Replicated):
 
     @command(internal=True, shard_by="queue")
     def expire_job_waiter(self, queue: str, worker: str) -> None:
-        """Remove a waiting worker that has not responded within its claim time.
+        """Skip a waiting worker that has not responded within its claim time.
 
         Args:
             queue: The queue name.
             worker: The waiter.
         """
-        if self._job_waiters(queue).expire(worker):
-            self.abandon_job(queue, worker)
+        if self._job_waiters(queue).expire(worker) and (job := self._job_of(queue, worker)):
+            self._offer_job(job)
 
     @query(shard_by="queue")
     def awaits_job(self, queue: str, worker: str) -> bool:

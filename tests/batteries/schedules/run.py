@@ -25,7 +25,7 @@ import msgspec
 from bftkit import NotReady, OutcomeUnknown, Rejected, Replicated, command, emit, encode_call, end_of_block, query
 from bftkit.app.execution.user_code import near_fixed_depth
 from bftkit.app.typed import timers
-from bftkit.batteries import _waiting, lock
+from bftkit.batteries import _waiters, _waiting, lock
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.locks import Locks
 from bftkit.batteries.queue import Queue
@@ -54,6 +54,7 @@ def run_seed(engine: str, seed: int) -> tuple[str | None, Counter[str]]:
         patch.object(lock, "secrets", SimpleNamespace(token_hex=lambda _: str(next(holders)))),
         patch.object(lock, "_log", logging.Logger("quiet", logging.ERROR)),  # not the program's
         patch.object(_waiting, "_log", lock._log),
+        patch.object(_waiters, "LATE_S", 1.0),  # a schedule waits only seconds for its timers
         patch.object(anyio.to_thread, "run_sync", _without_a_thread),
         # With the usual bound, timers would never be late.
         patch.object(timers, "TIMERS_PER_BLOCK", 1 if seed % 3 == 1 else timers.TIMERS_PER_BLOCK),

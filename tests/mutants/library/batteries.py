@@ -17,6 +17,7 @@ from tests.mutants.runner import Hunt, Mutant, fails, rewriting
 
 _SCHEDULES, _LIED_TO = BatterySchedules(), BatterySchedules("pbft")
 _model = test_waiters.test_clients_are_served_in_order_of_arrival_whichever_of_them_die_retry_or_leave
+_late = test_waiters.test_a_late_waiter_takes_back_an_unclaimed_turn_only_from_a_later_arrival
 _LOCK_MODEL, _JOB_MODEL = fails(lambda: _model(LockTurns, 0)), fails(lambda: _model(JobTurns, 0))
 
 
@@ -205,10 +206,34 @@ MUTANTS = (
     _mutant(
         "a dead worker keeps its offer",
         "The job is lost.",
-        "queue:Queue.abandon_job",
+        "queue:Queue.expire_job_waiter",
         "self._offer_job(job)",
         "pass",
         *_JOB_MODEL,
+    ),
+    _mutant(
+        "a leaving worker keeps its job",
+        "The job is lost.",
+        "queue:Queue.abandon_job",
+        "self._offer_job(job)",
+        "pass",
+        *fails(lambda: test_waiting.test_a_cancelled_pop_gives_up_its_place_or_its_job(is_available=True)),
+    ),
+    _mutant(
+        "a late waiter cannot take its turn",
+        "Slow workers pass a job around forever.",
+        "_waiters:Waiters.reclaim_offer",
+        'waiter.state != "late"',
+        "True",
+        *fails(lambda: _late(JobTurns)),
+    ),
+    _mutant(
+        "a late waiter takes any turn",
+        "It overtakes an earlier waiter.",
+        "_waiters:Waiters.reclaim_offer",
+        " or last.arrival < waiter.arrival",
+        "",
+        *fails(lambda: _late(LockTurns)),
     ),
     _mutant(
         "dead waiters expire one by one",
