@@ -38,6 +38,14 @@ class Slow(Machine):
         return await super().submit(command)
 
 
+class DelayedClaim(Machine):
+    """A client whose second command waits for the end of an outage."""
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> Any:
+        await anyio.sleep(9 if self.commands == 1 else 0)
+        return await super().submit(command)
+
+
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
 @pytest.mark.parametrize("kind", ["lock", "job"])
@@ -64,6 +72,14 @@ async def test_a_turn_costs_three_commands_and_reruns_only_its_own_watch(kind):
         assert order == list(range(WAITERS))
         assert runtime.apply_loop.executor.applied - (2 + WAITERS) == 3 * WAITERS
         assert watches.queries <= 3 * WAITERS
+
+
+@in_virtual_time
+async def test_a_lock_keeps_its_turn_if_an_outage_delays_its_claim(caplog):
+    locks = Timed(Locks)
+    first = locks.call(Locks.acquire, "leader", "ann", 1)
+    async with DelayedClaim(locks).lock() as lease:
+        assert (lease.token, caplog.messages) == (first.token + 1, [])
 
 
 @in_virtual_time

@@ -126,8 +126,12 @@ class Lock:
             holder = secrets.token_hex(16)
             # A grace would not help: the block must stop on time, because an outage looks like a partition from here.
             attempt = partial(client.call, Locks.acquire, name, holder, self._ttl, 0.0)
+            take_turn = partial(wait_for_turn, client, attempt, Locks.awaits_lock, name, holder, self._ttl)
             try:
-                lease, sent = await wait_for_turn(client, attempt, Locks.awaits_lock, name, holder, self._ttl)
+                lease, sent = await take_turn()
+                if anyio.current_time() - sent > (self._ttl - self._margin) * 3 / 4:
+                    # A delay, such as a leader change, has used up the lease. Repeating the command renews it.
+                    lease, sent = await take_turn()
                 deadline = self._deadline(lease, sent)
                 if deadline - anyio.current_time() > self._ttl / 8:
                     return lease, deadline
