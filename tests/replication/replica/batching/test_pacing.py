@@ -35,7 +35,7 @@ def waits(arrivals, decision_ms, *, until, return_ms=0):
             arriving[now + random.randrange(return_ms)] += 1
         for index in range(arriving[now]):
             mempool.admit(now, Submission(0, b"%d %d" % (now, index), b"%d" % now, 1))
-        while mempool.waiting_requests and mempool.in_flight < SLOTS and mempool.closes_at(1 << 30) <= now:
+        while mempool.waiting_requests and mempool.in_flight < SLOTS and mempool.closes_at(1 << 30) in range(now + 1):
             mempool.close_batch(now, 1 << 30, make)
     return batches
 
