@@ -33,7 +33,9 @@ from bftkit.app.execution.shard import Shard
 from bftkit.app.execution.user_code import CommandRunner, call_in
 from bftkit.app.typed import schema
 from bftkit.app.typed.machine import Interface, TypedMachine
+from bftkit.app.typed.procedures import procedure_of
 from bftkit.app.typed.replay import KeyedCall, decode_outcome, period_ms
+from bftkit.app.typed.signed import transaction_call
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
@@ -272,6 +274,8 @@ def test_the_number_of_values_is_limited():
 def test_the_unicode_version_of_the_interpreter_does_not_matter():
     for digit in ("\u0661", "\U00011f51"):  # the second is a digit since Python 3.12
         data = signed(method="pay_later", arguments=f'{{"to": "", "amount": 1, "tip": "{digit}"}}')
+        with pytest.raises(Rejected, match="invalid arguments"):
+            transaction_call(SignedTransaction.decode(data), procedure_of(Coins.pay_later))
         assert Member().refusal(data) == "invalid arguments"
 
 
