@@ -283,12 +283,12 @@ def test_a_file_of_small_blocks_is_charged_like_a_full_segment():
     assert (first >= SEGMENT, cached) == (True, 0)
 
 
-def with_absence(seed: int, profile: Profile, **options) -> World:
+def with_absence(seed: int, profile: Profile, absent_us: int = 1_500_000, **options) -> World:
     """Return a world in which one member is down for long enough to need a snapshot."""
     small = {"snapshot_positions": 8, "checkpoint_interval": 4, "served_log_bytes": 0}
     world = World(seed, replace(profile, keeps_history=True, envelopes=40, think_ms=20, **small), **options)
     node = world.nodes[3]
-    world.events.after(150_000, lambda: node.alive and world.members.handed_over(node, 1_500_000))
+    world.events.after(150_000, lambda: node.alive and world.members.handed_over(node, absent_us))
     return world
 
 
@@ -303,7 +303,8 @@ def test_a_simulated_member_fills_its_gap_despite_a_byzantine_member(behaviour):
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
 def test_histories_are_complete_after_random_faults(engine):
-    outcomes = [finish(with_absence(seed, profile_of("all", seed), engine=engine)) for seed in range(3)]
+    # The absence must outlast the timeouts that the faults cause.
+    outcomes = [finish(with_absence(seed, profile_of("all", seed), 10_000_000, engine=engine)) for seed in range(3)]
     assert not any(each.violations for each in outcomes)
     assert any(each.counters.get("backfilled blocks") for each in outcomes)
 
