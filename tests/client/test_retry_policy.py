@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import groupby
+from itertools import cycle, groupby
 from random import Random
 
 import pytest
@@ -137,7 +137,7 @@ def test_a_correct_replica_is_found_behind_f_slow_ones():
 def test_a_session_keeps_its_contact_in_a_busy_group():
     random = Random(1)
     used = contacts_over(600, lambda replica, now: random.randrange(50, 150))
-    assert used.count(0) > 0.97 * len(used)
+    assert used.count(0) > 0.95 * len(used)
 
 
 @pytest.mark.parametrize(("round_trip_ms", "took_ms", "expected"), [(1, 150, [0]), (100, 4, [0]), (100, 150, [0, 1])])
@@ -155,3 +155,36 @@ def test_round_trips_are_measured_only_when_commands_become_slower():
         replicas.round_trips.are_wanted = False
     assert len(wanted) == 1
     assert 10_000 < wanted[0] < 12_000
+
+
+def test_a_contact_that_delays_a_minority_of_the_commands_is_left():
+    delays_ms = cycle((1_500, 4, 4, 4))
+    assert moves(contacts_over(50, lambda replica, now: 4 if replica else next(delays_ms))) == [0, 1]
+
+
+def test_a_leader_cannot_win_a_session_back_by_slowing_the_group_briefly():
+    def latency_ms(replica: int, now: int) -> int:
+        return 1_500 if replica == 0 else 600 if now % 20_000 < 12_000 else 4
+
+    assert moves(contacts_over(60, latency_ms)) == [0, 1]
+
+
+def after_slow_commands(avoided: AvoidedReplicas) -> tuple[ReplicaSelector, ContactChoice]:
+    replicas = ReplicaSelector(0, avoided)
+    replicas.reachable, choice = set(range(4)), ContactChoice(replicas)
+    for now in range(0, 7_500, 1_500):
+        choice.record_latency(0, 1_500, now, Quorum.of(FaultModel.BYZANTINE, 4))
+    return replicas, choice
+
+
+def test_a_slow_contact_is_left_although_it_is_unavailable_whenever_a_command_ends():
+    replicas, _ = after_slow_commands(avoided := AvoidedReplicas(unavailable={0}))
+    avoided.unavailable.clear()
+    assert replicas.first(lambda replica: True) == 1
+
+
+def test_a_slow_contact_is_not_forgiven_when_it_is_named_as_the_leader_again():
+    replicas, choice = after_slow_commands(AvoidedReplicas())
+    choice.prefer(2)
+    choice.prefer(0)
+    assert replicas.first(lambda replica: True) == 2

@@ -28,9 +28,14 @@ ROUND_TRIPS = 6
 """A command is late if it takes longer than `PROMPT_MS` plus this number of round trips."""
 SWITCH_FACTOR = 3
 """How many times faster another replica must be for a session to stay away from a late replica."""
+RETURN_LATENCIES = 16
+"""How long the group must stay busy before a session returns to a late replica, in multiples of that replica's latency.
+
+A Byzantine leader can slow down the whole group briefly, but is replaced if it continues.
+"""
 SAMPLES = 5
 SAMPLING_MS = 1_000
-"""Minimum number of commands, and minimum time, over which a replica's median latency is measured."""
+"""Minimum number of commands, and minimum time, over which a replica's mean latency is measured."""
 
 _MAX_DOUBLINGS = 16
 """Maximum backoff exponent in `reopening_pause_ms`.
@@ -208,9 +213,11 @@ class ContactChoice:
         self._contact, self._is_trusted_leader = replicas.preferred, False
         self._samples: dict[int, tuple[int, list[int]]] = {}
         """The start of each replica's current measurement, and the latencies since then."""
-        self._medians: dict[int, tuple[int, int]] = {}
-        """Each replica's last median latency, and the time at which it expires."""
+        self._means: dict[int, tuple[int, int]] = {}
+        """Each replica's last mean latency, and the time at which it expires."""
         self._slow: list[int] = []
+        self._slow_at: dict[int, int] = {}
+        """The last time at which each replica was found to be much slower than another one."""
 
     def prefer(self, contact: int, *, is_trusted_leader: bool = False) -> None:
         """Change the session's contact.
@@ -219,8 +226,9 @@ class ContactChoice:
         """
         self._is_trusted_leader = is_trusted_leader
         if contact != self._contact:
-            self._contact = self._replicas.preferred = contact
-            self._slow = []
+            self._contact = contact
+            if contact not in self._slow:
+                self._replicas.preferred = contact
 
     def record_latency(self, replica: int, latency_ms: int, now: int, quorum: Quorum) -> None:
         """Record the latency of a command that was sent to `replica`, which may change the preferred replica."""
@@ -230,23 +238,30 @@ class ContactChoice:
         samples.append(latency_ms)
         if now - since >= SAMPLING_MS and len(samples) >= SAMPLES:
             del self._samples[replica]
-            median_ms = sorted(samples)[len(samples) // 2]
-            is_worse = median_ms > max(PROMPT_MS, SWITCH_FACTOR * self._medians.get(replica, (0, 0))[0])
-            self._medians[replica] = median_ms, now + AVOIDED_MS
+            mean_ms = sum(samples) // len(samples)  # a median would let a replica delay almost half of the commands
+            is_worse = mean_ms > max(PROMPT_MS, SWITCH_FACTOR * self._means.get(replica, (0, 0))[0])
+            self._means[replica] = mean_ms, now + AVOIDED_MS
             self._choose(now, quorum)
             self._replicas.round_trips.are_wanted |= is_worse or (self._is_trusted_leader and bool(self._slow))
 
     def _choose(self, now: int, quorum: Quorum) -> None:
         replicas, contact = self._replicas, self._contact
         usable = sorted(filter(replicas.is_usable, replicas.reachable), key=lambda each: (each < contact, each))
-        known = {each: median_ms for each, (median_ms, until) in self._medians.items() if now < until}
+        known = {each: mean_ms for each, (mean_ms, until) in self._means.items() if now < until}
         if self._is_trusted_leader:
             known = {each: min(known[each], replicas.round_trips.latest_ms.get(each, 0)) for each in known}
         # One of `weak` replicas is honest. A replica without a measurement is assumed to be fast.
         latencies = {each: known.get(each, 0) for each in usable[: max(2, quorum.weak)]}
         limit_ms = max(replicas.round_trips.late_after_ms(quorum), SWITCH_FACTOR * min(latencies.values(), default=0))
-        self._slow = [each for each in latencies if latencies[each] > limit_ms]
-        replicas.preferred = next(each for each in latencies if each not in self._slow) if self._slow else contact
+        # Unusable replicas are judged too, because a Byzantine replica chooses when it is usable.
+        slow = [each for each in known if known[each] > limit_ms]
+        self._slow_at |= dict.fromkeys(slow, now)
+        recent = [each for each in self._slow if now < self._slow_at[each] + RETURN_LATENCIES * known.get(each, 0)]
+        for excluded in (sorted({*slow, *recent}), slow):
+            if excluded and (others := [each for each in latencies if each not in excluded]):
+                self._slow, replicas.preferred = excluded, others[0]
+                return
+        self._slow, replicas.preferred = [], contact
 
 
 def pause_after_refusals_ms(refusals: Iterable[Busy], quorum: Quorum, longest_ms: int) -> int:
