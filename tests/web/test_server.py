@@ -4,6 +4,7 @@ import logging
 import re
 import socket
 import ssl
+import struct
 from contextlib import ExitStack, asynccontextmanager, suppress
 
 import anyio
@@ -33,6 +34,7 @@ UPGRADE = (
     b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
 )
 MASK = bytes(4)
+BLANK = b" \t" * 2_000
 
 
 @pytest.fixture(params=["asyncio", "trio", *(["uvloop"] if missing_extra("", "uvloop") is None else [])])
@@ -106,6 +108,11 @@ REQUESTS = {
     "another upgrade": (POST + b"Connection: Upgrade\r\nUpgrade: h2c\r\n\r\n", [200, 200]),
     "not HTTP": (POST + b"\r\n\xff\x00\r\n\r\n", [200, 400]),
     "long headers": (POST + b"A: b\r\n" * 10_000, [431]),
+    "many headers": (POST + b"A:\n" * 2_000 + b"\r\n", [431]),
+    "a blank header": (POST + b"A:" + BLANK + b"\0\r\n\r\n", [431]),
+    "a blank chunk extension": (CHUNKED + b"\r\n1;" + BLANK + b"\n\r\n", [431]),
+    "a blank trailer": (CHUNKED + b"\r\n0\r\nA:" + BLANK + b"\0\r\n\r\n", [431]),
+    "a blank body": (CHUNKED + b"\r\n%x\r\n%s\r\n0\r\n\r\n" % (len(BLANK), BLANK), [200, 200]),
     "two lengths": (CHUNKED + b"Content-Length: 1\r\n\r\n0\r\n\r\n", [400]),
     "a malformed chunk": (CHUNKED + b"\r\nzz\r\n", [400]),
     "data before the upgrade": (UPGRADE, [400]),
@@ -127,6 +134,50 @@ async def test_a_large_body_is_invited_and_echoed_over_tls(tls):
         assert await peer.receive_until(b"\r\n\r\n", 999) == b"HTTP/1.1 100 Continue"
         await peer.send(body)
         assert (await rest_of(peer)).endswith(body)
+
+
+@pytest.mark.parametrize("start", [LAST[:5], CHUNKED + b"\r\n", UPGRADE], ids=["headers", "body", "WebSocket"])
+async def test_a_reset_behind_data_frees_the_connection(start):
+    counts = ConnectionCounts(1)
+    async with HttpServer(echo, counts, 600).listening("127.0.0.1:0") as port:
+        with socket.create_connection(("127.0.0.1", port)) as peer:
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            peer.sendall(start)
+            await until(lambda: counts.open)
+            await anyio.wait_all_tasks_blocked()
+            peer.sendall(b"1")
+        for _ in range(300):
+            await anyio.sleep(0.01 * counts.open)
+        assert not counts.open
+
+
+@pytest.mark.parametrize("path", [b"/", b"/unread"])
+async def test_other_tasks_run_while_tiny_chunks_are_parsed(path):
+    request, turns = CHUNKED.replace(b"/", path, 1) + b"\r\n" + b"1\r\na\r\n" * 5_000, 0
+    async with served() as (port, counts), sent(port, request) as peer:
+        await peer.send_eof()
+        while not counts.ended[ConnectionEnd.CLOSED]:
+            turns += 1
+            await anyio.lowlevel.checkpoint()
+    assert turns >= 20
+
+
+async def test_a_request_that_arrives_with_the_close_alert_is_answered(tls):
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    session = tls[1].wrap_bio(incoming, outgoing, server_hostname="127.0.0.1")
+    async with served(tls=tls[0]) as (port, _), await anyio.connect_tcp("127.0.0.1", port) as peer:
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                session.write(LAST)
+                break
+            await peer.send(outgoing.read())
+            incoming.write(await peer.receive())
+        with pytest.raises(ssl.SSLWantReadError):
+            session.unwrap()
+        await peer.send(outgoing.read())
+        incoming.write(await rest_of(peer))
+    assert session.read().startswith(b"HTTP/1.1 200")
 
 
 async def test_unfinished_handshakes_do_not_delay_another(tls):

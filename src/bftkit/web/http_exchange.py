@@ -8,9 +8,7 @@ import h11
 from starlette.types import Message
 
 from bftkit.web.peer_socket import ConnectionEnd, PeerSocket
-
-MAX_HEAD_BYTES = 16_384
-"""Maximum size of an incomplete request line with its headers."""
+from bftkit.web.request_parser import MAX_HEAD_BYTES, RequestParser
 
 _CLOSE = (b"connection", b"close")
 _END = h11.EndOfMessage()
@@ -25,13 +23,14 @@ def _response(status: int, headers: tuple[tuple[bytes, bytes], ...]) -> h11.Resp
 class HttpExchange:
     """One request and its response."""
 
-    def __init__(self, peer: PeerSocket, parser: h11.Connection) -> None:
+    def __init__(self, peer: PeerSocket, parser: RequestParser) -> None:
         self.peer: PeerSocket = peer
-        self.parser: h11.Connection = parser
+        self.parser: RequestParser = parser
         self._omits_body = False
         self._head = b""
         """The response's headers, while they wait to be written together with the body."""
         self._is_over = False
+        self._needs_input = False
         self._listeners: list[anyio.CancelScope] = []
 
     async def read_request(self) -> h11.Request | None:
@@ -51,9 +50,9 @@ class HttpExchange:
                 self._omits_body = event.method == b"HEAD"
                 return event
             if event is h11.NEED_DATA:
-                if not (data := await self.peer.receive()):
+                await (anyio.lowlevel.checkpoint() if parser.unparsed else self._read())
+                if self.peer.is_lost:
                     return None
-                parser.receive_data(data)
                 has_waited = True
             elif not isinstance(event, h11.Data | h11.EndOfMessage):
                 return None
@@ -62,6 +61,9 @@ class HttpExchange:
         """Return the next part of the request's body; after the last part, wait for the exchange to end."""
         parser, body = self.parser, bytearray()
         while parser.their_state is h11.SEND_BODY and not self._is_over:
+            if self._needs_input:
+                await (anyio.lowlevel.checkpoint() if parser.unparsed else self._read())
+                self._needs_input = False
             try:
                 event = parser.next_event()
             except h11.RemoteProtocolError as error:
@@ -70,17 +72,18 @@ class HttpExchange:
             if isinstance(event, h11.Data):
                 body += event.data
             elif body or event is not h11.NEED_DATA:
-                return {"type": "http.request", "body": bytes(body), "more_body": event is h11.NEED_DATA}
+                self._needs_input = event is h11.NEED_DATA
+                return {"type": "http.request", "body": bytes(body), "more_body": self._needs_input}
             else:
                 if parser.they_are_waiting_for_100_continue:
                     self.inform(100, [])
-                await self._read()
+                self._needs_input = True
         await self._await_end()
         return {"type": "http.disconnect"}
 
     async def _read(self) -> None:
         if data := await self.peer.receive():
-            self.parser.receive_data(data)
+            self.parser.unparsed += data
         else:
             self._end()
 
@@ -91,7 +94,7 @@ class HttpExchange:
             try:
                 while not self._is_over:
                     # Only a read reveals a disconnect, but further pipelined requests must stay in the socket.
-                    if self._listeners[0] is not scope or len(self.parser.trailing_data[0]) > MAX_HEAD_BYTES:
+                    if self._listeners[0] is not scope or self.parser.buffered_bytes > MAX_HEAD_BYTES:
                         await anyio.sleep_forever()
                     await self._read()
             finally:

@@ -38,6 +38,7 @@ class _Readability:
     """
 
     def __init__(self, watched: socket.socket) -> None:
+        self._socket = watched
         self._descriptor = watched.fileno()
         self._loop: Any = asyncio_loop()
         self._future: Any = None
@@ -50,8 +51,18 @@ class _Readability:
         await anyio.lowlevel.checkpoint_if_cancelled()
         if self._future is None:
             self._loop.add_reader(self._descriptor, self._wake)
+        elif self._is_readable():  # uvloop reports a reset only once, even if data preceded it
+            await anyio.lowlevel.checkpoint()
+            return
         self._future = self._loop.create_future()
         await self._future
+
+    def _is_readable(self) -> bool:
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+        return True
 
     def _wake(self) -> None:
         if self._future.done():  # the loop would otherwise report the unread input in every iteration
@@ -114,8 +125,11 @@ class PeerSocket:
         try:
             with suppress(ssl.SSLWantReadError):
                 while self._incoming.pending:
-                    records.append(tls.read(RECEIVE_BYTES))
-                    if not records[-1]:
+                    if record := tls.read(RECEIVE_BYTES):
+                        records.append(record)
+                    elif records:  # the input that preceded the close alert is still valid
+                        break
+                    else:
                         raise ConnectionResetError("the peer has ended the TLS session")
         finally:
             self._transmit(self._outgoing.read())  # handshake messages and alerts

@@ -25,9 +25,10 @@ from bftkit.host.config.hosts import for_resolver, is_loopback
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.host.platform import open_file_limits
 from bftkit.web.gateway import Gateway
-from bftkit.web.http_exchange import MAX_HEAD_BYTES, HttpExchange
+from bftkit.web.http_exchange import HttpExchange
 from bftkit.web.metrics import ConnectionCounts
 from bftkit.web.peer_socket import RECEIVE_BYTES, ConnectionEnd, PeerSocket
+from bftkit.web.request_parser import RequestParser
 from bftkit.web.websocket_exchange import WebSocketExchange
 
 MAX_CONNECTIONS = 16_384
@@ -231,7 +232,7 @@ class HttpServer:
 
     async def _answer_all(self, peer: PeerSocket, shared: Scope) -> None:
         """Answer a connection's requests in order."""
-        parser = h11.Connection(h11.SERVER, MAX_HEAD_BYTES)
+        parser = RequestParser()
         while parser.our_state in (h11.IDLE, h11.DONE) and not (peer.is_lost or self._accepting.cancel_called):
             exchange = HttpExchange(peer, parser)
             try:

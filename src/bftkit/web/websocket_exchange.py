@@ -44,7 +44,7 @@ class WebSocketExchange:
         except InvalidHeader as error:
             raise h11.RemoteProtocolError("invalid WebSocket handshake") from error
         response = ServerProtocol(logger=_frames_log).accept(Request("/", headers))
-        is_complete = isinstance(http.parser.next_event(), h11.EndOfMessage) and not http.parser.trailing_data[0]
+        is_complete = isinstance(http.parser.next_event(), h11.EndOfMessage) and not http.parser.buffered_bytes
         if response.status_code != 101 or (request.method, request.http_version) != (b"GET", b"1.1") or not is_complete:
             raise h11.RemoteProtocolError("invalid WebSocket handshake")
         self._headers = [(name.encode(), value.encode()) for name, value in response.headers.raw_items()]

@@ -1,12 +1,34 @@
 """The gateway's guard, broken on purpose."""
 
+import anyio
+
 from tests.mutants.runner import Mutant, fails, rewriting
 from tests.web import test_guard as guard
+from tests.web import test_server as server
 
 _ADMIT = "bftkit.web.guard:Guard.admit"
 _LOCAL = fails(guard.test_only_this_machine_reads_without_a_token_and_never_writes)
 
+
+def _on_uvloop(test, *arguments):
+    anyio.run(test, *arguments, backend_options={"use_uvloop": True})
+
+
 MUTANTS = (
+    Mutant(
+        "gateway: a reset behind data is missed",
+        "A connection that its peer has reset no longer counts against the limit.",
+        "bftkit.web.peer_socket:_Readability.wait",
+        rewriting("elif self._is_readable():", "elif False:"),
+        fails(_on_uvloop, server.test_a_reset_behind_data_frees_the_connection, b"G"),
+    ),
+    Mutant(
+        "gateway: any run of whitespace is parsed",
+        "No header takes quadratic time to reject.",
+        "bftkit.web.request_parser:_is_slow_to_parse",
+        rewriting("or _LONG_BLANK in framing.translate(_TO_SPACES)", ""),
+        fails(_on_uvloop, server.test_a_further_request_is_answered_only_if_its_start_is_unambiguous, "a blank header"),
+    ),
     Mutant(
         "gateway: any name is served",
         "A page whose name resolves to this machine reads nothing.",
