@@ -64,8 +64,11 @@ async def test_a_short_job_is_done_in_place():
         await wait_for(lambda: rig.executor.height == 1)  # the first job runs in the thread
         await anyio.wait_all_tasks_blocked()
         hands[0] += 1
+        work, threads = rig.stage._work, []
+        rig.stage._work = lambda jobs: threads.append(rig.stage.work_thread) or work(jobs)
         rig.put(rig.job(2))
         assert rig.executor.height == 2
+        assert (threads, rig.stage.work_thread) == ([threading.get_ident()], None)  # the watchdog relies on this
         replies = [answer.reply for outcome in rig.outcomes for answer in outcome.answers]
         assert [reply.height for reply in replies[1:]] == [2]
         tasks.cancel_scope.cancel()

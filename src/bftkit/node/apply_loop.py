@@ -133,7 +133,7 @@ class ApplyLoop:
         self._worker = BlockingWorker(may_block=may_block, progress=lambda: executor.applied)
         self._stopped = False
         self.work_thread: int | None = None
-        """The thread that is in `work`, if any."""
+        """The thread that is running jobs, if any."""
         self.work_exit: Lock = Lock()
         """A lock whose holder keeps that thread from returning to the event loop."""
         self.is_replaying: bool = False
@@ -225,9 +225,12 @@ class ApplyLoop:
             taken = list(jobs)
             jobs.clear()
             self.times.take(len(taken))
+            self.work_thread = get_ident()
             try:
                 result = self._worker.do_inline(self._work, taken)  # the event loop is near the fixed depth
             finally:
+                with self.work_exit:
+                    self.work_thread = None
                 self.times.done()
             jobs.extend(result.undone)
             self._done(result)
