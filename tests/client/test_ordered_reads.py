@@ -6,6 +6,7 @@ import pytest
 
 from bftkit.app.execution.requests import (
     OVERLOADED,
+    QUERY_TOO_SLOW,
     Busy,
     ReadReply,
     Reason,
@@ -50,6 +51,17 @@ class Rig:
 
 def receivers(sends) -> list[tuple[int, ...]]:
     return [send.replicas for send in sends]
+
+
+def test_a_read_that_only_some_replicas_interrupt_is_restarted_and_not_called_nondeterministic():
+    rig = Rig()
+    read, _ = rig.start()
+    rig.reply(0)
+    for replica, problem in (1, QUERY_TOO_SLOW), (2, OVERLOADED):
+        rig.reads.on_reply(replica, reply := ReadReply(NONCE, 5, b"", problem), canonical(reply))
+    assert not read.has_conflicting_answers(rig.reads.quorum)
+    rig.tick(RETRY_MS)
+    assert (rig.concluded, read.outcome) == (1, None)
 
 
 def test_a_read_is_signed_and_sent_to_the_contact():

@@ -54,6 +54,13 @@ class OrderedRead(RequestInFlight, eq=False):
     """The reason for the latest refusal."""
     heights: dict[int, int] = msgspec.field(default_factory=dict)
     """The height that each replica reported in its reply."""
+    declined: set[int] = msgspec.field(default_factory=set)
+    """The replicas that replied with a problem, which may depend on their speed."""
+
+    def has_conflicting_answers(self, quorum: Quorum) -> bool:
+        """Return whether correct replicas have computed different answers at the same height."""
+        answers = {replica: each for replica, each in self.replies.items() if replica not in self.declined}
+        return len(set(self.heights.values())) == 1 and is_disputed(answers, quorum)
 
 
 class OrderedReads(RequestSender[OrderedRead]):
@@ -132,7 +139,8 @@ class OrderedReads(RequestSender[OrderedRead]):
             # A replica that missed the read's first position runs it at a later one. Each replica then keeps resending
             # its own reply, so the read needs a new nonce. With fewer than a quorum of replies, the differing height
             # could come from a Byzantine replica.
-            if len(read.heights) >= self.quorum.quorum and len(set(read.heights.values())) > 1:
+            # The same applies if only some replicas have interrupted the query.
+            if len(read.heights) >= self.quorum.quorum and (read.declined or len(set(read.heights.values())) > 1):
                 self._conclude(read, None)
                 continue
             read.refusals.clear()
@@ -150,6 +158,8 @@ class OrderedReads(RequestSender[OrderedRead]):
         read = self._open.get(reply.nonce)
         if read is not None:
             read.heights[replica] = reply.height
+            if reply.problem is not None:
+                read.declined.add(replica)
             if self._accepts(read, replica, payload):
                 self._conclude(read, reply)
 
@@ -242,7 +252,7 @@ class ClientReads:
                     self.ordered.drop(read)
                     if read.refusal:
                         reason = f"{what} timed out: {read.refusal}"
-                    if len(set(read.heights.values())) == 1 and is_disputed(read.replies, self.ordered.quorum):
+                    if read.has_conflicting_answers(self.ordered.quorum):
                         reason = DISPUTED
                 match read.outcome:
                     case ReadReply(nonce=_, height=height, answer=answer, problem=None):
