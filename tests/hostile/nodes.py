@@ -56,6 +56,7 @@ from tests.ports import base_port
 
 TIMEOUT_S = 120
 _LAST_ID = 2**40
+_NOTIFICATIONS = (admin_messages.LEADERSHIP, admin_messages.SESSION_CHECK, admin_messages.SLOW_APPLICATION)
 _IN_JSON = (NodeStatus, MachineReport, DryRun, Revocation)
 _BODIES = (
     *(admin_messages.EpochHistory, admin_messages.BlockList, admin_messages.RowAnswer),
@@ -180,6 +181,8 @@ class Attack:
                 lies += [replace(genuine, body=codec.encode(each)) for each in self._lie(kind, body)]
         for kind in [AdminResponse] if is_admin else get_args(AnyReply):
             lies += self._lie(kind, genuine if type(genuine) is kind else None)
+        # A client handles notifications without a request, and a generated id would rarely match one.
+        lies += [replace(each, id=number) for each in lies if is_admin for number in _NOTIFICATIONS]
         return [Frame(frame.type, canonical(each)) for each in lies]
 
     def _lie(self, kind: type, genuine: Any) -> list[Any]:

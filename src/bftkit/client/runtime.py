@@ -274,7 +274,8 @@ class ClientRuntime:
         reports, quorum = [each.text for each in self._replicas.slow.values() if each is not None], self._epochs.quorum
         if self._is_closed or len(reports) < quorum.weak or len(self._replicas.connected) < quorum.quorum:
             return None
-        return Activity(ActivityCode.SLOW_APPLICATION, max(reports, key=reports.count))
+        confirmed = (text for text in reports if reports.count(text) >= quorum.weak)
+        return Activity(ActivityCode.SLOW_APPLICATION, next(confirmed, "the application is busy with slow code"))
 
     def _problems(self) -> list[str]:
         return [UNCONFIRMED.text] * bool(self._gate.held) + self._replicas.problems()

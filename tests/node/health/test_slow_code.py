@@ -168,7 +168,7 @@ def test_an_interrupted_query_has_no_answer_and_leaves_no_trace(method):
 
 def test_foreign_code_is_not_interrupted():
     foreign = {"__name__": "other_library", "BEGUN": BEGUN, "RELEASED": RELEASED}
-    loop = FunctionType(_wait_busily.__code__, foreign)
+    loop = FunctionType(_wait_busily.__code__.replace(co_filename="other_library.py"), foreign)
 
     class Caller(Runaway):
         @query
@@ -181,7 +181,7 @@ def test_foreign_code_is_not_interrupted():
 def durations_ms(count, *, has_backlog, is_window_filling=False):
     """Return how long each of several consecutive endless queries runs before it is overdue."""
     runner, took_ms = CommandRunner(machine := TypedMachine(Runaway())), []
-    loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine))
+    loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine, height=0))
     monitor = slow_code.SlowCodeMonitor(loop, None, 5, lambda: None, lambda: is_window_filling)
     for _ in range(count):
         runner.running_query, loop.has_backlog = RunningQuery(is_check=False), has_backlog
@@ -198,6 +198,23 @@ def test_queries_get_the_full_deadline_unless_they_keep_holding_up_commands():
     first, *later = durations_ms(20, has_backlog=True)
     assert (first, max(later)) == (5_000, 200)
     assert durations_ms(1, has_backlog=True, is_window_filling=True) == [200]
+
+
+@pytest.mark.parametrize(("progress", "expected_ms"), [(0, 200), (1, 5_000)])
+def test_floods_of_short_queries_lose_the_full_deadline_if_no_command_runs_between_them(progress, expected_ms):
+    runner = CommandRunner(machine := TypedMachine(Runaway()))
+    loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine, height=0))
+    monitor = slow_code.SlowCodeMonitor(loop, None, 5, lambda: None)
+    for _ in range(10):
+        took_ms = -100
+        while not runner.pauses_queries:
+            runner.running_query, loop.has_backlog, took_ms = RunningQuery(is_check=False), True, took_ms + 100
+            loop.executor.height += progress
+            monitor.sample()
+        runner.running_query, loop.has_backlog = None, False
+        monitor.sample()
+    monitor._favor_event_loop(is_needed=False)
+    assert took_ms == expected_ms
 
 
 def _wait_busily():
@@ -290,8 +307,9 @@ async def test_one_byzantine_member_cannot_blame_the_application(tmp_path):
         )
         for member in range(2):
             assert client._runtime.slow_code() is None
-            client._runtime.on_answer(member, slow_code.slow_notice("slow"))
+            client._runtime.on_answer(member, slow_code.slow_notice(("a lie", "slow")[member]))
         assert client._runtime.slow_code().code is SLOW
+        assert "a lie" not in client._runtime.slow_code().text
 
 
 @pytest.mark.slow

@@ -68,8 +68,10 @@ class SlowCodeMonitor:
         self._interrupter = Interrupter(loop.executor.application)
         self._query: RunningQuery | None = None
         self._query_ms = self._delayed_ms = self._busy_ms = 0
+        self._height: int | None = None
+        """The executed height at the last sample, or None if no query was running."""
         self._debt_ms = 0.0
-        """A leaky bucket of the time that commands have waited for long queries, which may use a third of all time."""
+        """A leaky bucket of the time that commands have waited for queries, which may use a third of all time."""
         self._announced = ""
         self._usual_switch_s: float | None = None
         self.overdue: RunningQuery | None = None
@@ -133,7 +135,10 @@ class SlowCodeMonitor:
 
     def _share_thread(self, query: RunningQuery | None) -> None:
         """Pause queries once they have delayed commands for too long, until the backlog is gone or for `SLOW_MS`."""
-        runner, is_charged = self._runner, query is not None and self._query_ms > CHECK_MS and self._loop.has_backlog
+        runner, height = self._runner, self._loop.executor.height
+        # Many short queries in one batch of ordered reads or checks hold up commands just like a long query.
+        is_charged = query is not None and height == self._height and self._loop.has_backlog
+        self._height = None if query is None else height
         self._debt_ms = min(max(self._debt_ms + (CHECK_MS if is_charged else -CHECK_MS / 2), 0), 2 * self._timeout_ms)
         if query is None:
             self._delayed_ms = max(self._delayed_ms - CHECK_MS, 0) if self._loop.has_backlog else 0
