@@ -377,7 +377,7 @@ class CommandRunner:
                 finally:
                     running.thread = self.running_query = None
                     if running.is_interrupted:
-                        _receive_interruption()
+                        running.after_interruption()
             if running.is_interrupted:  # the query may have caught the exception and returned a partial answer
                 raise QueryInterrupted
             if type(answer) is not bytes:
@@ -389,10 +389,6 @@ class CommandRunner:
                 self._report(FailedCall(height, None, error, is_check=check is not None))
             return INTERRUPTED if running.is_interrupted else failure_of(error)
         return answer
-
-
-def _receive_interruption() -> None:
-    """Do nothing: entering a function raises any pending asynchronous exception, which must not reach a command."""
 
 
 def _within_limit(result: Result, limits: Limits) -> Result:

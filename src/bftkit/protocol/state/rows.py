@@ -1,7 +1,7 @@
 """The current state of a typed application, with key lookups, range scans and Merkle roots."""
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from threading import RLock, get_ident
 
 import msgspec
@@ -34,6 +34,8 @@ class RunningQuery(msgspec.Struct, eq=False, gc=False):
     thread: int | None = msgspec.field(default_factory=get_ident)
     """The thread that runs the query, or None once the query has ended."""
     is_interrupted: bool = False
+    after_interruption: Callable[[], object] = bool
+    """The function that an interrupted query's thread must call before it executes anything else."""
 
 
 class Rows:
