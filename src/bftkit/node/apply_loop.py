@@ -17,6 +17,7 @@ import anyio.to_thread
 
 from bftkit.app.execution.executor import Answer, Executor
 from bftkit.app.execution.user_code import has_stack_room, near_fixed_depth, shown
+from bftkit.app.typed.machine import typed_machine_in
 from bftkit.core.batch import BatchBody, BatchRef, max_commands
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
@@ -32,6 +33,7 @@ from bftkit.node.monitoring.stage_times import StageTimes
 from bftkit.node.state.in_database import StateInDatabase
 from bftkit.node.state.keeper import ChunksDamaged, Roots, StateKeeper
 from bftkit.protocol.reconfig.commands import Followed
+from bftkit.protocol.state.rows import StateFailure
 from bftkit.replication.member.effects import BatchAnswers
 from bftkit.replication.replica.inputs import ChunksLost, Executed, SnapshotInstalled, SnapshotSaved
 from bftkit.replication.replica.outputs import Execute, InstallSnapshot, SaveSnapshot, StoreNodes
@@ -243,10 +245,20 @@ class ApplyLoop:
         Call this method before `run`. The possible errors are the same as for `run`.
         """
         waiting, self.is_replaying = len(self._jobs), True
+        if self.executor.rows is not None:
+            await self.call(self._index_records)
         while waiting and not self._stopped:
             waiting -= await self._do_next(min(waiting, MAX_JOBS_PER_CALL))
         self.is_replaying = self.held_to > 0
         self.times.first()  # jobs queued during the replay start their wait time now
+
+    def _index_records(self) -> None:
+        """Index the replay records of a newly loaded state, which may take too long for the event loop."""
+        if (typed := typed_machine_in(self.executor.application)) is not None:
+            try:
+                typed.records.load()
+            except StateFailure as failure:
+                raise failure.error from None
 
     async def _do_next(self, limit: int) -> int:
         """Run up to `limit` queued jobs and return how many were dequeued."""
@@ -549,6 +561,7 @@ class ApplyLoop:
         self._hit("application.after_install")
         executor = self.executor
         executor.resume_blocks()
+        self._index_records()
         return SnapshotInstalled(
             now,
             certificate,

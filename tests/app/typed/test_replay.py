@@ -1,5 +1,6 @@
 """Of the calls of one caller with one key, only the first is executed."""
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import msgspec
@@ -254,3 +255,18 @@ def test_an_import_stores_a_record_once_and_finds_it():
             merged.machine.records.insert(replay.name_in(decode_key(row)[1]), record)
     assert merged.rows() == 2, "the record and the list of periods"
     assert merged.add(b"k", 5).state is ClaimState.REPEATED
+
+
+def test_the_host_program_can_read_while_the_index_is_rebuilt(monkeypatch):
+    replica, totals = Replica(), []
+    for number in range(RUN_RECORDS):
+        replica.add(b"%d" % number, 1)
+    replica.machine.restore(replica.machine.snapshot())
+    with ThreadPoolExecutor(1) as host:
+
+        def read(*_: object) -> None:
+            totals.append(host.submit(lambda: replica.tally.total).result(timeout=30))
+
+        monkeypatch.setattr(replay._RunIndex, "add", read)
+        replica.machine.records.load()
+    assert totals == [RUN_RECORDS] * 2

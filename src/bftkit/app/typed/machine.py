@@ -363,7 +363,6 @@ class TypedMachine:
 
     def next_due_ms(self) -> int | None:
         """Return the time at which a backfill or a timer needs the next block (see `BlockHooks`)."""
-        self.records.load()  # a node asks after loading a state, whereas the next block may run on its event loop
         return AT_ONCE if self.schema.has_backfill() else self.timers.next_due_ms()
 
     def due(self, time_ms: int) -> Iterable[Hook]:

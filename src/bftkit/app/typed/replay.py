@@ -12,7 +12,7 @@ stores its records in small, consecutive *runs*, and finds a name's run with an 
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from functools import lru_cache
 from hashlib import sha256
@@ -36,7 +36,6 @@ from bftkit.core.bounds import Digest, Number, Payload
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES
 from bftkit.errors import StorageError
-from bftkit.protocol.state.tree import Tree
 
 SKEW_MS = 600_000
 """Maximum difference between the sender's clock when it sends a keyed call and the agreed time of the call's block."""
@@ -202,16 +201,16 @@ class _Period:
     index can be rebuilt without reading the records.
     """
 
-    def __init__(self, tree: Tree, expires_ms: int) -> None:
-        """Build the index from the period's rows in `tree`, if there are any."""
+    def __init__(self, scan: Callable[[bytes, bytes], Iterable[tuple[bytes, bytes]]], expires_ms: int) -> None:
+        """Build the index from the period's rows, if there are any."""
         self._records, self._runs = _prefix(RECORDS, expires_ms), _prefix(_RUNS, expires_ms)
         self.index = _RunIndex()
         self._run = 0
         """The number of the run that is being filled."""
-        for _, full in tree.items(self._runs, after_prefix(self._runs)):
+        for _, full in scan(self._runs, after_prefix(self._runs)):
             self.index.add(_FULL_RUN.unpack(full), self._run)
             self._run += 1
-        newest = tree.items(self.key(self._run, b""), after_prefix(self._records))
+        newest = scan(self.key(self._run, b""), after_prefix(self._records))
         self._fingerprints = [name_in(decode_key(key)[1])[:_FINGERPRINT_BYTES] for key, _ in newest]
         self.index.add(self._fingerprints, self._run)
 
@@ -267,7 +266,7 @@ class ReplayRecords:
         if self._generation != self._rows.generation:
             self._periods, self._new, self._usage, self._counters = {}, {}, {}, {}
             if data := self._read(_PERIODS_ROW):
-                self._periods = {each: self._open_period(each) for each in _decode_periods(data)}
+                self._periods = {each: _Period(self._scan, each) for each in _decode_periods(data)}
             self._generation = self._rows.generation
 
     def find(self, claim: ReplayClaim) -> ClaimOutcome | None:
@@ -337,12 +336,18 @@ class ReplayRecords:
             except StorageError as error:
                 self._state.fail(error)
 
-    def _open_period(self, expires_ms: int) -> _Period:
-        with self._rows.lock:
-            try:
-                return _Period(self._rows.application, expires_ms)
-            except StorageError as error:
-                self._state.fail(error)
+    def _scan(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield a range of rows, releasing the lock in between so that the host program can still read."""
+        items = self._rows.application.items(start, stop)
+        while True:
+            with self._rows.lock:
+                try:
+                    item = next(items, None)
+                except StorageError as error:
+                    self._state.fail(error)
+            if item is None:
+                return
+            yield item
 
     def _stored(self, period: _Period, name: bytes) -> bytes | None:
         for run in period.index.candidates(name[:_FINGERPRINT_BYTES]):
@@ -409,7 +414,7 @@ class ReplayRecords:
     def _put(self, expires_ms: int, records: dict[bytes, bytes], usage: dict[bytes, _Counter]) -> None:
         rows = {key: each.used.to_bytes(8) for key, each in usage.items() if each.used}  # a refused signer gets no row
         if expires_ms not in self._periods:
-            self._periods[expires_ms] = self._open_period(expires_ms)
+            self._periods[expires_ms] = _Period(self._scan, expires_ms)
             rows[_PERIODS_ROW] = _encode(list(self._periods))
         self._rows.put(rows | self._periods[expires_ms].extend(records))
 
