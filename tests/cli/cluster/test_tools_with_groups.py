@@ -173,6 +173,7 @@ def test_a_client_that_one_group_has_revoked_is_not_listed_as_revoked_or_renewed
         text("clients revoke eve --group 1")
         assert "still accepted by group 0" in text("clients list")
         text("cluster raise-limits max_key_bytes=8192 --group 1")
+        assert [each["limits"]["max_key_bytes"] for each in document("cluster limits")["groups"]] == [4096, 8192]
     renewed = {each["name"] for each in document("certs renew")["renewed"]}
     assert renewed & {"n0", "n1", "eve"} == {"n0", "n1"}
     text("clients add bob")

@@ -27,6 +27,7 @@ class ClusterCommands(LazyGroup):
         "leader-share": "cluster.members:leader_share",
         "operators": "cluster.members:operators",
         "upgrade": "cluster.upgrade:upgrade",
+        "limits": "cluster.limits:show_limits",
         "raise-limits": "cluster.raise_limits:raise_limits",
     }
 

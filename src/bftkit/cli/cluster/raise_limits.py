@@ -14,7 +14,7 @@ from bftkit.cli.reconfiguration import EpochChange, reconfiguration_command
 def raise_limits(settings: Pairs) -> EpochChange:
     """Raise cluster limits, for example: max_answer_bytes=33554432.
 
-    Use the names from the "limits" section of genesis.toml. That file is not modified. Limits can never be lowered.
+    Use the names that `cluster limits` shows. The genesis file is not modified. Limits can never be lowered.
     """
     from bftkit.client.reconfigure import with_limits
 
