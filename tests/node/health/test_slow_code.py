@@ -217,6 +217,17 @@ def test_floods_of_short_queries_lose_the_full_deadline_if_no_command_runs_betwe
     assert took_ms == expected_ms
 
 
+def test_a_slow_command_after_a_slow_query_is_not_blamed_on_queries():
+    runner, notices = CommandRunner(machine := TypedMachine(Runaway())), []
+    loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine), has_backlog=False)
+    monitor = slow_code.SlowCodeMonitor(loop, SimpleNamespace(announce=notices.append), 5, lambda: None)
+    for running in (RunningQuery(is_check=False), None), (None, (1, [])), (None, None):
+        runner.running_query, runner._progress = running
+        for _ in range(10):
+            monitor.sample()
+    assert notices == [slow_code.slow_notice(text) for text in (slow_code.SLOW_QUERY, slow_code.SLOW_COMMAND, "")]
+
+
 def _wait_busily():
     BEGUN.set()
     while not RELEASED.is_set():

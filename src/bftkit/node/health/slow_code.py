@@ -73,6 +73,8 @@ class SlowCodeMonitor:
         self._debt_ms = 0.0
         """A leaky bucket of the time that commands have waited for queries, which may use a third of all time."""
         self._announced = ""
+        self._other_ms = 0
+        """How long the application has been running another kind of code than the announced one."""
         self._usual_switch_s: float | None = None
         self.overdue: RunningQuery | None = None
         """The query that should have ended at the last sample, if any."""
@@ -119,8 +121,9 @@ class SlowCodeMonitor:
         self._busy_ms = min(self._busy_ms + CHECK_MS, 2 * SLOW_MS) if busy else max(self._busy_ms - CHECK_MS, 0)
         if not self._busy_ms or (query is not None and self._busy_ms > CHECK_MS):
             self._favor_event_loop(is_needed=query is not None)
-        if self._busy_ms == (0 if self._announced else SLOW_MS):
-            self._announced = busy
+        self._other_ms = self._other_ms + CHECK_MS if busy not in ("", self._announced) else 0
+        if self._busy_ms == (0 if self._announced else SLOW_MS) or self._other_ms >= SLOW_MS:
+            self._announced, self._other_ms = busy, 0
             if self._port is not None:
                 self._port.announce(slow_notice(busy))
 
@@ -156,6 +159,6 @@ class SlowCodeMonitor:
         """
         with self._loop.work_exit:
             if self._loop.work_thread == loop_thread and self._runner.running is not None:
-                if self._port is not None and not self._announced:
+                if self._port is not None and self._announced != SLOW_COMMAND:
                     self._port.broadcast_while_blocked(slow_notice(SLOW_COMMAND))
                 self._announced, self._busy_ms = SLOW_COMMAND, SLOW_MS
