@@ -11,6 +11,7 @@ from bftkit import Node
 from bftkit.admin.config_check import check_cluster_files
 from bftkit.admin.testnet import AUTHORITY_DIR, NewCluster, write_testnet
 from bftkit.batteries.counter import Counter
+from bftkit.cli.main import run
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import read_chain
 from bftkit.host.network.credentials import create_authority, issue, read_authority
@@ -69,6 +70,18 @@ def test_an_error_in_the_genesis_of_a_relative_directory_is_reported_once(net, m
     edit(net / "n0" / "genesis.toml", "leader_share = 1", 'leader_share = "one"')
     monkeypatch.chdir(net)
     assert only_problem(Path("n0")).file == str(Path("n0", "genesis.toml"))
+
+
+def test_a_limit_that_no_member_reads_gets_a_warning(net, monkeypatch, capsys):
+    edit(net / "genesis.toml", "replay_s = 3600", "replay_s = 86400")
+    problem = only_problem(net)
+    assert (problem.severity, problem.key) == ("warning", "limits.replay_s")
+    monkeypatch.setattr("bftkit.cli.up._run", lambda *_, **__: 0)
+    assert run(["up", str(net)]) == 0
+    assert problem.message in capsys.readouterr().err
+    for copy in net.glob("*/genesis.toml"):
+        shutil.copy(net / "genesis.toml", copy)
+    assert check_cluster_files([net], load_engines()) == []
 
 
 def test_directories_that_are_named_one_by_one_are_compared(net):

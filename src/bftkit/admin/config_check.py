@@ -13,7 +13,7 @@ from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, read_client_file
 from bftkit.core.authority import Grant
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_links
-from bftkit.host.config.comparison import differing_settings, unusual_values
+from bftkit.host.config.comparison import differing_settings, ignored_limits, unusual_values
 from bftkit.host.config.engines import Engines
 from bftkit.host.config.errors import Problem
 from bftkit.host.config.groups import group_dirs
@@ -43,7 +43,9 @@ def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem
     def compare(nodes: Sequence[NodeConfig]) -> list[Problem]:
         around = {Path(node.path).parent.parent for node in nodes}
         theirs = [file for file in clients if is_one_cluster or file.absolute().parent.parent in around]
-        return _Comparison(nodes, theirs, engines).problems
+        copies = [Path(node.node.genesis) for node in nodes]
+        ignored = [problem for path in paths if path.absolute() in around for problem in ignored_limits(path, copies)]
+        return _Comparison(nodes, theirs, engines).problems or ignored
 
     alone = [problem for file in clients for problem in _Comparison((), [file], engines).problems]
     alone += [problem for path in observers for problem in _problems_of(path, partial(load_observer_file, path))]

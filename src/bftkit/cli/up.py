@@ -63,8 +63,18 @@ def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> in
     nodes = [NodeProcess(path, detached=detach) for path in directories if read_record(path) is None]
     if not nodes:
         raise ConfigurationError(f"all nodes in {directory} are already running; stop them with `bftkit down`")
+    _warn_of_ignored_limits(directory, directories)
     with ends_on_signals():
         return _run(directory, nodes, page_port, detach=detach, as_json=as_json)
+
+
+def _warn_of_ignored_limits(directory: Path, directories: list[Path]) -> None:
+    from bftkit.host.config.chain_file import GENESIS_FILE
+    from bftkit.host.config.comparison import ignored_limits
+    from bftkit.host.config.loader import render
+
+    for line in render(ignored_limits(directory, [path / GENESIS_FILE for path in directories])).splitlines():
+        print_progress(line)
 
 
 def _cluster_around(directory: Path) -> Path:

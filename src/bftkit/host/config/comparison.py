@@ -1,11 +1,14 @@
 """Compare the members' genesis files, because members with different settings refuse to connect."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
+import msgspec
+
+from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.errors import Problem
-from bftkit.host.config.genesis_schema import GenesisConfig
+from bftkit.host.config.genesis_schema import GenesisConfig, LimitsSection
 from bftkit.host.config.render import consensus_settings
 from bftkit.host.config.toml_file import ConfigFile
 from bftkit.host.config.toml_positions import KeyPath
@@ -32,6 +35,29 @@ def differing_settings(files: Mapping[str, tuple[str, GenesisConfig]]) -> list[P
             file = ConfigFile(Path(files[name][0]), problems)
             file.note(_place(key, files[name][1]), message, "members with different settings refuse each other")
     return problems
+
+
+def ignored_limits(cluster: Path, member_files: Iterable[Path]) -> list[Problem]:
+    """Return a warning for each limit in a cluster directory's genesis file that no member's genesis file has."""
+    if not (cluster / GENESIS_FILE).is_file():
+        return []
+    copies = [_limits_in(path) for path in member_files if path.is_file()]
+    problems: list[Problem] = []
+    for name, value in _limits_in(cluster / GENESIS_FILE).items():
+        if copies and all(copy[name] != value for copy in copies):
+            ConfigFile(cluster / GENESIS_FILE, problems).note(
+                ("limits", name),
+                f"{name} has no effect here: the members read their own copies, which have {copies[0][name]}",
+                "edit every copy before the first start, or use `bftkit cluster raise-limits` afterwards",
+                severity="warning",
+            )
+    return problems
+
+
+def _limits_in(path: Path) -> dict[str, object]:
+    """Return a genesis file's limits without validating them, with defaults for those that are missing."""
+    table, defaults = ConfigFile(path, []).content.get("limits"), msgspec.structs.asdict(LimitsSection())
+    return {name: table.get(name, usual) for name, usual in defaults.items()} if isinstance(table, dict) else defaults
 
 
 def unusual_values(key: str, values: Mapping[str, str]) -> Iterator[tuple[str, str]]:
