@@ -35,7 +35,7 @@ _VALUE_MARKS = ",", "[", "{", "\\u00"
 
 REFUSALS = {
     ClaimState.REUSED: "nonce reused: the signer has already used this nonce in a different transaction",
-    ClaimState.NO_ROOM: "too many recent calls: this client's budget for replay records is exhausted; retry later",
+    ClaimState.NO_ROOM: "too many recent calls: this client's share of limits.replay_bytes is exhausted; retry later",
     ClaimState.LATE: "transaction expired: the agreed time has reached its expiry",
     ClaimState.EARLY: "transaction not valid yet: its expiry is further ahead than the limit replay_s allows",
 }
