@@ -219,7 +219,7 @@ def test_floods_of_short_queries_lose_the_full_deadline_if_no_command_runs_betwe
 
 def test_a_slow_command_after_a_slow_query_is_not_blamed_on_queries():
     runner, notices = CommandRunner(machine := TypedMachine(Runaway())), []
-    loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine), has_backlog=False)
+    loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine, height=0), has_backlog=False)
     monitor = slow_code.SlowCodeMonitor(loop, SimpleNamespace(announce=notices.append), 5, lambda: None)
     for running in (RunningQuery(is_check=False), None), (None, (1, [])), (None, None):
         runner.running_query, runner._progress = running
