@@ -3,8 +3,7 @@
 import anyio
 
 from tests.mutants.runner import Mutant, fails, rewriting
-from tests.web import test_guard as guard
-from tests.web import test_server as server
+from tests.web import test_guard as guard, test_server as server
 
 _ADMIT = "bftkit.web.guard:Guard.admit"
 _LOCAL = fails(guard.test_only_this_machine_reads_without_a_token_and_never_writes)

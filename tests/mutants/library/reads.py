@@ -24,7 +24,7 @@ from tests.client import test_equal_answers, test_read_targets
 from tests.mutants.library.schedules import BYZANTINE_REPLIES, READING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, fails, rewriting
 from tests.node import test_apply_loop_task
-from tests.node.health import test_interruption, test_slow_code
+from tests.node.health import test_slow_code
 from tests.replication.member import test_reads
 from tests.replication.replica.sync import test_read_index
 
@@ -199,20 +199,6 @@ MUTANTS = (
         "bftkit.node.health.slow_code:SlowCodeMonitor._share_thread",
         rewriting(" or self._is_window_filling()", ""),
         fails(test_slow_code.test_queries_get_the_full_deadline_unless_they_keep_holding_up_commands),
-    ),
-    Mutant(
-        "reads: any code is interrupted",
-        "An exception is injected only into the application's own code.",
-        "bftkit.node.health.safe_points:OwnCode.interruptible",
-        rewriting("package in self._packages", 'package not in ("bftkit", "threading")'),
-        fails(test_slow_code.test_foreign_code_is_not_interrupted),
-    ),
-    Mutant(
-        "reads: a cache update is interrupted",
-        "A function that changes a module-level variable runs to its end.",
-        "bftkit.node.health.safe_points:OwnCode.interruptible",
-        rewriting("names.keys() & _changed_globals(code)", "False"),
-        fails(test_interruption.test_the_update_of_a_module_level_cache_is_completed),
     ),
     Mutant(
         "reads: an interrupted query may answer",

@@ -5,7 +5,7 @@ import sys
 import threading
 import time
 from contextlib import asynccontextmanager, suppress
-from types import FunctionType, SimpleNamespace
+from types import SimpleNamespace
 
 import anyio
 import anyio.to_thread
@@ -20,7 +20,6 @@ from bftkit.errors import ActivityCode
 from bftkit.host.config.genesis_schema import LimitsSection
 from bftkit.node.cluster import Cluster
 from bftkit.node.health import slow_code
-from bftkit.node.health.interruption import Interrupter
 from bftkit.protocol.state.rows import RunningQuery
 from bftkit.web.problems import problem_of
 from tests.host.network.loopback_net import loopback_net
@@ -36,6 +35,7 @@ SLOW = ActivityCode.SLOW_APPLICATION
 
 class Runaway(Replicated):
     rows: Table[int, list[int]]
+    field: int = 0
 
     @command
     def add(self, key: int) -> int:
@@ -64,7 +64,8 @@ class Runaway(Replicated):
     @query
     def doze(self) -> None:
         """Loop without taking the GIL from the other members in this process."""
-        while not RELEASED.is_set():
+        BEGUN.set()
+        while not RELEASED.is_set() and not self.field:
             time.sleep(0.005)
 
     @query
@@ -136,9 +137,9 @@ async def runaway_net(directory, engine, replicas, timeout_s=10 * PATIENT_S, **m
             RELEASED.set()
 
 
-def interrupted(method, attempts, application=Runaway):
+def interrupted(method, attempts):
     """Run a query in a thread and interrupt it; return its result, and whether it ended before it was released."""
-    machine, results = TypedMachine(application()), []
+    machine, results = TypedMachine(Runaway()), []
     runner, add = CommandRunner(machine), encode_call(Runaway.add, 0)
     machine.apply(add)
     BEGUN.clear()
@@ -149,9 +150,8 @@ def interrupted(method, attempts, application=Runaway):
 
     (thread := threading.Thread(target=query_and_command)).start()
     assert BEGUN.wait(PATIENT_S)
-    running, interrupter = runner.running_query, Interrupter(machine)
+    machine.rows.interrupt(runner.running_query)
     for _ in range(attempts):
-        interrupter.interrupt(running)
         thread.join(0.001)
         if has_ended := not thread.is_alive():
             break
@@ -161,21 +161,13 @@ def interrupted(method, attempts, application=Runaway):
     return results[0], has_ended
 
 
-@pytest.mark.parametrize("method", [Runaway.spin, Runaway.scan, Runaway.swallow])
+@pytest.mark.parametrize("method", [Runaway.spin, Runaway.scan, Runaway.doze, Runaway.swallow])
 def test_an_interrupted_query_has_no_answer_and_leaves_no_trace(method):
     assert interrupted(method, 60_000) == (INTERRUPTED, True)
 
 
-def test_foreign_code_is_not_interrupted():
-    foreign = {"__name__": "other_library", "BEGUN": BEGUN, "RELEASED": RELEASED}
-    loop = FunctionType(_wait_busily.__code__.replace(co_filename="other_library.py"), foreign)
-
-    class Caller(Runaway):
-        @query
-        def call_library(self) -> None:
-            loop()
-
-    assert interrupted(Caller.call_library, 20, Caller) == (INTERRUPTED, False)
+def test_a_query_is_interrupted_only_where_it_accesses_the_state():
+    assert interrupted(Runaway.blocked, 20) == (INTERRUPTED, False)
 
 
 def durations_ms(count, *, has_backlog, is_window_filling=False):
@@ -226,12 +218,6 @@ def test_a_slow_command_after_a_slow_query_is_not_blamed_on_queries():
         for _ in range(10):
             monitor.sample()
     assert notices == [slow_code.slow_notice(text) for text in (slow_code.SLOW_QUERY, slow_code.SLOW_COMMAND, "")]
-
-
-def _wait_busily():
-    BEGUN.set()
-    while not RELEASED.is_set():
-        pass
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio", "trio"])

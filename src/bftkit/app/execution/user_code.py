@@ -376,8 +376,6 @@ class CommandRunner:
                     answer = query(request)
                 finally:
                     running.thread = self.running_query = None
-                    if running.is_interrupted:
-                        running.after_interruption()
             if running.is_interrupted:  # the query may have caught the exception and returned a partial answer
                 raise QueryInterrupted
             if type(answer) is not bytes:

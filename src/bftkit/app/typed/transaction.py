@@ -252,9 +252,10 @@ class ObjectState:
         """
         if key in self._written:
             return self._written[key]
+        # Not a method: an extra frame on some members only would make a command overflow the stack there.
+        if (query := self.rows.interrupted) is not None and query.thread == self.thread is not None:
+            raise QueryInterrupted
         if key != self._last_read[0]:
-            if (query := self.rows.interrupted) is not None and query.thread == self.thread is not None:
-                raise QueryInterrupted
             if self._cleared and key.startswith(self._cleared):
                 return None
             nest(READ_FRAMES)
@@ -309,6 +310,8 @@ class ObjectState:
         Within a command, repeated loads of a mutable value return the same object.
         """
         if key in self._opened:
+            if (query := self.rows.interrupted) is not None and query.thread == self.thread is not None:
+                raise QueryInterrupted
             return self._opened[key][0]
         data = (self._written[key] if key in self._written else self.read(key)) or default
         if data is None:

@@ -17,15 +17,14 @@ from bftkit.errors import Activity, ActivityCode
 from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.frontend.client_listener import ClientListener
-from bftkit.node.health.interruption import Interrupter
 from bftkit.protocol.state.rows import RunningQuery
 from bftkit.replication.member.health import CHECK_MS
 
 SLOW_MS = 300
 """Duration after which application code counts as slow. It is well below the engines' timeouts."""
 
-INTERRUPT_S = 0.005
-"""Interval between attempts to interrupt a query."""
+STOP_POLL_S = 0.005
+"""Interval at which a stopping node looks for queries to interrupt."""
 
 YIELD_S = 0.000_1
 """The interpreter's switch interval while queries keep the application's thread busy.
@@ -65,7 +64,6 @@ class SlowCodeMonitor:
         """
         self._loop, self._runner, self._port = loop, loop.executor.runner, port
         self._timeout_ms, self._deliver, self._is_window_filling = 1_000 * timeout_s, deliver, is_window_filling
-        self._interrupter = Interrupter(loop.executor.application)
         self._query: RunningQuery | None = None
         self._query_ms = self._delayed_ms = self._busy_ms = 0
         self._height: int | None = None
@@ -88,25 +86,23 @@ class SlowCodeMonitor:
         try:
             while True:
                 self.sample()
-                due = anyio.current_time() + to_next_tick_s(CHECK_MS / 1_000)
                 if self.overdue is not None:
-                    with anyio.CancelScope(deadline=due):
-                        await self._end(self.overdue)
-                await anyio.sleep_until(due)
+                    self._interrupt(self.overdue)
+                await anyio.sleep(to_next_tick_s(CHECK_MS / 1_000))
         finally:
             self._runner.pauses_queries = True
             self._favor_event_loop(is_needed=False)
             with anyio.CancelScope(shield=True):
                 # A call that is already on its way to the thread may still begin a query.
                 while self._loop.is_in_thread:
-                    await anyio.sleep(INTERRUPT_S)
+                    await anyio.sleep(STOP_POLL_S)
                     if (query := self._runner.running_query) is not None:
-                        await self._end(query)
+                        self._interrupt(query)
 
-    async def _end(self, query: RunningQuery) -> None:
-        while query.thread is not None:
-            self._interrupter.interrupt(query)
-            await anyio.sleep(INTERRUPT_S)
+    def _interrupt(self, query: RunningQuery) -> None:
+        # Only a typed class has rows. Nothing ensures that a byte-level query leaves its state intact if it ends early.
+        if (rows := self._loop.executor.rows) is not None:
+            rows.interrupt(query)
 
     def sample(self) -> None:
         """Account for the last `CHECK_MS`."""

@@ -1,7 +1,7 @@
 """The current state of a typed application, with key lookups, range scans and Merkle roots."""
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from threading import RLock, get_ident
 
 import msgspec
@@ -34,8 +34,6 @@ class RunningQuery(msgspec.Struct, eq=False, gc=False):
     thread: int | None = msgspec.field(default_factory=get_ident)
     """The thread that runs the query, or None once the query has ended."""
     is_interrupted: bool = False
-    after_interruption: Callable[[], object] = bool
-    """The function that an interrupted query's thread must call before it executes anything else."""
 
 
 class Rows:
@@ -71,6 +69,13 @@ class Rows:
         Another thread may consume the queue.
         """
         self.clear()
+
+    def interrupt(self, query: RunningQuery) -> None:
+        """Make a query raise `QueryInterrupted` at its next access to the state. Any thread may call this method.
+
+        An exception at any other point could leak a lock, or leave half of an entry in a cache that commands use.
+        """
+        query.is_interrupted, self.interrupted = True, query
 
     def fail(self, error: BftkitError) -> BftkitError:
         """Mark the state as unusable, and return the first recorded error."""
