@@ -6,6 +6,12 @@ from bftkit.core.outputs import Commit, EngineOutput
 from bftkit_raft.state import State
 from bftkit_raft.validation import proof_of_term
 
+BULK_COMMANDS = 128
+"""Number of commands from which all members execute a batch at the same time.
+
+Followers that waited for the next entry would execute only after the leader, which would halve the throughput.
+"""
+
 
 def commit_through(state: State, position: int, out: list[EngineOutput]) -> None:
     """Emit a `Commit` for each uncommitted entry up to and including `position`."""
@@ -30,7 +36,7 @@ def note_committed(state: State, refs: tuple[BatchRef, ...]) -> None:
     concerns_all = not refs or position % limits.checkpoint_interval == 0
     for ref in refs:
         state.progress[ref.origin].commit_due = position  # the origin replies to the clients
-        concerns_all |= ref.control
+        concerns_all |= ref.control or ref.count >= BULK_COMMANDS
         state.uncommitted_bytes -= ref.size
         # A group spans at most one window of an origin's batches, because followers store only a few windows ahead.
         if ref.size >= SMALL_PROPOSAL_BYTES or ref.number % limits.open_batches == 0:

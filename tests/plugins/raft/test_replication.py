@@ -278,8 +278,8 @@ def test_the_origin_of_a_batch_gets_the_commit_index_at_once():
 
 @pytest.mark.parametrize(
     ("ref", "interval"),
-    [(msgspec.structs.replace(A, control=True), 8), (A, 2)],
-    ids=["reconfiguration", "checkpoint"],
+    [(msgspec.structs.replace(A, control=True), 8), (msgspec.structs.replace(A, count=128), 8), (A, 2)],
+    ids=["reconfiguration", "bulk", "checkpoint"],
 )
 def test_all_followers_get_the_commit_index_at_once_where_the_group_waits_for_them(ref, interval):
     lone = leading(interval=interval)
