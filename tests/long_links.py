@@ -137,7 +137,8 @@ class LongLinks:
         self._links.append(asyncio.create_task(self._link(near, far)))
         self._ports[port](accepted, (host, len(self._links)))
         with anyio.CancelScope(shield=True):
-            return await SocketStream.from_socket(dialled)
+            stream = await SocketStream.from_socket(dialled)
+        return stream
 
     async def _link(self, near: socket.socket, far: socket.socket) -> None:
         one, other = await asyncio.open_connection(sock=near), await asyncio.open_connection(sock=far)

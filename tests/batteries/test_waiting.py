@@ -18,6 +18,10 @@ from tests.virtual_time import in_virtual_time
 WAITERS = 12
 
 
+async def until_longer(items, length):
+    await until(lambda: len(items) > length)
+
+
 class LosingReplies(Machine):
     """A client whose commands are executed, although the first three time out."""
 
@@ -64,11 +68,11 @@ async def test_a_turn_costs_three_commands_and_reruns_only_its_own_watch(kind):
         async with anyio.create_task_group() as tasks:
             for number in range(WAITERS):
                 tasks.start_soon(wait, number)
-                await until(lambda number=number: len(watches.waiting) > number)
+                await until_longer(watches.waiting, number)
             await cluster.call(Locks.release, "a", lease.token)
             for number in range(WAITERS):
                 await cluster.call(Queue.push, "a", "")
-                await until(lambda number=number: len(order) > number)
+                await until_longer(order, number)
         assert order == list(range(WAITERS))
         assert runtime.apply_loop.executor.applied - (2 + WAITERS) == 3 * WAITERS
         assert watches.queries <= 3 * WAITERS

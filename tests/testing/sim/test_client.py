@@ -362,7 +362,7 @@ def test_a_client_leaves_a_backup_whose_link_to_the_primary_is_cut():
     world.start()
     world.events.run(500_000)
     (client,) = world.clients
-    client._session.trials.prefer(3)
+    client._session.contact.prefer(3)
     world.network.cut(0, 3)
     world.network.cut(3, 0)
     world.events.run(3_000_000)
