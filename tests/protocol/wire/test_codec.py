@@ -145,6 +145,6 @@ def test_the_reason_is_short_and_printable():
 def test_types_without_one_checked_encoding_are_refused(kind):
     message = msgspec.defstruct("Loose", [("field", kind)], array_like=True, tag=True)
     with pytest.raises(ConfigurationError, match=r"Loose\.field"):
-        Codec(message)
+        Codec(message).decode(b"")
     with pytest.raises(ConfigurationError, match=r"Loose\.field"):
-        Codec(Vote | message)
+        Codec(Vote | message).decode(b"")

@@ -5,6 +5,7 @@ encoded again and compared with the input (about 0.1 microseconds for a vote).
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -22,24 +23,29 @@ _REFUSED = (msgspec.MsgspecError, RecursionError, ValueError, TypeError, Overflo
 class Codec(Generic[M]):
     """Encodes and decodes the messages of one union type.
 
-    Raises:
-        ConfigurationError: A field in the union is unbounded. See `bftkit.core.bounds`.
+    The type is checked for bounds before the first message is decoded, because most processes use only a few of the
+    codecs that they import. `EngineSpec` checks an engine's messages at once.
     """
 
     __slots__ = ("_decode", "encode")
 
     def __init__(self, union_type: Any) -> None:
-        if unbounded := unbounded_fields(union_type):
-            raise ConfigurationError(f"{union_type} cannot be used as a message type: {'; '.join(unbounded)}")
         self.encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(order="deterministic").encode
         """Return the canonical encoding of a message."""
-        self._decode = msgspec.msgpack.Decoder(union_type).decode
+        self._decode: Callable[[Buffer], Any] = partial(self._decode_first, msgspec.msgpack.Decoder(union_type))
+
+    def _decode_first(self, decoder: "msgspec.msgpack.Decoder[Any]", data: Buffer) -> Any:
+        if unbounded := unbounded_fields(decoder.type):
+            raise ConfigurationError(f"{decoder.type} cannot be used as a message type: {'; '.join(unbounded)}")
+        self._decode = decoder.decode
+        return decoder.decode(data)
 
     def decode(self, data: Buffer) -> M:
         """Decode a message.
 
         Raises:
-            MalformedMessage: The bytes are not the canonical encoding of a valid message. No other error is raised.
+            MalformedMessage: The bytes are not the canonical encoding of a valid message.
+            ConfigurationError: A field in the union is unbounded, whatever the bytes. See `bftkit.core.bounds`.
         """
         try:
             message: M = self._decode(data)
