@@ -39,7 +39,7 @@ def test_the_command_names_its_extra_if_a_part_of_it_is_missing(module, monkeypa
 def test_an_engine_that_imports_a_module_of_an_extra_names_it(monkeypatch):
     monkeypatch.setitem(sys.modules, "py_arkworks_bls12381", None)
     point = EntryPoint("aggregating", "py_arkworks_bls12381", "bftkit")
-    monkeypatch.setattr("bftkit.plugins.entry_points", lambda group: [point])
+    monkeypatch.setattr("importlib.metadata.entry_points", lambda group: [point])
     with pytest.raises(EngineError, match=r"engine 'aggregating' needs .*: pip install 'bftkit\[bls\]'"):
         load_engine("aggregating")
 

@@ -8,7 +8,7 @@ import pytest
 
 from bftkit.cli.main import FINE, run
 from bftkit.errors import EngineError
-from bftkit.plugins import load_engine, load_engines
+from bftkit.plugins import _BUNDLED, load_engine, load_engines
 
 ENGINE = """
 import msgspec
@@ -57,8 +57,12 @@ def test_only_the_first_use_of_an_engine_searches_the_installed_packages(source:
     searches = []
     monkeypatch.setattr("bftkit.plugins._FOUND", {})
     monkeypatch.setattr(
-        "bftkit.plugins.entry_points", lambda group: searches.append(group) or entry_points(group=group)
+        "importlib.metadata.entry_points", lambda group: searches.append(group) or entry_points(group=group)
     )
     for _ in range(3):
         assert load_engines()["late"].name == load_engine("late").name
     assert len(searches) == 1
+
+
+def test_the_bundled_engines_match_their_entry_points():
+    assert _BUNDLED.items() <= {point.name: point.value for point in entry_points(group="bftkit")}.items()

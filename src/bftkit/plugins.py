@@ -9,9 +9,8 @@ import site
 import sys
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
-from functools import cache, cached_property
-from importlib.metadata import EntryPoint, distributions, entry_points
-from typing import Any
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 import pluggy
 
@@ -19,9 +18,14 @@ from bftkit.core.engine import EngineSpec
 from bftkit.errors import EngineError
 from bftkit.extras import EXTRAS, needs
 
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoint
+
 ENTRY_POINT_GROUP = "bftkit"
 """The entry point group under which engine plugins register."""
 
+_BUNDLED = {"hotstuff": "bftkit_hotstuff.plugin", "pbft": "bftkit_pbft.plugin", "raft": "bftkit_raft.plugin"}
+"""The modules of bftkit's own engines, which are loaded without reading any package's metadata."""
 
 hookspec: pluggy.HookspecMarker = pluggy.HookspecMarker("bftkit")
 hookimpl: pluggy.HookimplMarker = pluggy.HookimplMarker("bftkit")
@@ -42,12 +46,12 @@ def installed_engines() -> list[str]:
     Returns:
         The engine names, sorted.
     """
-    return sorted({point.name for point in entry_points(group=ENTRY_POINT_GROUP)})
+    return sorted({point.name for point in _entry_points()})
 
 
 def installed_packages() -> tuple[str, ...]:
     """Return the packages that contain the installed engines, without importing them."""
-    modules = sorted({point.module for point in entry_points(group=ENTRY_POINT_GROUP)})
+    modules = sorted({point.module for point in _entry_points()})
     return tuple(module.rpartition(".")[0] or module for module in modules)
 
 
@@ -63,23 +67,24 @@ def load_engine(name: str) -> EngineSpec:
     Raises:
         EngineError: The plugin is not installed, fails to import, or does not provide an engine with this name.
     """
+    if name in _BUNDLED:
+        return _load(name, None)
     key = (name, *sys.path)
-    point = _FOUND.get(key) or _bundled().get(name) or _find(name)
-    spec = _load(point)
+    point = _FOUND.get(key) or _find(name)
+    spec = _load(name, point)
     _FOUND[key] = point  # cache only on success, because a broken engine may be reinstalled
     return spec
 
 
-@cache
-def _bundled() -> dict[str, EntryPoint]:
-    """Return the entry points of bftkit's own engines, which are found without reading other packages' metadata."""
-    own = next(iter(distributions(name="bftkit")), None)
-    return {} if own is None else {point.name: point for point in own.entry_points.select(group=ENTRY_POINT_GROUP)}
+def _entry_points() -> "list[EntryPoint]":
+    from importlib.metadata import entry_points  # slow to import
+
+    return list(entry_points(group=ENTRY_POINT_GROUP))
 
 
-def _find(name: str) -> EntryPoint:
+def _find(name: str) -> "EntryPoint":
     """Find a plugin's entry point by scanning the metadata of all installed packages."""
-    points = entry_points(group=ENTRY_POINT_GROUP)
+    points = _entry_points()
     matching: list[EntryPoint] = [point for point in points if point.name == name]
     if not matching:
         names = sorted({point.name for point in points})
@@ -88,12 +93,12 @@ def _find(name: str) -> EntryPoint:
     return matching[0]
 
 
-def _load(point: EntryPoint) -> EngineSpec:
-    """Import a plugin and return its engine."""
-    name, manager = point.name, pluggy.PluginManager("bftkit")
+def _load(name: str, point: "EntryPoint | None") -> EngineSpec:
+    """Import a plugin and return its engine; a bundled plugin needs no entry point."""
+    manager = pluggy.PluginManager("bftkit")
     manager.add_hookspecs(EngineHooks)
     try:
-        manager.register(_import(point), name=name)
+        manager.register(importlib.import_module(_BUNDLED[name]) if point is None else _import(point), name=name)
         offers = manager.hook.bftkit_engine()
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name in EXTRAS:
@@ -107,7 +112,7 @@ def _load(point: EntryPoint) -> EngineSpec:
     return offers[0]
 
 
-def _import(point: EntryPoint) -> Any:
+def _import(point: "EntryPoint") -> Any:
     """Import a plugin, even if it was installed after this process started."""
     try:
         return point.load()
@@ -121,7 +126,7 @@ def _import(point: EntryPoint) -> Any:
         return point.load()
 
 
-_FOUND: dict[tuple[str, ...], EntryPoint] = {}
+_FOUND: dict[tuple[str, ...], "EntryPoint"] = {}
 """Cache of entry points, keyed by engine name and `sys.path`.
 
 Entry points are cached because a lookup would otherwise dominate the time needed to open a client.
@@ -133,16 +138,16 @@ class _LazyEngines(Mapping[str, EngineSpec]):
         self._loaded: dict[str, EngineSpec] = {}
 
     @cached_property
-    def _points(self) -> dict[str, EntryPoint]:
+    def _points(self) -> dict[str, "EntryPoint"]:
         # If two entry points share a name, the first wins, as in `load_engine`.
-        return {point.name: point for point in reversed(list(entry_points(group=ENTRY_POINT_GROUP)))}
+        return {point.name: point for point in reversed(_entry_points())}
 
     def __getitem__(self, name: str) -> EngineSpec:
         if name not in self._loaded:
             key = (name, *sys.path)
-            if key not in _FOUND:
-                _FOUND[key] = _bundled().get(name) or self._points[name]
-            self._loaded[name] = _load(_FOUND[key])
+            if name not in _BUNDLED and key not in _FOUND:
+                _FOUND[key] = self._points[name]
+            self._loaded[name] = _load(name, _FOUND.get(key))
         return self._loaded[name]
 
     def __iter__(self) -> Iterator[str]:

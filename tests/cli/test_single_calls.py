@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.network]
 UNNEEDED = {
     *("opentelemetry", "prometheus_client", "psutil", "rich", "sqlite3", "starlette", "statistics", "trio", "uvloop"),
     *("bftkit.admin", "bftkit.bench", "bftkit.node.runtime", "bftkit.replication.member", "bftkit.testing"),
-    *("bftkit.host.storage.wal", "bftkit_hotstuff", "bftkit_pbft"),
+    *("bftkit.host.storage.wal", "bftkit_hotstuff", "bftkit_pbft", "importlib.metadata"),
 }
 PROGRAM = """
 import sys
@@ -38,13 +38,13 @@ def stopped_cluster(tmp_path, monkeypatch):
     assert run(["testnet", "new", "net", "--engine=raft", "--replicas=1", "--base-port=0"]) == FINE
 
 
-async def test_a_call_loads_neither_heavy_modules_nor_the_metadata_of_other_packages():
+async def test_a_call_loads_neither_heavy_modules_nor_package_metadata():
     async with Node.open("net/n0", Store()) as node:
         await node.ready()
         done = await anyio.run_process([sys.executable, "-c", PROGRAM], stderr=None)
     packages, *modules = done.stdout.decode().splitlines()[-1].split()
     assert "bftkit.client.client" in modules
-    assert (packages, UNNEEDED & set(modules)) == ("1", set())
+    assert (packages, UNNEEDED & set(modules)) == ("0", set())
 
 
 @pytest.mark.parametrize("line", ["query get a", "call get a", "submit put a b"])

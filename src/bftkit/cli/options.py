@@ -5,7 +5,6 @@ import math
 import os
 import re
 import shlex
-import shutil
 import sys
 import textwrap
 import time
@@ -250,6 +249,8 @@ def wrapped(lines: Iterable[str], indent: int = 2) -> list[str]:
 
 
 def _width() -> int:
+    import shutil  # it loads three compression libraries
+
     return max(MIN_WIDTH, shutil.get_terminal_size().columns) if sys.stdout.isatty() else PLAIN_WIDTH
 
 

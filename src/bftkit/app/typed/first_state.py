@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from bftkit.app.typed.json_values import value_from_json
-from bftkit.app.typed.values import Layout, require_encodable, type_hints
+from bftkit.app.typed.values import Layout, class_attributes, require_encodable, type_hints
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
@@ -86,7 +86,7 @@ def genesis_methods(owner: type) -> list[GenesisMethod]:
     Raises:
         ConfigurationError: A genesis method is invalid.
     """
-    attributes = (inspect.getattr_static(owner, name, None) for name in sorted(dir(owner)))
+    attributes = class_attributes(owner).values()
     return [GenesisMethod(each) for each in attributes if inspect.isfunction(each) and hasattr(each, _GENESIS)]
 
 

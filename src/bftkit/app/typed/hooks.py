@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from bftkit.app.execution.governing import Evidence
+from bftkit.app.typed.values import class_attributes
 from bftkit.errors import ConfigurationError
 from bftkit.protocol.reconfig.governance import ChangeOutcome
 
@@ -74,8 +75,7 @@ def marked_hooks(owner: type, mark: str) -> Iterator[Callable[..., None]]:
         ConfigurationError: A signature is invalid.
     """
     count, takes = (1, "only `self`") if mark == END_OF_BLOCK else (2, "`self` and one argument")
-    for name in sorted(dir(owner)):
-        method = inspect.getattr_static(owner, name, None)
+    for name, method in class_attributes(owner).items():
         if hasattr(method, mark) and callable(method):
             is_ordinary = not (inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method))
             if not is_ordinary or len(inspect.signature(method).parameters) != count:

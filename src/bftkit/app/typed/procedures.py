@@ -24,6 +24,7 @@ from bftkit.app.typed.transaction import STATE, ObjectState
 from bftkit.app.typed.values import (
     Layout,
     ValueCodec,
+    class_attributes,
     equality_is_whole,
     refuse_decimal_nan,
     require_encodable,
@@ -482,8 +483,7 @@ def procedure_of(method: Callable[..., Any]) -> Procedure:
 
 def procedures_of(owner: type) -> Iterator[Procedure]:
     """Yield a class's procedures, including inherited ones, in name order."""
-    for name in sorted(dir(owner)):
-        method = inspect.getattr_static(owner, name, None)
+    for name, method in class_attributes(owner).items():
         if hasattr(method, _MARK):
             yield procedure_of(getattr(owner, name))
 
@@ -503,8 +503,7 @@ def checks_of(owner: type, procedures: Mapping[str, Procedure]) -> Iterator[tupl
     Raises:
         ConfigurationError: A check is invalid.
     """
-    for name in sorted(dir(owner)):
-        method = inspect.getattr_static(owner, name, None)
+    for method in class_attributes(owner).values():
         if not inspect.isfunction(method) or not hasattr(method, CHECKS):
             continue
         command = procedures.get(getattr(method, CHECKS))

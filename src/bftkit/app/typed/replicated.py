@@ -23,7 +23,7 @@ from bftkit.app.typed.schema import FieldSchema
 from bftkit.app.typed.shapes import FORMER_NAME, RETIRED, shape_of
 from bftkit.app.typed.table import Table
 from bftkit.app.typed.transaction import MISSING, STATE, ObjectState
-from bftkit.app.typed.values import ValueCodec, type_hints
+from bftkit.app.typed.values import ValueCodec, class_attributes, type_hints
 from bftkit.errors import ConfigurationError
 
 _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
@@ -332,7 +332,7 @@ class Part:
         """Prefix of the part's field names, such as "locks.", or empty for the application itself."""
         self.classes: tuple[type, ...] = (*outer, owner)
         """The chain of enclosing classes, from the application down to this part's class."""
-        attributes = ((name, inspect.getattr_static(owner, name, None)) for name in dir(owner))
+        attributes = class_attributes(owner).items()
         self.fields: dict[str, StateField] = {
             name: each.placed(self) if prefix else each for name, each in attributes if isinstance(each, StateField)
         }

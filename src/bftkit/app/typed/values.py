@@ -301,6 +301,12 @@ def with_defaults(value: Any) -> Any:
 # -- which types can be encoded -------------------------------------------------------------------
 
 
+def class_attributes(owner: type) -> dict[str, Any]:
+    """Return a class's own and inherited attributes in name order, without invoking descriptors."""
+    found = {name: value for base in reversed(owner.__mro__) for name, value in vars(base).items()}
+    return dict(sorted(found.items()))
+
+
 def type_hints(owner: Any, title: str, names: dict[str, Any] | None = None) -> dict[str, Any]:
     """Return the annotations of a class or a method.
 
