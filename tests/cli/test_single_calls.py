@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.network]
 UNNEEDED = {
     *("opentelemetry", "prometheus_client", "psutil", "rich", "sqlite3", "starlette", "statistics", "trio", "uvloop"),
     *("bftkit.admin", "bftkit.bench", "bftkit.node.runtime", "bftkit.replication.member", "bftkit.testing"),
-    *("bftkit.host.storage.wal", "bftkit_hotstuff", "bftkit_pbft", "importlib.metadata"),
+    *("bftkit.host.storage.wal", "bftkit_hotstuff", "bftkit_pbft", "importlib.metadata", "rich_click"),
 }
 PROGRAM = """
 import sys

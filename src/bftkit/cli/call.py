@@ -3,7 +3,7 @@
 from typing import Any
 
 import anyio
-import rich_click as click
+import click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.options import WordsCommand, as_plain, emit, json_option, timeout_option, to_text

@@ -12,8 +12,9 @@ from importlib import import_module
 from itertools import takewhile
 from typing import Any, ClassVar
 
-import rich_click as click
+import click
 
+from bftkit.cli.help import Command
 from bftkit.cli.signals import Interrupted
 from bftkit.errors import (
     BftkitError,
@@ -71,8 +72,10 @@ Other uses of POSIX features are checked in the library.
 _LITERAL_HINT = "Write -- before arguments that begin with a hyphen."
 
 
-class CommandGroup(click.RichGroup):
+class CommandGroup(Command, click.Group):
     """A command group that validates arguments strictly and suggests corrections for unknown commands."""
+
+    command_class: type[click.Command] | None = Command
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Treat a missing command as a usage error, and print the help to standard error."""
@@ -242,6 +245,10 @@ class Bftkit(LazyGroup):
 
     verbs: ClassVar[Mapping[str, str]] = {verb: place for verbs in TASKS.values() for verb, place in verbs.items()}
 
+    def help_settings(self) -> dict[str, Any]:
+        """List the commands by task."""
+        return {"command_groups": {"bftkit": [{"name": task, "commands": list(TASKS[task])} for task in TASKS]}}
+
 
 def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted:
@@ -251,11 +258,7 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
         ctx.exit()
 
 
-# The `rich_config` decorator would import rich, which only the help needs.
-_HELP = {"command_groups": {"bftkit": [{"name": task, "commands": list(TASKS[task])} for task in TASKS]}}
-
-
-@click.group(cls=Bftkit, context_settings={"help_option_names": ["-h", "--help"], "rich_help_config": _HELP})
+@click.group(cls=Bftkit, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option(
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_show_version, help="Show the version."
 )

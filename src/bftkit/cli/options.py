@@ -15,7 +15,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, Protocol, TypeVar
 
-import rich_click as click
+import click
 from click import get_current_context
 from click.core import ParameterSource
 
@@ -25,6 +25,7 @@ from bftkit.app.typed.json_values import json_form
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.samples import call_from_words
 from bftkit.app.typed.values import Layout
+from bftkit.cli.help import Command
 from bftkit.errors import BftkitError, ConfigurationError, Rejected
 from bftkit.extras import missing_extra
 
@@ -146,7 +147,7 @@ EXISTING_FILE: click.Path = click.Path(path_type=Path, exists=True, dir_okay=Fal
 SECONDS: Number = Number(0, min_open=True)
 
 
-class WordsCommand(click.RichCommand):
+class WordsCommand(Command):
     """A command whose arguments go to the application, and may therefore start with a hyphen, like -5."""
 
     ignore_unknown_options: bool = True

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import anyio
-import rich_click as click
+import click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.options import WordsCommand, emit, json_option, timeout_option, to_query, to_text

@@ -6,7 +6,6 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from bftkit.app.execution.first_state import run_genesis
@@ -68,6 +67,8 @@ def try_genesis(name: str, arguments: EncodedArguments, limits: Limits, governed
     except ConfigurationError:
         return
     if isinstance(arguments, bytes) or hasattr(kind, "genesis") or genesis_methods(kind):
+        from tempfile import TemporaryDirectory  # clients import this module too
+
         with TemporaryDirectory(ignore_cleanup_errors=True) as directory:
             run_genesis(load_application(name, Path(directory)), arguments, 1, limits, governed)
 

@@ -9,7 +9,7 @@ from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-import rich_click as click
+import click
 from click import get_current_context
 from click.core import ParameterSource
 
