@@ -24,7 +24,12 @@ if TYPE_CHECKING:
 ENTRY_POINT_GROUP = "bftkit"
 """The entry point group under which engine plugins register."""
 
-_BUNDLED = {"hotstuff": "bftkit_hotstuff.plugin", "pbft": "bftkit_pbft.plugin", "raft": "bftkit_raft.plugin"}
+_BUNDLED = {
+    "hotstuff": "bftkit_hotstuff.plugin",
+    "pbft": "bftkit_pbft.plugin",
+    "raft": "bftkit_raft.plugin",
+    "solo": "bftkit.testing.solo",
+}
 """The modules of bftkit's own engines, which are loaded without reading any package's metadata."""
 
 hookspec: pluggy.HookspecMarker = pluggy.HookspecMarker("bftkit")

@@ -27,10 +27,10 @@ class Command(click.Command):
         shown: dict[str, Any] = {"params": self.params, "help": self.help, "epilog": self.epilog}
         rendered: Any
         if isinstance(self, click.Group):
-            rendered = rich_click.RichGroup(self.name, subcommand_metavar=self.subcommand_metavar, **shown)
+            rendered = rich_click.RichGroup(name=self.name, subcommand_metavar=self.subcommand_metavar, **shown)
             rendered.list_commands, rendered.get_command = self.list_commands, self.get_command
         else:
-            rendered = rich_click.RichCommand(self.name, **shown)
+            rendered = rich_click.RichCommand(name=self.name, **shown)
         return rich_click.RichContext(
             rendered,
             parent=ctx.parent,
