@@ -66,7 +66,7 @@ def try_genesis(name: str, arguments: EncodedArguments, limits: Limits, governed
         kind = import_application(name)
     except ConfigurationError:
         return
-    if isinstance(arguments, bytes) or hasattr(kind, "genesis") or genesis_methods(kind):
+    if isinstance(arguments, bytes) or hasattr(kind, "genesis") or (isinstance(kind, type) and genesis_methods(kind)):
         from tempfile import TemporaryDirectory  # clients import this module too
 
         with TemporaryDirectory(ignore_cleanup_errors=True) as directory:
