@@ -188,3 +188,9 @@ def test_a_slow_contact_is_not_forgiven_when_it_is_named_as_the_leader_again():
     choice.prefer(2)
     choice.prefer(0)
     assert replicas.first(lambda replica: True) == 2
+
+
+@pytest.mark.parametrize(("pauses", "expected"), [(1, [0]), (2, [0, 1])])
+def test_one_pause_a_minute_is_no_reason_to_move(pauses, expected):
+    latencies_ms = iter(([500] * 10 + [8_000]) * pauses)
+    assert moves(contacts_over(50, lambda replica, now: next(latencies_ms, 500), (200,) * 4)) == expected

@@ -218,6 +218,7 @@ class ContactChoice:
         self._slow: list[int] = []
         self._slow_at: dict[int, int] = {}
         """The last time at which each replica was found to be much slower than another one."""
+        self._pause_ended_at = -AVOIDED_MS
 
     def prefer(self, contact: int, *, is_trusted_leader: bool = False) -> None:
         """Change the session's contact.
@@ -234,6 +235,12 @@ class ContactChoice:
         """Record the latency of a command that was sent to `replica`, which may change the preferred replica."""
         if replica in self._slow and self._replicas.is_usable(self._replicas.preferred):
             return  # The command was in flight when the session moved, and would distort the next measurement.
+        # One pause, such as an outage of the network, is no evidence against a replica that was faster before.
+        is_pause = replica in self._means and latency_ms > self._means[replica][0] + SAMPLING_MS
+        if is_pause and now >= self._pause_ended_at + AVOIDED_MS:
+            self._pause_ended_at = now
+        if now - latency_ms < self._pause_ended_at:
+            return
         since, samples = self._samples.setdefault(replica, (now, []))
         samples.append(latency_ms)
         if now - since >= SAMPLING_MS and len(samples) >= SAMPLES:

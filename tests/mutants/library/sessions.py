@@ -288,6 +288,13 @@ MUTANTS = (
         fails(test_retry_policy.test_a_leader_cannot_win_a_session_back_by_slowing_the_group_briefly),
     ),
     Mutant(
+        "client: every pause is excused",
+        "A Byzantine contact is fast at first, and then delays all commands.",
+        "bftkit.client.retry_policy:ContactChoice.record_latency",
+        rewriting("self._pause_ended_at + AVOIDED_MS", "0"),
+        fails(lambda: test_retry_policy.test_one_pause_a_minute_is_no_reason_to_move(2, [0, 1])),
+    ),
+    Mutant(
         "client: a new leader is never slow",
         "A Byzantine member wins its clients back by changing the leader that it names.",
         "bftkit.client.retry_policy:ContactChoice.prefer",
