@@ -96,6 +96,10 @@ class LongLinks:
         """Return a client that is not open yet."""
         return Client.open(self.directory, open_timeout_s=60, **options)
 
+    def follower(self) -> Node:
+        """Return a node that is not the leader."""
+        return next(node for node in self.nodes if node.name != node.runtime.member.leadership.leader)
+
     async def restart(self, name: str) -> None:
         """Stop a node, start it again, and wait until it is ready."""
         await next(node for node in self.nodes if node.name == name).close()
@@ -107,14 +111,14 @@ class LongLinks:
         self.nodes.append(await self._stack.enter_async_context(Node.open(self.directory / name, Bank(), adapt=adapt)))
         return self.nodes[-1]
 
-    async def delays(self, client: Client, method: Any, after_s: float = 0) -> float:
+    async def delays(self, client: Client | Node, method: Any, after_s: float = 0) -> float:
         """Wait, call a method of `Bank`, and return the message delays that the call took."""
         await anyio.sleep(after_s)
         began = anyio.current_time()
         await client.within(60).call(method, "eve")
         return round((anyio.current_time() - began) / self.delay_s, 2)
 
-    async def in_sequence(self, client: Client, method: Any, count: int, pause_s: float = 0) -> list[float]:
+    async def in_sequence(self, client: Client | Node, method: Any, count: int, pause_s: float = 0) -> list[float]:
         """Return the delays of calls that each begin `pause_s` after the previous result."""
         return [await self.delays(client, method, pause_s) for _ in range(count)]
 

@@ -38,7 +38,8 @@ def on_read_index(state: State, event: Received) -> list[EngineOutput]:
     request = (event.sender, message.incarnation, message.number)
     requests = state.reads.requests
     queued = sum(1 for sender, _, _ in requests if sender == event.sender)
-    if state.leads and request not in requests and queued < REQUESTS_KEPT:
+    is_known = request in requests or any(request in each.requests for each in state.reads.confirming)
+    if state.leads and not is_known and queued < REQUESTS_KEPT:
         requests.append(request)
     return []
 

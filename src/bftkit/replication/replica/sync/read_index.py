@@ -22,8 +22,11 @@ MAX_READERS = 2_048
 A single client may use at most half of this capacity.
 """
 
-READ_RETRY_MS = 200
-"""Delay before an unanswered read index request is repeated."""
+READ_RETRY_MS, LONGEST_RETRY_MS = 200, 800
+"""Bounds on the delay before an unanswered read index request is repeated.
+
+Within these bounds, the delay is twice the duration of the last request, because a needless retry delays later reads.
+"""
 
 OVERLAP_MS = 25
 """Age of the newest unanswered request at which further readers get a request of their own."""
@@ -49,6 +52,7 @@ class _Query(msgspec.Struct, Generic[R], eq=False):
     """A read index request, shared by all readers that arrived before the request was first sent."""
 
     readers: list[_Waiting[R]]
+    began_at: int
     tokens: list[int] = []
     """The tokens of all attempts to send this request.
 
@@ -68,6 +72,7 @@ class ReadQueue(Generic[R]):
 
     def __init__(self, first_token: int) -> None:
         self._next = first_token
+        self._retry_ms = READ_RETRY_MS
         self._gathering: list[_Waiting[R]] = []
         """Readers that are waiting for the next read index request."""
         self._asked: list[_Query[R]] = []
@@ -119,7 +124,7 @@ class ReadQueue(Generic[R]):
             return None
         # Readers that arrive from now on wait for the next request: the answer to this one may be older than a commit
         # that they must see.
-        self._asked.append(_Query(self._gathering))
+        self._asked.append(_Query(self._gathering, now))
         self._gathering = []
         return self._send(self._asked[-1], now)
 
@@ -140,6 +145,7 @@ class ReadQueue(Generic[R]):
         if not count:
             return None
         answered, self._asked = self._asked[:count], self._asked[count:]
+        self._retry_ms = min(max(2 * (now - answered[-1].began_at), READ_RETRY_MS), LONGEST_RETRY_MS)
         # The engine has only confirmed the position. This replica may not have executed it yet.
         self._await_execution(answer.position, [waiting for query in answered for waiting in query.readers])
         return self.start_query(now)
@@ -175,7 +181,7 @@ class ReadQueue(Generic[R]):
         heapify(self._ready)
         self._asked = [query for query in self._asked if _drop_expired(query.readers, now, late)]
         request = self.start_query(now)
-        if self._asked and now - self._asked[-1].asked_at >= READ_RETRY_MS:
+        if self._asked and now - self._asked[-1].asked_at >= self._retry_ms:
             request = self._send(self._asked[-1], now)
         return self._release(late), request
 
