@@ -98,3 +98,29 @@ def test_an_idle_caller_does_not_notice_that_its_session_and_tombstone_are_gone(
 def test_consecutive_reads_at_a_raft_follower_wait_for_no_retries():
     delays = on_long_links("raft", lambda net: net.in_sequence(net.follower(), Bank.balance, 8))
     assert max(delays[2:]) <= 4.5
+
+
+@pytest.mark.parametrize(("engine", "extra"), [("raft", 4), ("pbft", 2), ("hotstuff", 6)])
+def test_an_idle_caller_in_a_member_waits_for_no_second_decision(engine, extra):
+    async def scenario(net: LongLinks) -> None:
+        node = net.follower()
+        _, usual = await net.in_sequence(node, Bank.stamp, 2, 1)
+        assert await net.delays(node, Bank.stamp, after_s=11) <= usual + extra + 0.5
+
+    on_long_links(engine, scenario)
+
+
+def test_an_idle_caller_in_a_member_does_not_notice_that_its_session_and_tombstone_are_gone(monkeypatch):
+    monkeypatch.setattr("bftkit.app.execution.sessions.TOMBSTONE_BYTES", 1 << 20)
+
+    async def scenario(net: LongLinks) -> None:
+        node = net.follower()
+        sessions = node.runtime.apply_loop.executor.sessions
+        assert await node.call(Bank.deposit, "eve") == 1
+        (session,) = sessions
+        async with net.client(), net.client():
+            await anyio.sleep(11)
+            assert sessions.owner_of(session.id) is None
+        assert await node.call(Bank.deposit, "eve") == 2
+
+    on_long_links("pbft", scenario, limits=LimitsSection(authority_bytes=bytes_for_sessions(1)))

@@ -6,6 +6,7 @@ This client trusts the node and calls it directly, without a socket.
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 import anyio
@@ -13,6 +14,7 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.app.execution.state_machine import READY_QUERY
+from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminResponse, CheckSession
 from bftkit.client.client import Client
 from bftkit.client.config import ClientSettings
 from bftkit.client.connector import ClientSink
@@ -23,6 +25,7 @@ from bftkit.client.receipt import CommandId, HeightProofs, Receipt
 from bftkit.client.replies import answer_in, blame_slow_code
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.epoch import Limits
+from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Activity, ActivityCode, NotReady, OutcomeUnknown
@@ -62,10 +65,11 @@ class LocalClient:
         group: int | None,
         slow_code: Callable[[], Activity | None],
         why_not_ready: Callable[[], str] = str,
+        session_reads: LocalReads | None = None,
     ) -> None:
         self._name, self._holder, self._limits, self._group = name, holder, limits, group
         self._edge, self._requests, self._why_not_ready = edge, edge.requests, why_not_ready
-        self._slow_code = slow_code
+        self._slow_code, self._session_reads = slow_code, session_reads
         self._proofs = HeightProofs()
         self._client: Client | None = None
         self._connector: LocalConnector | None = None
@@ -118,7 +122,7 @@ class LocalClient:
         await self._wanted.wait()
         key, holder, limits = self._key, self._holder, self._limits()
         name = f"node {self._name}".encode()  # no certificate can have this name
-        connector = self._connector = LocalConnector(key.public_key, self._edge, name)
+        connector = self._connector = LocalConnector(key.public_key, self._edge, name, self._session_reads)
         client = Client(
             key,
             self._requests.domain,
@@ -182,7 +186,7 @@ class MemberClient(LocalClient):
         holder: SessionHolder | None = None,
     ) -> None:
         name = replica.settings.name
-        super().__init__(name, holder, edge, lambda: replica.settings.limits, group, slow_code)
+        super().__init__(name, holder, edge, lambda: replica.settings.limits, group, slow_code, session_reads=reads)
         self.spans: Spans | None = spans
         """Records tracing spans for local calls, or None if tracing is disabled."""
         self._activity = activity
@@ -345,7 +349,8 @@ class LocalConnector:
     The client sees the node as replica 0 and uses a quorum of one, because a program trusts its own node.
     """
 
-    def __init__(self, public_key: bytes, edge: ClientFrames, holder: bytes) -> None:
+    def __init__(self, public_key: bytes, edge: ClientFrames, holder: bytes, reads: LocalReads | None) -> None:
+        self._reads = reads
         self._public_key = public_key
         self._holder = holder
         self._edge = edge
@@ -377,8 +382,16 @@ class LocalConnector:
             self._edge.take_notes(self._channel, notes)
 
     def ask(self, replica: int, question: bytes) -> bool:
-        """Refuse an admin request, because the embedding program can call the node directly."""
-        return False
+        """Accept only session checks, because the embedding program can call the node directly for other requests."""
+        request = ADMIN_REQUESTS.decode(question)
+        if self._reads is None or not isinstance(check := request.operation, CheckSession):
+            return False
+        self._reads.confirm_session(check.session, partial(self._respond, AdminResponse(request.id, canonical(check))))
+        return True
+
+    def _respond(self, response: AdminResponse) -> None:
+        if self.sink is not None and self._channel is not None:
+            self.sink.on_answer(0, response)
 
     def follow(self, members: Sequence[Member], changed: Sequence[int]) -> None:
         """Ignore a membership change, because this client always uses the embedded node."""

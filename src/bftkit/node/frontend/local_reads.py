@@ -14,7 +14,8 @@ import msgspec
 
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.ordered_queries import MAX_ANSWERS_BYTES, answer_problem
-from bftkit.app.execution.requests import OVERLOADED, Reason, RefusalCode, encode_result
+from bftkit.app.execution.requests import OVERLOADED, Reason, RefusalCode, SessionId, encode_result
+from bftkit.app.execution.state_machine import READY_QUERY
 from bftkit.app.execution.user_code import near_fixed_depth
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.replies import answer_in, read_error
@@ -135,6 +136,15 @@ class LocalReads:
         `read` specifies the consistency level and the client.
         """
         self._add(_Reader(request, done, remote, read.client), read)
+
+    def confirm_session(self, session_id: SessionId, confirmed: Callable[[], None]) -> None:
+        """Call `confirmed` if a linearizable read finds the session open."""
+
+        def done(outcome: ReadOutcome) -> None:
+            if outcome.refusal is None and self._application.executor.sessions.get(session_id):
+                confirmed()
+
+        self.read(READY_QUERY, done)
 
     def _add(self, reader: _Reader, read: Read | None) -> None:
         if self._closed is not None:
