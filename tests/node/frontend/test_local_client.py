@@ -47,7 +47,7 @@ class Sink:
 
 async def test_requests_go_to_the_node_in_order_and_answers_come_back_without_their_frames():
     edge, sink = Edge(), Sink()
-    connector = LocalConnector(b"key", edge, b"node n0")
+    connector = LocalConnector(b"key", edge, b"node n0", None)
     async with anyio.create_task_group() as tasks:
         await tasks.start(connector.run, sink)
         assert [channel.public_key for channel in edge.channels] == [b"key"]

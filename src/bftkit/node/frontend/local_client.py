@@ -383,8 +383,10 @@ class LocalConnector:
 
     def ask(self, replica: int, question: bytes) -> bool:
         """Accept only session checks, because the embedding program can call the node directly for other requests."""
+        if self._reads is None:
+            return False
         request = ADMIN_REQUESTS.decode(question)
-        if self._reads is None or not isinstance(check := request.operation, CheckSession):
+        if not isinstance(check := request.operation, CheckSession):
             return False
         self._reads.confirm_session(check.session, partial(self._respond, AdminResponse(request.id, canonical(check))))
         return True
