@@ -1,6 +1,6 @@
 """An accepted socket, with optional TLS, that reads only on demand.
 
-Whatever the server has not asked for stays in the kernel, so a peer cannot fill the gateway's memory. The node's
+Data that the server has not requested stays in the kernel, so a peer cannot fill the gateway's memory. The node's
 `DirectStream` is not used because it needs two file descriptors, which would halve the number of stream readers.
 """
 
