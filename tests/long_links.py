@@ -141,8 +141,8 @@ class LongLinks:
         self._links.append(asyncio.create_task(self._link(near, far)))
         self._ports[port](accepted, (host, len(self._links)))
         with anyio.CancelScope(shield=True):
-            stream = await SocketStream.from_socket(dialled)
-        return stream
+            return await SocketStream.from_socket(dialled)
+        raise AssertionError("nothing cancels the shielded scope")
 
     async def _link(self, near: socket.socket, far: socket.socket) -> None:
         one, other = await asyncio.open_connection(sock=near), await asyncio.open_connection(sock=far)

@@ -46,22 +46,25 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     peer, hanging = world.nodes[0], world.nodes[3]
 
     run_to(world, 20)
-    records = {}
-    with patch.object(hanging.application, "_work_if_idle"):
+    records, bodies, context = {}, {}, hanging.replica.context
+    with (
+        patch.object(hanging.application, "_work_if_idle"),
+        patch.object(context, "append_body", wraps=context.append_body) as append_body,
+    ):
         for position in range(30, 501, 10):
             if leaders == "changing":
                 replace_leader(world.nodes[:3])
             run_to(world, position)
-            records[position] = hanging.replica.context.next_index
+            records[position], bodies[position] = context.next_index - append_body.call_count, append_body.call_count
     assert leaders == "steady" or peer.replica.engine.view > 40
     routine_views = peer.replica.commits.position if peer.replica.settings.spec.view_for_each_position else 0
     assert (peer.replica.engine.view - routine_views > 20) == (leaders == "changing")
     assert 0 < hanging.replica.commits.waiting <= 256
     # Raft records its term and its vote in each of the last ten elections.
     votes = 20 if (engine, leaders) == ("raft", "changing") else 0
-    # Under the light load, it may still have room for bodies: 24 of each peer.
-    bodies = 3 * 24 if think_ms == 200 else 0
-    assert records[500] - records[400] <= votes + bodies
+    assert records[500] - records[400] <= votes
+    # It may still have room for bodies: 24 of each peer.
+    assert bodies[500] - bodies[400] <= 3 * 24
     hanging.application._work_if_idle()
     run_to(world, 900)
     # Under the heavy load, the group passes a whole window between two statuses, so the member may keep trailing.

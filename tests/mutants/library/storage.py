@@ -25,7 +25,7 @@ def _retried_sync(original: Any) -> Any:
             raise
         except StorageError:
             # "Try again": the pages are marked clean by now, so the second sync has nothing to write, and succeeds.
-            _, locations, chain, size = self._encode(batch, tail.size)
+            _, locations, chain, size = self._encode(batch, self._tail, tail.size)
             self._file = self._storage.open_append(f"{self._directory}/{self._tail:020d}.log")
             self._file.sync()
             with self._memory:

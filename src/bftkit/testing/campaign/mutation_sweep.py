@@ -102,7 +102,7 @@ def _world(engine: str, replicas: int, byzantine: ReplicaIndex, seed: int, chang
 
 
 def mutation_cases(
-    engine: str = "pbft", *, replicas: int = 4, byzantine: ReplicaIndex = 0, seed: int = 19
+    engine: str = "pbft", *, replicas: int = 4, byzantine: ReplicaIndex = 0, seed: int = 1
 ) -> list[MutationCase]:
     """Return all cases for one Byzantine member in one schedule, by message type.
 
@@ -133,7 +133,7 @@ def sweep_mutations(
     *,
     replicas: int = 4,
     byzantine: ReplicaIndex = 0,
-    seed: int = 19,
+    seed: int = 1,
     step: int = 1,
     executor: Executor | None = None,
     progress: Callable[[MutationCase, Outcome], None] = lambda case, outcome: None,
