@@ -363,8 +363,9 @@ class ClientRequests(ABC):
                     self._tokens.popitem(last=False)
                 commands, is_read = place.count or 1, type(request) is ReadRequest
                 weight = 1 if place.count or is_read else request_weight(request)
+                session = request.session if isinstance(request, SignedCommands) else None
                 accepted.append(
-                    Submission(self._next_token, key, bytes(data), commands, client.holder, is_read, weight)
+                    Submission(self._next_token, key, bytes(data), commands, client.holder, is_read, weight, session)
                 )
 
     @abstractmethod

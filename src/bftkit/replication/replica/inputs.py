@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.requests import SessionId
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.ids import ReplicaIndex
@@ -41,6 +42,8 @@ class Submission(msgspec.Struct, frozen=True, gc=False):
     """
     weight: int = 1
     """The request's `request_weight`."""
+    session: SessionId | None = None
+    """The session of the commands, by which the mempool recognizes a returning caller."""
 
 
 class Submitted(msgspec.Struct, frozen=True, gc=False):

@@ -19,22 +19,26 @@ SLOTS = Limits().open_batches
 def waits(arrivals, decision_ms, *, until, return_ms=0):
     """Return how long the requests of each batch waited. With `return_ms`, callers call again within that time."""
     mempool, random = Mempool(settings_of(limits=Limits())), Random(1)
-    arriving, deciding, batches = defaultdict(int), defaultdict(list), []
-    for at in arrivals:
-        arriving[at] += 1
+    arriving, deciding, batches = defaultdict(list), defaultdict(list), []
+    callers = {}
+    for caller, at in enumerate(arrivals):
+        arriving[at].append(caller)
 
     def make(data, count, reads):
-        batches.append([now - int(each) for each in data])
+        batches.append([now - int(each.split()[0]) for each in data])
         ref = make_batch(0, 0, data, count, number=len(batches)).ref
         deciding[now + decision_ms(now)].append(ref)
+        callers[ref.digest] = [int(each.split()[1]) for each in data]
         return ref
 
     for now in range(until):
         mempool.on_executing(now, deciding[now])
-        for _ in range(sum(ref.count for ref in deciding[now]) if return_ms else 0):
-            arriving[now + random.randrange(return_ms)] += 1
-        for index in range(arriving[now]):
-            mempool.admit(now, Submission(0, b"%d %d" % (now, index), b"%d" % now, 1))
+        for ref in deciding[now] if return_ms else ():
+            for caller in callers[ref.digest]:
+                arriving[now + random.randrange(return_ms)].append(caller)
+        for caller in arriving[now]:
+            request = b"%d %d" % (now, caller)
+            mempool.admit(now, Submission(0, request, request, 1, session=(1, caller)))
         while mempool.waiting_requests and mempool.in_flight < SLOTS and mempool.closes_at(1 << 30) in range(now + 1):
             mempool.close_batch(now, 1 << 30, make)
     return batches
@@ -49,7 +53,7 @@ def test_one_or_two_callers_never_wait(callers, decision_ms):
 @pytest.mark.parametrize("decision_ms", [10, 30])
 def test_most_of_many_callers_share_each_batch(decision_ms):
     batches = waits(range(60), lambda now: decision_ms, until=1_000, return_ms=15)
-    assert min(map(len, batches[-10:])) >= 40
+    assert min(map(len, batches[-10:])) >= 52
     assert max(map(max, batches)) <= MAX_GATHER_MS
 
 

@@ -88,8 +88,7 @@ class Mempool:
         if self._collecting.size + size > max_bytes:
             return OVERLOADED
         self._known_keys[submission.key] = ()
-        if not self._collecting.count:
-            self._pacer.on_first_request(now)
+        self._pacer.on_request(now, submission.session, is_first=not self._collecting.count)
         self._collecting.append(submission)
         return None
 
@@ -170,8 +169,8 @@ class Mempool:
         load = self._collecting.count + self.batched_requests
         for ref in refs:
             if ref.digest in self._in_flight:
-                _, _, closed_at = self._in_flight[ref.digest]
-                self._pacer.on_decided(now, closed_at, load)
+                _, requests, closed_at = self._in_flight[ref.digest]
+                self._pacer.on_decided(now, closed_at, load, {each.session for each in requests})
                 for submission in self._pop_in_flight(ref):
                     del self._known_keys[submission.key]
 
