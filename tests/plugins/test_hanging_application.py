@@ -49,13 +49,14 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     records, bodies, context = {}, {}, hanging.replica.context
     with (
         patch.object(hanging.application, "_work_if_idle"),
-        patch.object(context, "append_body", wraps=context.append_body) as append_body,
+        patch.object(type(context), "append_body", autospec=True, side_effect=type(context).append_body) as append_body,
     ):
         for position in range(30, 501, 10):
             if leaders == "changing":
                 replace_leader(world.nodes[:3])
             run_to(world, position)
-            records[position], bodies[position] = context.next_index - append_body.call_count, append_body.call_count
+            bodies[position] = sum(call.args[0] is context for call in append_body.call_args_list)
+            records[position] = context.next_index - bodies[position]
     assert leaders == "steady" or peer.replica.engine.view > 40
     routine_views = peer.replica.commits.position if peer.replica.settings.spec.view_for_each_position else 0
     assert (peer.replica.engine.view - routine_views > 20) == (leaders == "changing")
