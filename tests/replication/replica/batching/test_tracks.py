@@ -214,10 +214,10 @@ def test_requests_wait_in_the_mempool_until_an_own_batch_is_executed():
     host = request(fresh(), 1, 2, 3, 4)
     host.executing = False
     host.commit(made(host)[0])
-    assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2], 2)
-    host.step(Executed(0, 1))
     host.now += MAX_GATHER_MS
     host.fire(BATCH_TIMER)
+    assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2], 2)
+    host.step(Executed(0, 1))
     assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2, 3], 0)
 
 
