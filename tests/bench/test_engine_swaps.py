@@ -12,7 +12,6 @@ from bftkit.bench.engine_swaps import (
     BETWEEN_S,
     SwapPlan,
     load_for,
-    quantile,
     successor_of,
     swap_figures,
     through_all_pairs,
@@ -20,12 +19,6 @@ from bftkit.bench.engine_swaps import (
 from bftkit.bench.experiment.swapper import Swap
 from bftkit.bench.report.layout import phases_ms, phases_table
 from bftkit.bench.results import SwapFigures
-
-
-@pytest.mark.parametrize(("share", "value"), [(0.5, 30), (0.99, 50), (1.0, 50)])
-def test_quantiles_of_a_few_gaps_are_gaps(share, value):
-    assert quantile([10, 20, 30, 40, 50], share) == value
-    assert quantile([7], share) == 7
 
 
 @pytest.mark.parametrize("count", [1, 1000])

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from bftkit.bench import saturation
-from bftkit.bench.results import Latency
+from bftkit.bench.percentiles import Latency
 from bftkit.bench.run import RunPlan
 from bftkit.bench.saturation import Limit, find_saturation, next_rate
 from bftkit.cli.main import FINE, UNSAFE, run
@@ -58,6 +58,12 @@ def test_a_limit_holds_only_if_replies_keep_up_with_the_rate():
     assert Limit(10.0).holds(made_up(**{**slow, "throughput_tx_s": 99.0}))
     assert not Limit(0.5).holds(made_up(**{**slow, "throughput_tx_s": 99.0}))
     assert not Limit(10.0).holds(made_up(**{**slow, "throughput_tx_s": 99.0, "latency_ms": {"p99": None}}))
+
+
+def test_the_slowest_request_decides_if_the_quantile_has_too_few_samples():
+    few = made_up(rate=1.0, latency_ms=Latency(p50=1.0, max=8.0, samples=15))
+    assert Limit(10.0).holds(few)
+    assert not Limit(5.0).holds(few)
 
 
 def test_one_envelope_may_be_in_flight_at_the_end():

@@ -98,7 +98,7 @@ def test_a_fault_shows_as_a_pause_and_loses_nothing(engine, faults, kinds):
 
 
 def test_latency_follows_a_change_of_the_engine():
-    found = with_faults("engine:hotstuff@1", "engine:raft@3", engine="raft", seconds=5.0)
+    found = with_faults("engine:hotstuff@1", "engine:raft@3", engine="raft", seconds=5.0, rate=16.0)
     assert [event.target for event in found.events] == ["hotstuff", "raft"]
     assert found.timeline[4].p50_ms > max(found.timeline[0].p50_ms, found.timeline[-1].p50_ms) + 5
 

@@ -227,6 +227,6 @@ def latencies(seconds: Sequence[dict[str, Any]], moments: Sequence[float]) -> di
     for name, first, last in (("before", begin, harmed), ("during", harmed, back), ("after", back, end)):
         inside = [one for one in seconds if first < one["at"] <= last and one["p50"] is not None]
         found[name] = {
-            share: round(median(one[share] for one in inside), 1) if inside else None for share in ("p50", "p99")
+            share: round(median(one[share] for one in inside), 1) if inside else None for share in ("p50", "max")
         }
     return found

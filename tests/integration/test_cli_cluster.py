@@ -278,7 +278,7 @@ def test_bench_run_reports_and_judges(tmp_path, more):
     (run,) = document["runs"]
     assert (run["lost"], run["duplicated"], run["equal_state"]) == (0, 0, True)
     assert run["throughput_tx_s"] > 0
-    assert run["latency_ms"]["p50"] <= run["latency_ms"]["p999"] <= run["latency_ms"]["max"]
+    assert run["latency_ms"]["max"] > 0
     assert run["messages_per_block"] > 0
     assert run["cpu_s_per_1000_tx"] > 0
     assert run["rate"] == (2000.0 if "--rate" in more else None)
@@ -292,7 +292,8 @@ def test_bench_swap_reports_what_clients_notice(tmp_path):
     document = document_of(bftkit("bench", "swap", "--count", "2", "--json", "--dir", tmp_path))
     assert (document["swaps"], document["lost"], document["duplicated"], document["equal_state"]) == (2, 0, 0, True)
     gaps = document["commit_gap_ms"]
-    assert 0 < gaps["p50"] <= gaps["p99"] <= gaps["max"]
+    assert gaps["max"] > 0
+    assert (gaps["samples"], gaps["p99"]) == (document["swaps"], None)
     assert document["median_commit_latency_ms"] > 0
     assert [(each["from"], each["to"]) for each in document["each"]] == [("pbft", "hotstuff"), ("hotstuff", "pbft")]
     assert list(tmp_path.iterdir()) == []

@@ -66,11 +66,11 @@ def test_throughput_and_memory_are_bounded(kept, limit, problems, tmp_path):
 
 def test_latencies_are_medians_of_the_seconds_of_each_phase():
     seconds: list[dict[str, float | None]] = [
-        {"at": float(at), "p50": p50, "p99": 2 * p50} for at, p50 in ((1, 5), (2, 7), (3, 9), (4, 50), (5, 70))
+        {"at": float(at), "p50": p50, "max": 2 * p50} for at, p50 in ((1, 5), (2, 7), (3, 9), (4, 50), (5, 70))
     ]
-    seconds.append({"at": 6.0, "p50": None, "p99": None})
+    seconds.append({"at": 6.0, "p50": None, "max": None})
     assert latencies(seconds, [0.0, 3.0, 4.0, 5.0, 6.0]) == {
-        "before": {"p50": 7, "p99": 14},
-        "during": {"p50": 60, "p99": 120},
-        "after": {"p50": None, "p99": None},
+        "before": {"p50": 7, "max": 14},
+        "during": {"p50": 60, "max": 120},
+        "after": {"p50": None, "max": None},
     }

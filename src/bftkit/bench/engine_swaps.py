@@ -15,8 +15,9 @@ from bftkit.bench.experiment.swapper import Swap
 from bftkit.bench.load.environment import syncs_to_disk
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.tally import APPLICATION
+from bftkit.bench.percentiles import percentiles_of
 from bftkit.bench.report.summary import MILLISECONDS, all_synced, all_use_tls, observed
-from bftkit.bench.results import Latency, RunEvent, SwapFigures, Swaps
+from bftkit.bench.results import RunEvent, SwapFigures, Swaps
 from bftkit.core.quorum import Quorum
 from bftkit.errors import BftkitError
 from bftkit.plugins import installed_engines, load_engine
@@ -76,7 +77,7 @@ class SwapPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     route: Sequence[str]
     """The engines to cycle through, starting with the cluster's initial engine."""
-    count: int = 5
+    count: int = 6
     replicas: int = 4
     payload_bytes: int = 128
     outstanding: int = 6400
@@ -154,15 +155,14 @@ def load_for(plan: SwapPlan, net: Path) -> LoadConfig:
 def _figures(plan: SwapPlan, swaps: Sequence[Swap], events: dict[str, dict[str, Any]], *, on_disk: bool) -> Swaps:
     done, measured, began = events["done"], events["measured"], events["measuring"]["at"]
     each = [swap_figures(swap, done["replies_ms"]) for swap in swaps]
-    gaps = sorted(figures.commit_gap_ms for figures in each)
     return Swaps(
         before=plan.route[0],
         to=plan.route[1],
         pairs=len({(swap.before, swap.record.engine) for swap in swaps}),
         replicas=plan.replicas,
         swaps=len(swaps),
-        commit_gap_ms=Latency(*(quantile(gaps, share) for share in (0.5, 0.99, 0.999, 1.0))),
-        median_commit_latency_ms=measured["p50"],
+        commit_gap_ms=percentiles_of(figures.commit_gap_ms / MILLISECONDS for figures in each),
+        median_commit_latency_ms=done["latency_ms"]["p50"],
         **observed(events),
         events=[
             RunEvent(swap.live_at - began, "swap", found.to, found.commit_gap_ms)
@@ -172,11 +172,6 @@ def _figures(plan: SwapPlan, swaps: Sequence[Swap], events: dict[str, dict[str, 
         fsync=on_disk and all_synced(measured["before"], done["status"]),
         each=each,
     )
-
-
-def quantile(ordered: Sequence[int], share: float) -> int:
-    """Return the nearest-rank quantile of sorted values for a `share` between 0 and 1."""
-    return ordered[max(0, -(-round(share * 100) * len(ordered) // 100) - 1)]
 
 
 def commit_gap_ms(replies_ms: Sequence[int], event_ms: int) -> int:

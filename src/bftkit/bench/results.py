@@ -3,12 +3,14 @@
 Values that were not measured are None. Each result is tagged with its `kind`, so `read_result` can load any of them.
 """
 
+from enum import StrEnum
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
 from bftkit.bench.experiment.network import Topology
+from bftkit.bench.percentiles import Latency
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
@@ -17,20 +19,12 @@ FAILED_SWAP = "failed swap"
 """The `RunEvent.kind` of a hot swap that did not complete."""
 
 
-class Latency(msgspec.Struct, frozen=True):
-    """Quantiles of a duration in milliseconds, or None if there were no samples."""
+class Caveat(StrEnum):
+    """A condition during a run that makes its figures unreliable."""
 
-    p50: float | None = None
-    p99: float | None = None
-    p999: float | None = None
-    max: float | None = None
-
-
-class OperationFigures(msgspec.Struct, frozen=True):
-    """The number and latency of the completed YCSB operations of one kind."""
-
-    count: int
-    latency_ms: Latency
+    BUSY_MACHINE = "busy_machine"
+    SATURATED_GENERATOR = "saturated_generator"
+    UNANSWERED = "unanswered"
 
 
 class Sample(msgspec.Struct, frozen=True):
@@ -43,7 +37,8 @@ class Sample(msgspec.Struct, frozen=True):
     """
     throughput_tx_s: float
     p50_ms: float | None
-    p99_ms: float | None
+    max_ms: float | None
+    samples: int = 0
 
 
 class RunEvent(msgspec.Struct, frozen=True):
@@ -133,6 +128,10 @@ class Observed(CheckedResult, frozen=True, kw_only=True):
     fsync: bool | None = None
     timeline: list[Sample] = []
     events: list[RunEvent] = []
+    other_cpu_share: float | None = None
+    """The share of the machine's CPU time that other processes or the hypervisor took, in the worst repeat."""
+    warnings: list[Caveat] = []
+    """The conditions that affected any repeat."""
 
 
 class Run(Observed, frozen=True, kw_only=True):
@@ -199,8 +198,8 @@ class Run(Observed, frozen=True, kw_only=True):
     refused_share: float | None = None
     refusal: str | None = None
     changed_state: bool | None = None
-    operations: dict[str, OperationFigures] = {}
-    """The figures for each kind of YCSB operation, taken from the median run."""
+    operations: dict[str, Latency] = {}
+    """The latency of each kind of YCSB operation, taken from the median run."""
     wrong_answers: int | None = None
     """The number of YCSB reads, scans and final records that contradict the writes."""
     verdicts: list[GroupVerdict] = []
@@ -224,7 +223,8 @@ class Run(Observed, frozen=True, kw_only=True):
     @property
     def is_too_short(self) -> bool:
         """Whether the median latency exceeded the measurement period, which makes the throughput unreliable."""
-        return self.latency_ms.p50 is None or self.latency_ms.p50 > self.measured_s * 1000
+        latency = self.latency_ms.p50 or self.latency_ms.max
+        return latency is None or latency > self.measured_s * 1000
 
 
 class LeftOut(msgspec.Struct, frozen=True):

@@ -78,6 +78,7 @@ class RunningCluster(msgspec.Struct, frozen=True):
         with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as directory:
             config = load_config(plan, str(self.directory), Path(directory), self.group)
             events = run_load(msgspec.structs.replace(config, address=self.address), on_event)
+        events["measured"]["other_cpu_share"] = None  # the other processes may be the members themselves
         answering = [status for status in events["measured"]["after"] if "error" not in status]
         settings = {"mode": "cluster", **plan.settings(), "processes": None}
         if self.group is not None:

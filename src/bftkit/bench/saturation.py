@@ -26,8 +26,11 @@ class Limit(msgspec.Struct, frozen=True):
     """The latency quantile that the limit applies to, given as a `Latency` field name."""
 
     def latency_of(self, run: Run) -> float:
-        """Return the latency of `run` at this limit's quantile, or infinity if there were no replies."""
-        latency = getattr(run.latency_ms, self.quantile)
+        """Return the latency of `run` at this limit's quantile, or infinity if there were no samples.
+
+        If there were too few samples for the quantile, the limit applies to the slowest request.
+        """
+        latency = getattr(run.latency_ms, self.quantile) or run.latency_ms.max
         return inf if latency is None else float(latency)
 
     def holds(self, run: Run) -> bool:
@@ -80,7 +83,8 @@ def find_saturation(
         tried.append((rate, held))
         runs.append(msgspec.structs.replace(run, within_limit=held))
         latency = limit.latency_of(run)
-        words = "no reply" if latency == inf else f"{limit.quantile} {latency:,.1f} ms"
+        name = limit.quantile if getattr(run.latency_ms, limit.quantile) else "max"
+        words = "no reply" if latency == inf else f"{name} {latency:,.1f} ms"
         verdict = "ok" if held else "over the limit"
         log(f"{rate:>10,.0f} tx/s offered, {run.throughput_tx_s:>10,.0f} committed, {words}: {verdict}")
     too_much = min((rate for rate, held in tried if not held), default=None)

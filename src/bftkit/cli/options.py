@@ -288,6 +288,7 @@ def _column_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
     """
     from rich.cells import cell_len
 
+    columns = [[line for cell in column for line in cell.split("\n")] for column in columns]
     widths = [max(1, *map(cell_len, column)) for column in columns]
     words = [*map(_longest_word, columns)]
     cells = [max([word, *map(cell_len, column[1:])]) for word, column in zip(words, columns, strict=True)]

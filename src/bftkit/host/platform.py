@@ -252,6 +252,23 @@ def cpu_seconds(pid: int) -> float | None:
     return None
 
 
+def other_cpu_seconds() -> float:
+    """Return a counter of the CPU time that was not available to this process and its descendants.
+
+    The counter covers other processes on the allowed cores, and time stolen by a hypervisor. It excludes interrupts,
+    which may serve this process. Outside Linux, a descendant counts as another process once it has exited.
+    """
+    import psutil
+
+    allowed = os.sched_getaffinity(0) if _LINUX else range(allowed_cores())
+    times = [each for core, each in enumerate(psutil.cpu_times(percpu=True)) if core in allowed]
+    seconds: float = sum(getattr(each, kind, 0.0) for each in times for kind in ("user", "nice", "system", "steal"))
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+        with suppress(psutil.Error):  # the process has just exited
+            seconds -= sum(process.cpu_times()[:4])  # including the children that it has waited for
+    return seconds
+
+
 def can_fork() -> bool:
     """Return whether this process can safely fork without `exec`.
 

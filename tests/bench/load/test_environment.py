@@ -2,12 +2,15 @@
 
 import json
 import sys
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from bftkit.bench.load.environment import digest_of, environment, file_system, syncs_to_disk
-from bftkit.host.platform import cpu_limit
+from bftkit.host.platform import allowed_cores, cpu_limit, other_cpu_seconds
 
 
 def test_the_fingerprint_is_plain_and_complete(tmp_path):
@@ -55,3 +58,14 @@ def test_memory_is_not_a_disk():
         assert file_system(shared) == "tmpfs"
         assert not syncs_to_disk(shared)
     assert file_system(Path("/proc")) == "proc"
+
+
+def test_other_cpu_time_includes_stolen_time_and_excludes_own_work(monkeypatch):
+    core = SimpleNamespace(user=0.0, steal=0.0, idle=0.0)
+    monkeypatch.setattr(psutil, "cpu_times", lambda percpu: [core] * 4096)
+    before = other_cpu_seconds()
+    core.user = core.steal = core.idle = 1000.0
+    until = time.process_time() + 0.1
+    while time.process_time() < until:
+        pass
+    assert 0.05 < 2000 * allowed_cores() - (other_cpu_seconds() - before) < 100

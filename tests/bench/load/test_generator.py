@@ -61,7 +61,7 @@ def test_each_caller_has_a_client_of_its_own_with_one_command_in_flight(tmp_path
 START_S = 1.5
 
 
-@pytest.mark.parametrize(("event", "how"), [("alone", {"alone_s": 0.5}), ("measured", {"rate": 1_000.0})])
+@pytest.mark.parametrize(("event", "how"), [("alone", {"alone_s": 0.5}), ("done", {"rate": 1_000.0})])
 def test_the_start_of_a_cluster_is_not_measured(event, how, tmp_path, monkeypatch, capsys):
     net, submit_many, ready_at = tmp_path / "net", Client.submit_many, cache(lambda: time.monotonic() + START_S)
 
@@ -75,5 +75,5 @@ def test_the_start_of_a_cluster_is_not_measured(event, how, tmp_path, monkeypatc
         anyio.run(LoadGenerator(LoadConfig(client=str(net), outstanding=400, warm_up_s=0.0, seconds=0.5, **how)).run)
     gc.unfreeze()
     events = {told["event"]: told for told in map(json.loads, capsys.readouterr().out.splitlines())}
-    assert events[event]["commands"] > 0
-    assert events[event]["max"] < START_S * 1000 / 2
+    assert events[event]["latency_ms"]["samples"] > 0
+    assert events[event]["latency_ms"]["max"] < START_S * 1000 / 2

@@ -38,13 +38,13 @@ def entry(throughputs, latency_ms=1.0, verdict=VERDICT, **plan):
             "seconds": 10.0,
             "commands": 1000,
             "throughput_tx_s": throughput,
-            **{"p50": base, "p99": 3 * base, "p999": 9 * base, "max": 20 * base},
             "cpu_s": 0.5,
             "generator_cpu_share": 0.1,
             "before": counters[:1],
             "after": counters[1:],
         }
-        events = {"measured": measured, "done": {"acknowledged": 5000, "verdict": verdict}}
+        latency = {"p50": base, "p99": 3 * base, "p999": 9 * base, "max": 20 * base, "samples": 5000}
+        events = {"measured": measured, "done": {"latency_ms": latency, "acknowledged": 5000, "verdict": verdict}}
         repeats.append(run_figures({**PLAN, **plan}, events, tls=True, fsync=True))
     return median_run(repeats)
 
@@ -73,7 +73,7 @@ def killed(engine, replicas, rate=1000.0, **fields):
         made_up(
             **{"engine": engine, "replicas": replicas, "rate": rate, "faults": ["kill:leader@1"]} | fields,
             throughput_tx_s=share * rate,
-            latency_ms={"p50": latency * slower, "p99": 5 * latency * slower},
+            latency_ms={"p50": latency * slower, "p99": 5 * latency * slower, "max": 9 * latency, "samples": 400},
             timeline=[
                 Sample(1.0, share * rate, 10.0, 20.0),
                 Sample(2.0, 0.0, None, None),

@@ -42,7 +42,7 @@ def test_a_run_without_any_reply_and_with_a_hostile_name_has_a_page():
 def test_damage_comes_first():
     assert Reader(result_page(result(entry([5])), [])).of_class("good")
     read = Reader(result_page(result(entry([5]), entry([9], verdict={**VERDICT, "lost": 1}, engine="solo")), []))
-    assert "these figures mean nothing: solo, 4 replicas" in read.text.partition("Settings")[0]
+    assert "these figures mean nothing: solo, 4 replicas" in read.text.partition("settings:")[0]
     assert read.of_class("bad")
 
 
@@ -79,6 +79,7 @@ def test_the_page_of_the_demonstration_has_its_timeline():
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
+        ({"rate": None, "throughput_tx_s": 2560}, "may be off by 25%"),
         ({"rate": 200}, "only every 500 ms"),
         ({"rate": 20_000}, "limit of 6,400 commands in flight"),
         ({"timeline": [Sample(1.0, 0.0, None, None)]}, "replies had not resumed"),

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 
 from bftkit.bench.engine_swaps import commit_gap_ms, longest_pause_ms
+from bftkit.bench.percentiles import Latency
 from bftkit.bench.report.layout import runs_table
 from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_tls, median_run, run_figures
-from bftkit.bench.results import Latency
 from tests.bench.report.measured import PLAN, made_up
 
 KEYS = {
@@ -37,22 +37,22 @@ def counters(blocks, messages, commands):
     return {"counters": {"blocks": blocks, "messages_sent": messages, "signatures": 2 * blocks, "commands": commands}}
 
 
-def events(**changes):
+def events(p50=1.0, **changes):
     measured = {
         "seconds": 2.0,
         "commands": 4000,
         "throughput_tx_s": 2000.0,
-        "p50": 1.0,
-        "p99": 2.0,
-        "p999": 3.0,
-        "max": 4.0,
         "cpu_s": 0.5,
         "generator_cpu_share": 0.1,
         "before": [counters(10, 100, 1000), counters(10, 50, 1000)],
         "after": [counters(30, 300, 5000), counters(29, 150, 4900)],
     }
     verdict = {"lost": 0, "duplicated": 0, "equal_state": True, "unknown": 0}
-    return {"measured": {**measured, **changes}, "done": {"acknowledged": 5000, "verdict": verdict}}
+    latency = {"p50": p50, "p99": 2.0, "p999": 3.0, "max": 4.0}
+    return {
+        "measured": {**measured, **changes},
+        "done": {"latency_ms": latency, "acknowledged": 5000, "verdict": verdict},
+    }
 
 
 def test_a_run_has_every_figure():
@@ -78,7 +78,7 @@ def test_blocks_of_groups_add_up_and_no_repeat_hides_a_group():
     run = median_run([sharded(0), sharded(0), sharded(3)])
     assert (run.messages_per_block, run.commands_per_block) == (400 / 40, 50)
     assert [each.is_safe for each in run.verdicts] == [True, False]
-    assert runs_table([run])[1][0][1] == "2x4"
+    assert runs_table([run, made_up()])[1][0][1] == "2x4"
 
 
 def test_unknown_figures_are_none():
@@ -174,4 +174,4 @@ def test_the_table_has_a_row_for_each_run():
     ]
     columns, rows, _ = runs_table(runs)
     assert [dict(zip(columns, row, strict=True))["p50 ms"] for row in rows] == ["1.0", "-"]
-    assert rows[0][4] == "2,000"
+    assert rows[0][1] == "2,000"

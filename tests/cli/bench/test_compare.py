@@ -28,10 +28,10 @@ SLOWER = document(entry([900, 905, 910]))
 def test_a_regression_fails_only_with_the_option(compare, capsys):
     assert compare(BASE, SLOWER) == FINE
     shown = capsys.readouterr().out
-    assert shown.splitlines()[0] == "pbft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s"
+    assert "pbft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s" in shown.splitlines()
     (throughput,) = (line for line in shown.splitlines() if line.startswith("throughput"))
     assert " ".join(throughput.split()) == "throughput, commands/s 1,010 905 -10.4% WORSE"
-    assert "0 better, 1 worse" in shown
+    assert shown.startswith("0 better, 1 worse")
     assert compare(BASE, SLOWER, "--fail-on-regression") == CHECK_FAILED
     assert compare(SLOWER, BASE, "--fail-on-regression") == FINE
     assert compare(BASE, SLOWER, "--fail-on-regression", "--tolerance", "11") == FINE

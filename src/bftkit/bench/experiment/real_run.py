@@ -14,6 +14,7 @@ from bftkit.bench.experiment.network import Topology, even_network, fitting_opti
 from bftkit.bench.experiment.relay import Relay
 from bftkit.bench.experiment.runner import ProcessFaults, run_load
 from bftkit.bench.load.generator import LoadConfig
+from bftkit.bench.percentiles import percentiles
 from bftkit.bench.results import Run
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.engine import EngineSpec
@@ -191,5 +192,5 @@ def run_experiment(
         events = run_load(config, on_event, injector)
     done, late_us = events["done"], relay.late_us
     done["timeline"] = [sample for sample in done["timeline"] if sample["t_s"] <= config.seconds]
-    late_ms = late_us.quantile(0.99) / 1000 if late_us.count else None
+    late_ms = percentiles(late_us).p99
     return events, {"events": injector.events(done["replies_ms"]), "relay_late_p99_ms": late_ms}

@@ -17,7 +17,7 @@ class DueTimes:
     """A schedule of evenly spaced send times."""
 
     def __init__(self, interval_s: float) -> None:
-        self._interval_s = interval_s
+        self.interval_s = interval_s
         self._first = 0.0
         self._taken = 0
 
@@ -31,15 +31,22 @@ class DueTimes:
         self._taken += 1
         return self._due(self._taken - 1)
 
-    def missed(self, now: float) -> Iterator[tuple[float, int]]:
-        """Yield the send times missed before `now`, in buckets of (earliest time, count)."""
-        end = ceil((now - self._first) / self._interval_s) if self._taken else 0
-        together = max(1, ceil((end - self._taken) / MAX_MISSED))
-        for number in range(self._taken, end, together):
-            yield self._due(number), min(together, end - number)
+    def between(self, began: float, ends: float) -> range:
+        """Return the numbers of the send times from `began` to just before `ends`, counting from 0."""
+        if not self._taken:
+            return range(0)
+        return range(*(max(0, ceil((each - self._first) / self.interval_s)) for each in (began, ends)))
+
+    def missed(self, began: float, ends: float) -> Iterator[tuple[float, int]]:
+        """Yield the send times in a period that have not been taken, in buckets of (earliest time, count)."""
+        due = self.between(began, ends)
+        first = max(due.start, self._taken)
+        together = max(1, ceil((due.stop - first) / MAX_MISSED))
+        for number in range(first, due.stop, together):
+            yield self._due(number), min(together, due.stop - number)
 
     def _due(self, number: int) -> float:
-        return self._first + number * self._interval_s
+        return self._first + number * self.interval_s
 
 
 async def sleep_until(due: float) -> None:

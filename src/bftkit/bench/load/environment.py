@@ -5,13 +5,22 @@ import json
 import os
 import platform
 import sys
+import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
-from bftkit.host.platform import IN_MEMORY, allowed_cores, cpu_limit, cpu_model, file_system, memory_and_load
+from bftkit.host.platform import (
+    IN_MEMORY,
+    allowed_cores,
+    cpu_limit,
+    cpu_model,
+    file_system,
+    memory_and_load,
+    other_cpu_seconds,
+)
 
 LIBRARIES = ("bftkit", "anyio", "msgspec", "cryptography", "uvloop")
 COMPARED_FIELDS = (
@@ -29,6 +38,18 @@ COMPARED_FIELDS = (
 
 The bftkit version may differ.
 """
+
+
+class OtherLoad:
+    """Measures the CPU time that goes to anything but this process and its descendants."""
+
+    def __init__(self) -> None:
+        self._began, self._before = time.monotonic(), other_cpu_seconds()
+
+    def share(self) -> float:
+        """Return the share of the allowed cores that was taken since this object was created, from 0 to 1."""
+        taken = other_cpu_seconds() - self._before
+        return min(1.0, max(0.0, taken / (time.monotonic() - self._began) / allowed_cores()))
 
 
 def environment(data: Path) -> dict[str, Any]:

@@ -11,12 +11,12 @@ import json
 import signal
 import sys
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from importlib.util import find_spec
-from itertools import chain, cycle
+from itertools import cycle
 from math import ceil, inf
 from pathlib import Path
 from typing import Any, Literal
@@ -29,10 +29,11 @@ from bftkit.bench.experiment.traffic import read_counts
 from bftkit.bench.load.arrivals import DueTimes, sleep_until
 from bftkit.bench.load.own_commands import TIMEOUT_S, OwnCommands
 from bftkit.bench.load.retries import until_answered
-from bftkit.bench.load.timeline import Timeline
 from bftkit.bench.load.verdict import compare_states, joint_verdict, judge, settled_states
+from bftkit.bench.load.window import Batching, Timeline, Window
 from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Stream, make_streams
 from bftkit.bench.load.ycsb import YcsbLoad
+from bftkit.bench.percentiles import percentiles
 from bftkit.client.client import Client
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, NotReady
@@ -118,36 +119,19 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The ID of a process whose exit also terminates the load generator, or 0 to run independently."""
 
 
-class Window:
-    """Throughput and latency statistics for one measurement window."""
+def batching_of(
+    submit: str, envelope_commands: int, payload_bytes: int, outstanding: int, *, are_independent: bool
+) -> Batching:
+    """Return how a load combines its commands.
 
-    def __init__(self) -> None:
-        self.latency_us: LogLinearHistogram = LogLinearHistogram()
-        self.commands = 0
-        self.refused: int = 0
-        """Number of commands that the application refused or that raised an exception."""
-        self.operations: defaultdict[str, LogLinearHistogram] = defaultdict(LogLinearHistogram)
-        """The latencies of each kind of YCSB operation, in microseconds."""
-        self.began: float = time.monotonic()
-
-    def summary(self, ended: float) -> dict[str, Any]:
-        """Return the throughput and the latency quantiles in milliseconds, which are None if there were no replies."""
-        seconds = max(1e-9, ended - self.began)
-        totals = {"seconds": seconds, "commands": self.commands, "throughput_tx_s": self.commands / seconds}
-        return totals | _quantiles_ms(self.latency_us)
-
-
-def _quantiles_ms(latency_us: LogLinearHistogram) -> dict[str, float | None]:
-    return {
-        name: latency_us.quantile(share) / 1000 if latency_us.count else None
-        for name, share in (("p50", 0.5), ("p99", 0.99), ("p999", 0.999), ("max", 1.0))
-    }
-
-
-def commands_in_call(submit: str, envelope_commands: int, payload_bytes: int, outstanding: int) -> int:
-    """Return the number of commands that a stream submits per call."""
-    fitting = max(1, SessionPolicy().run_bytes // payload_bytes)
-    return 1 if submit == "single" else min(envelope_commands, fitting, outstanding)
+    Calls `are_independent` if each has its own client or its own scheduled time.
+    """
+    fitting = SessionPolicy().run_bytes // payload_bytes
+    signed_together = max(1, min(envelope_commands, fitting, outstanding))
+    if submit != "single":
+        return Batching(commands_per_call=signed_together)
+    # In a closed loop, one reply releases many calls of a shared client, which then signs them together again.
+    return Batching(calls_per_sample=1 if are_independent else signed_together)
 
 
 class LoadGenerator:
@@ -157,7 +141,14 @@ class LoadGenerator:
         self.config = config
         groups = self._groups = len(config.groups)
         share = max(1, config.outstanding // groups)
-        self.envelope: int = commands_in_call(config.submit, config.envelope_commands, config.payload_bytes, share)
+        self._batching = batching_of(
+            config.submit,
+            config.envelope_commands,
+            config.payload_bytes,
+            share,
+            are_independent=bool(config.callers or config.rate),
+        )
+        self.envelope: int = self._batching.commands_per_call
         self._senders = max(1, config.outstanding // self.envelope)
         """The number of sender tasks, each of which has one envelope in flight.
 
@@ -177,10 +168,9 @@ class LoadGenerator:
         """Cumulative number of acknowledged commands for each entry of `replies_ms`."""
         self._check_status: anyio.Event | None = None
         """An event that makes `_watch` request the replicas' status immediately."""
-        self._total: Window | None = None
-        self._second = Window()
-        self._timeline = Timeline(inf)
-        """The throughput and latency timeline, which is only a placeholder until the measurement begins."""
+        # The window and the timeline are placeholders until the measurement begins.
+        self._window, self._timeline = Window(inf, inf, self._batching), Timeline(inf, self._batching)
+        self._progress_at, self._progress_us = 0.0, LogLinearHistogram()
         self._ending = False
         self._due_times = DueTimes(self.envelope / config.rate) if config.rate is not None else None
         self._in_flight: dict[int, float] = {}
@@ -235,6 +225,7 @@ class LoadGenerator:
                         await anyio.sleep(0.01)
                 tasks.cancel_scope.cancel()
             self.unknown = set(self._in_flight)
+            self._window.close(time.monotonic(), self._in_flight.values())
             if config.looks_s:
                 await _await_links(clients, config.status_s)  # the verdict covers the members that were down
             verdicts = [await self._verdict(each, self.streams[at :: self._groups]) for at, each in enumerate(clients)]
@@ -243,6 +234,9 @@ class LoadGenerator:
                 verdict=joint_verdict(verdicts),
                 verdicts=[{"group": group, **each} for group, each in zip(config.groups, verdicts, strict=True)],
                 acknowledged=self.acknowledged,
+                latency_ms=self._window.latency,
+                operations=self._window.operations,
+                unanswered=self._window.unanswered,
                 timeline=timeline,
                 replies_ms=self.replies_ms,
                 acknowledged_by=self.acknowledged_by,
@@ -309,16 +303,16 @@ class LoadGenerator:
 
     async def _measure_alone(self) -> None:
         """Measure the latency while only the first stream is active."""
-        self._total = alone = Window()
+        self._window = Window(time.monotonic(), self.config.alone_s, Batching(self.envelope))
         await anyio.sleep(self.config.alone_s)
-        self._total = None
-        self.report("alone", **alone.summary(time.monotonic()))
+        self.report("alone", latency_ms=self._window.latency)
 
     async def _measure(self, clients: Sequence[Client]) -> None:
         status = await _status(clients, self.config.status_s)
         cpu, own, sent = self._cpu(), time.process_time(), read_counts(Path(self.config.client))
-        total = self._total = Window()
-        self._second, self._timeline = Window(), Timeline(total.began)
+        total = self._window = Window(time.monotonic(), self.config.seconds, self._batching, self._due_times)
+        self._timeline = Timeline(total.began, self._batching)
+        self._progress_at, self._progress_us = total.began, LogLinearHistogram()
         reasons = Counter[str]() if self._own is None else self._own.reasons
         reasons.clear()
         self.report("measuring", at=total.began, status=status)
@@ -345,28 +339,31 @@ class LoadGenerator:
             for second in range(1, ceil(self.config.seconds) + 1):
                 await sleep_until(total.began + min(second, self.config.seconds))
                 self._next_second()
-            self._total = None
-            # Read the clocks first: the summary takes time itself.
-            ended, of_all, own = time.monotonic(), costs_so_far(), time.process_time() - own
-            self._note_overdue(total, ended)
-        summary = total.summary(ended)
+            own_share, of_all = (time.process_time() - own) / (time.monotonic() - total.began), costs_so_far()
         self.report(
             "measured",
-            **summary,
-            operations={
-                name: {"count": each.count, "latency_ms": _quantiles_ms(each)}
-                for name, each in sorted(total.operations.items())
-            },
+            seconds=self.config.seconds,
+            commands=total.commands,
+            throughput_tx_s=total.throughput,
             refused=total.refused,
             refusal=max(reasons, key=reasons.__getitem__, default=None),
-            generator_cpu_share=own / summary["seconds"],
+            generator_cpu_share=own_share,
             before=status,
             **(costs or {**of_all, "after": await _status(clients, self.config.status_s)}),
         )
 
     def _next_second(self) -> None:
-        second, self._second = self._second, Window()
-        self.report("progress", acknowledged=self.acknowledged, **second.summary(time.monotonic()))
+        began, replies = self._progress_at, self._progress_us
+        self._progress_at, self._progress_us = time.monotonic(), LogLinearHistogram()
+        seconds, commands = max(1e-9, self._progress_at - began), replies.count * self.envelope
+        self.report(
+            "progress",
+            acknowledged=self.acknowledged,
+            seconds=seconds,
+            commands=commands,
+            throughput_tx_s=commands / seconds,
+            **msgspec.structs.asdict(percentiles(replies, self._batching.calls_per_sample)),
+        )
 
     async def _watch(self, clients: Sequence[Client]) -> None:
         while True:
@@ -385,6 +382,8 @@ class LoadGenerator:
     async def _drive(self, clients: Sequence[Client], sender: int) -> None:
         """Submit envelopes one at a time, on schedule, until the load ends."""
         for stream in cycle(self.streams[sender :: self._senders]):
+            if self._ending:
+                return  # leave the remaining send times in the schedule, where the window finds them
             due = time.monotonic()
             if self._due_times is not None:
                 due = self._due_times.take(due)
@@ -394,16 +393,6 @@ class LoadGenerator:
             self._in_flight[stream.number] = due
             await self._submit(clients, stream, due)
             del self._in_flight[stream.number]
-
-    def _note_overdue(self, window: Window, ended: float) -> None:
-        """In an open loop, record overdue envelopes as if they were answered at the end of the measurement.
-
-        Otherwise, a stall that outlasts the measurement would not be counted at all.
-        """
-        if self._due_times is not None:
-            in_flight = ((due, 1) for due in self._in_flight.values())
-            for due, envelopes in chain(in_flight, self._due_times.missed(ended)):
-                window.latency_us.record(int((ended - due) * 1_000_000), envelopes * self.envelope)
 
     async def _submit(self, clients: Sequence[Client], stream: Stream, due: float) -> None:
         """Submit the stream's next envelope, retrying until a reply arrives.
@@ -441,14 +430,9 @@ class LoadGenerator:
             self.report("resumed", after_ms=now_ms - last_ms)
             if self._check_status is not None:
                 self._check_status.set()
-        latency_us = int((now - due) * 1_000_000)
-        self._timeline.record(now, latency_us, count)
-        for window in (self._second,) if self._total is None else (self._second, self._total):
-            window.commands += count
-            window.refused += refused
-            window.latency_us.record(latency_us, count)
-        if operation and self._total is not None:
-            self._total.operations[operation].record(latency_us, count)
+        self._window.record(due, now, refused, operation)
+        self._timeline.record(due, now)
+        self._progress_us.record(round((now - due) * 1e6))
 
 
 async def _await_start(net: str, status_s: float) -> None:

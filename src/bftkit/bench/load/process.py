@@ -14,6 +14,7 @@ import msgspec
 
 from bftkit.admin.processes.forked_process import ForkedProcess
 from bftkit.bench.load import generator as load
+from bftkit.bench.load.environment import OtherLoad
 from bftkit.bench.load.generator import LoadConfig
 from bftkit.errors import NotReady
 from bftkit.host.platform import can_fork, require_posix
@@ -46,9 +47,15 @@ class LoadProcess:
         self._reader.start()
 
     def _read(self, lines: IO[bytes]) -> None:
+        # Other load is measured here, because this process is the parent of both the generator and the nodes.
+        others = None
         with lines:
-            for line in lines:
-                self._lines.put(json.loads(line))
+            for event in map(json.loads, lines):
+                if event["event"] == "measuring":
+                    others = OtherLoad()
+                elif event["event"] == "measured" and others is not None:
+                    event["other_cpu_share"] = others.share()
+                self._lines.put(event)
         self._lines.put(None)
 
     def __enter__(self) -> "LoadProcess":

@@ -8,6 +8,7 @@ from typing import Any, Literal
 import msgspec
 
 from bftkit.bench.load.environment import comparable_fields
+from bftkit.bench.report.caveats import warnings_of
 from bftkit.bench.report.figures import FIGURES, Figure
 from bftkit.bench.report.settings import describe_settings, settings_of
 from bftkit.bench.report.statistics import chance_apart
@@ -45,6 +46,8 @@ class Pair(msgspec.Struct, frozen=True):
     chance: float
     """The probability that a metric appears to differ by chance alone."""
     figures: dict[str, Compared]
+    samples: tuple[int, int]
+    """The lowest number of latency samples in a run, before and after."""
 
 
 class Comparison(msgspec.Struct, frozen=True):
@@ -54,6 +57,7 @@ class Comparison(msgspec.Struct, frozen=True):
     only_before: list[dict[str, Any]]
     only_after: list[dict[str, Any]]
     environment_differs: list[str]
+    warnings: list[str]
 
     def count(self, verdict: Verdict) -> int:
         """Return the number of metrics with the given verdict."""
@@ -100,6 +104,11 @@ def compare(before: Runs, after: Runs, tolerance: float = 0.0) -> Comparison:
         only_before=[settings_of(run) for key, run in first.items() if key not in second],
         only_after=[settings_of(run) for key, run in second.items() if key not in first],
         environment_differs=environment_differences(before.environment, after.environment),
+        warnings=[
+            f"{side}: {line}"
+            for side, result in (("before", before), ("after", after))
+            for line in ([] if result.is_safe else ["NOT SAFE: a run failed its check"]) + warnings_of(result.runs)
+        ],
     )
 
 
@@ -123,7 +132,13 @@ def _pair(before: Run, after: Run, tolerance: float) -> Pair:
             change = late.median / early.median - 1 if early.median else None
             verdict = judge(figure, early, late, tolerance) if chance <= MAX_FALSE_POSITIVES else "unknown"
             figures[figure.key] = Compared(early, late, change, verdict)
-    return Pair(settings_of(before), (before.repeats, after.repeats), chance, figures)
+    return Pair(
+        settings_of(before),
+        (before.repeats, after.repeats),
+        chance,
+        figures,
+        (before.latency_ms.samples, after.latency_ms.samples),
+    )
 
 
 def judge(figure: Figure, before: Interval, after: Interval, tolerance: float = 0.0) -> Verdict:

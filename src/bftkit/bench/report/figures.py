@@ -42,7 +42,8 @@ THROUGHPUT = Figure(
     "throughput",
     "commands/s",
     "more",
-    "Commands per second whose result was confirmed to the client by enough replicas, after a warm-up.",
+    "Commands per second whose result was confirmed to the client by enough replicas, after a warm-up. At a "
+    "fixed rate, replies that only clear a backlog from the warm-up do not count.",
     digits=0,
 )
 LATENCIES = (
@@ -51,18 +52,18 @@ LATENCIES = (
         "median latency",
         "ms",
         "less",
-        "Half of the commands were confirmed within this time. With `--rate` it is measured from the time at which a "
-        "command was due, so a pause counts for every command that it delayed.",
+        "Half of the requests were confirmed within this time. With `--rate` it is measured from the time at which a "
+        "request was due, so a pause counts for every request that it delayed.",
         digits=2,
     ),
-    Figure("latency_ms.p99", "p99 latency", "ms", "less", "99% of commands completed within this time.", digits=2),
-    Figure("latency_ms.p999", "p99.9 latency", "ms", "less", "99.9% of commands completed within this time.", digits=2),
+    Figure("latency_ms.p99", "p99 latency", "ms", "less", "99% of requests completed within this time.", digits=2),
+    Figure("latency_ms.p999", "p99.9 latency", "ms", "less", "99.9% of requests completed within this time.", digits=2),
     Figure(
         "latency_ms.max",
         "longest latency",
         "ms",
         None,
-        "The slowest command. It depends on a single event, so comparisons do not judge it.",
+        "The slowest request. It depends on a single event, so comparisons do not judge it.",
         digits=2,
     ),
 )
@@ -119,6 +120,7 @@ MESSAGES, BYTES = (
 P50: Figure = LATENCIES[0]
 P99: Figure = LATENCIES[1]
 P999: Figure = LATENCIES[2]
+LONGEST: Figure = LATENCIES[3]
 CPU: Figure = COSTS[0]
 COMMANDS: Figure = COSTS[1]
 ALL_MESSAGES: Figure = COSTS[2]

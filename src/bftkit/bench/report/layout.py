@@ -4,20 +4,20 @@ import csv
 import re
 from collections.abc import Iterator, Sequence
 from io import StringIO
-from statistics import median
+from statistics import mean
 from typing import Any, NamedTuple
 
 from msgspec.structs import asdict, replace
 
 from bftkit.bench.experiment.network import Topology
-from bftkit.bench.load.generator import commands_in_call
+from bftkit.bench.load.generator import batching_of
 from bftkit.bench.load.ycsb import WORKLOADS
+from bftkit.bench.percentiles import PERCENTILES, Latency, samples_needed
+from bftkit.bench.report.caveats import Alert, warnings_of
 from bftkit.bench.report.comparison import Comparison, Pair, Verdict
 from bftkit.bench.report.figures import (
-    ALL_MESSAGES,
     BYTES,
-    COMMANDS,
-    CPU,
+    COSTS,
     DELAYS,
     FIGURES,
     MESSAGES,
@@ -26,8 +26,9 @@ from bftkit.bench.report.figures import (
     P999,
     PAUSE,
     THROUGHPUT,
+    Figure,
 )
-from bftkit.bench.report.settings import describe_settings, labels_of, settings_of
+from bftkit.bench.report.settings import common_settings, describe_settings, settings_of
 from bftkit.bench.report.statistics import meaning_of
 from bftkit.bench.results import DemoResult, Result, Run, RunEvent, Runs, Sample, Saturation, SwapFigures, Swaps
 
@@ -45,6 +46,9 @@ Block = ReportTable | str
 """An element of a report, either a table or a paragraph."""
 
 SPEED = {"tx/s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
+COST_COLUMNS = dict(
+    zip(("cpu ms/ cmd", "cmds/ block", "msgs/ block", "signatures/ block", "syncs/ block"), COSTS, strict=True)
+)
 SWAP_PHASES = ("hand over", "first decision", "replies")
 """The names of the phases of a hot swap pause.
 
@@ -52,6 +56,8 @@ The phases end when the new epoch starts, when its first batch is executed, and 
 """
 MIN_CALLS = 10
 """Call rate per second below which the interval between calls distorts pauses and timelines."""
+MIN_ROUNDS = 10
+"""How many times a closed loop must replace its commands in flight, whose replies may all arrive together."""
 SLOWEST_SWAPS = 3
 """The number of slowest hot swaps that the report lists individually."""
 TALLY_NOTE = (
@@ -75,7 +81,7 @@ def number(value: float | None, digits: int = 1) -> str:
 def layout_of(result: Result) -> list[Block]:
     """Return the paragraphs and tables that present a result."""
     if isinstance(result, Runs):
-        return list(_runs_layout(result))
+        return [*summary_of(result), *details_of(result), *notes_of(result)]
     if isinstance(result, Swaps):
         return _swaps_layout(result)
     events = [(describe_event(each), number(each.t_s), PAUSE.text(each.commit_gap_ms)) for each in result.events]
@@ -85,21 +91,51 @@ def layout_of(result: Result) -> list[Block]:
 # --- `bench run`, `simulate` and `saturation` -----------------------------------------------------------------------
 
 
-def _runs_layout(result: Runs) -> Iterator[Block]:
+def summary_of(result: Runs) -> Iterator[Block]:
+    """Yield the opening of a report: the result in one line, its table, the warnings and the settings."""
     runs = result.runs
-    if result.mode == "simulated":
-        yield "simulated, in virtual time:"
+    yield _headline(result)
     yield runs_table(runs)
+    yield from warnings_of(runs)
+    fewest = min(each.samples for run in runs for each in (run.latency_ms, *run.operations.values()))
+    needed = {name: samples_needed(share) for name, share in PERCENTILES.items()}
+    if missing := ", ".join(f"{name} needs {count:,}" for name, count in needed.items() if fewest < count):
+        yield f"percentiles with too few samples (requests) are omitted: {missing}"
+    repeats = f"median of {runs[0].repeats} runs" if runs[0].repeats > 1 else "not repeated"
+    yield f"settings: {describe_settings(common_settings(runs), ['engine'])}; {repeats}"
+
+
+def _headline(result: Runs) -> str:
+    def span(figure: Figure, digits: int) -> str:
+        values = sorted(value for run in result.runs if (value := figure.of(run)) is not None)
+        return " to ".join(dict.fromkeys(number(each, digits) for each in values[:1] + values[-1:]))
+
+    if not result.is_safe:
+        return Alert("NOT SAFE: a run failed its check, so its figures are invalid")
+    if isinstance(result, Saturation):
+        return _saturation_line(result)
+    kind = "simulated, in virtual time: " if result.mode == "simulated" else ""
+    latency = f", median latency {span(P50, 1)} ms" if all(map(P50.of, result.runs)) else ""
+    return f"{kind}{span(THROUGHPUT, 0)} commands per second{latency}"
+
+
+def details_of(result: Runs) -> Iterator[Block]:
+    """Yield the tables that follow the summary, each after its heading."""
+    runs = result.runs
     if runs[0].spread is not None and runs[0].repeats > 1:
-        yield f"intervals {meaning_of(runs[0].spread)}:"
+        yield f"the interval {meaning_of(runs[0].spread)}:"
         ends = {
             name: [f"{each.text(i.low)} to {each.text(i.high)}" if i else "-" for i in map(each.interval, runs)]
             for name, each in SPEED.items()
+            if any(map(each.interval, runs))
         }
         yield _by_run(runs, ends)
     if any(run.operations for run in runs):
         yield "by operation:"
         yield _operations_table(runs)
+    if costs := {name: each for name, each in COST_COLUMNS.items() if any(map(each.of, runs))}:
+        yield "costs of all members together:"
+        yield _by_run(runs, {name: [each.text(each.of(run)) for run in runs] for name, each in costs.items()})
     if any(run.messages_per_decision for run in runs):
         yield "sent between the members for each decision:"
         names = {each.name.replace("messages", "msgs").replace("ing", ""): each for each in (*MESSAGES, *BYTES)}
@@ -108,7 +144,6 @@ def _runs_layout(result: Runs) -> Iterator[Block]:
         yield "faults and changes, and the longest time without a reply around them:"
         events = [_history(run, result.network) for run in runs]
         yield _by_run(runs, {"events": events, "pause ms": [PAUSE.text(run.commit_gap_ms) for run in runs]})
-    yield from notes_of(result)
 
 
 def notes_of(result: Runs) -> Iterator[str]:
@@ -119,8 +154,8 @@ def notes_of(result: Runs) -> Iterator[str]:
     yield from dict.fromkeys(_workload_note(run) for run in result.runs if run.application is None)
     if result.mode != "simulated":
         yield from _machine_notes(result)
-    if isinstance(result, Saturation):
-        yield _saturation_line(result)
+    if isinstance(result, Saturation) and not all(getattr(run.latency_ms, result.quantile) for run in result.runs[1:]):
+        yield f"in trials with too few samples for {result.quantile}, the limit applied to the slowest request"
 
 
 def _workload_note(run: Run) -> str:
@@ -134,12 +169,18 @@ def _workload_note(run: Run) -> str:
 def _operations_table(runs: Sequence[Run]) -> ReportTable:
     """Return a table with one row for each kind of YCSB operation in each run."""
     settings = _by_run(runs, {})
-    rows = [
-        (*keys, name, f"{each.count:,}", number(each.latency_ms.p50), number(each.latency_ms.p99))
-        for keys, run in zip(settings.rows, runs, strict=True)
-        for name, each in run.operations.items()
-    ]
-    return ReportTable([*settings.columns, "operation", "count", "p50 ms", "p99 ms"], rows, settings.keys + 1)
+    keys = [(*row, name) for row, run in zip(settings.rows, runs, strict=True) for name in run.operations]
+    columns = _latency_columns([each for run in runs for each in run.operations.values()])
+    rows = [(*row, *cells) for row, *cells in zip(keys, *columns.values(), strict=True)]
+    return ReportTable([*settings.columns, "operation", *columns], rows, settings.keys + 1)
+
+
+def _latency_columns(latencies: Sequence[Latency]) -> dict[str, list[str]]:
+    """Return a column for each percentile that any row has, followed by the sample counts."""
+    values = zip(*((each.p50, each.p99, each.p999, each.max) for each in latencies), strict=True)
+    named = zip((*PERCENTILES, "max"), values, strict=True)
+    columns = {f"{name} ms": [*map(number, column)] for name, column in named if any(column)}
+    return columns | {"samples": [f"{each.samples:,}" for each in latencies]}
 
 
 def describe_event(event: RunEvent, network: Topology | None = None) -> str:
@@ -161,7 +202,7 @@ def _history(run: Run, network: Topology | None) -> str:
 
 
 def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
-    """Return a table with one row per benchmark run, showing the run's identifying settings followed by `columns`."""
+    """Return a table with one row per benchmark run, showing the settings that vary followed by `columns`."""
     keys = {
         "engine": [run.engine for run in runs],
         "n": [f"{run.groups}x{run.replicas}" if run.groups > 1 else str(run.replicas) for run in runs],
@@ -170,41 +211,28 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
         keys["load"] = [run.workload or "-" for run in runs]
     else:
         keys["bytes"] = [str(run.payload_bytes) for run in runs]
-    has_rates = any(run.rate for run in runs)
-    if not has_rates or len({run.outstanding for run in runs}) > 1:
-        keys["in flight"] = [f"{run.outstanding:,}" for run in runs]
-    if has_rates:
-        keys["rate"] = [number(run.rate, 0) for run in runs]
+    keys["in flight"] = [f"{run.outstanding:,}" for run in runs]
+    keys["rate"] = [number(run.rate, 0) for run in runs]
+    keys = {name: cells for name, cells in keys.items() if name == "engine" or len(set(cells)) > 1}
     return ReportTable([*keys, *columns], list(zip(*keys.values(), *columns.values(), strict=True)), len(keys))
 
 
 def runs_table(runs: Sequence[Run]) -> ReportTable:
-    """Return the summary table for the benchmark runs.
-
-    CPU time replaces the message count for runs with independent callers, several groups or a traffic breakdown.
-    """
-    shown = {name: (each, min(1, each.digits)) for name, each in (SPEED | {"cmds/ block": COMMANDS}).items()}
+    """Return the throughput, latency and verdict of each benchmark run."""
+    columns = {"tx/s": [number(run.throughput_tx_s, 0) for run in runs]}
+    columns |= _latency_columns([run.latency_ms for run in runs])
     if any(run.link_delays for run in runs):
-        del shown["p99.9 ms"]
-        shown["link delays"] = DELAYS, 1
-    if any(run.callers or run.groups > 1 or run.messages_per_decision for run in runs):
-        shown["cpu ms/ cmd"] = CPU, 2 if runs[0].callers else 3
-    else:
-        shown["msgs/ block"] = ALL_MESSAGES, 1
-    columns = {name: [number(each.of(run), digits) for run in runs] for name, (each, digits) in shown.items()}
+        columns["link delays"] = [DELAYS.text(run.link_delays) for run in runs]
     columns["safe"] = [
         "NO" if not run.is_safe else "-" if None in (run.lost, run.equal_state) else "yes" for run in runs
     ]
     return _by_run(runs, columns)
 
 
-def figures_table(runs: Sequence[Run]) -> ReportTable:
-    """Return a table with one column per run and one row per measured metric."""
-    known = [each for each in FIGURES if any(each.of(run) is not None for run in runs)]
-    rows = [(f"{each.name}, {each.unit}", *(each.text(each.of(run)) for run in runs)) for each in known]
-    for name in dict.fromkeys(name for run in runs for name in run.engine_options):
-        rows.append((name, *(str(run.engine_options.get(name, "-")) for run in runs)))
-    return ReportTable(("", *labels_of(runs)), rows)
+def options_table(runs: Sequence[Run]) -> ReportTable:
+    """Return a table of the engine options that the benchmark set for each run."""
+    options = [", ".join(f"{name} = {value}" for name, value in run.engine_options.items()) or "-" for run in runs]
+    return _by_run(runs, {"options": options})
 
 
 def network_table(network: Topology) -> ReportTable:
@@ -262,6 +290,10 @@ def _notes(runs: Sequence[Run]) -> list[str]:
                 f"{name}: replies took longer than the measurement, so its throughput is unreliable; "
                 "increase --seconds or reduce --outstanding"
             )
+    closed = [run for run in runs if not run.rate and not run.is_too_short and run.throughput_tx_s]
+    rounds = min((run.throughput_tx_s * run.measured_s / run.outstanding for run in closed), default=MIN_ROUNDS)
+    if rounds < MIN_ROUNDS:
+        notes.append(f"replies arrive in bursts, so throughput may be off by {1 / rounds:.0%}; increase --seconds")
     calls = [run.rate / _call_size(run) for run in runs if run.rate and run.faults]
     if calls and min(calls) < MIN_CALLS:
         notes.append(
@@ -272,7 +304,8 @@ def _notes(runs: Sequence[Run]) -> list[str]:
 
 
 def _call_size(run: Run) -> int:
-    return commands_in_call(run.submit, run.envelope_commands, run.payload_bytes, run.outstanding)
+    sizes = run.envelope_commands, run.payload_bytes, run.outstanding
+    return batching_of(run.submit, *sizes, are_independent=True).commands_per_call
 
 
 def _machine_notes(result: Runs) -> list[str]:
@@ -304,23 +337,23 @@ def pair_table(pair: Pair) -> ReportTable:
             medians = (figure.text(side.median) for side in (found.before, found.after))
             change = "-" if found.change is None else f"{found.change:+.1%}"
             rows.append((f"{figure.name}, {figure.unit}", *medians, change, VERDICT_WORDS[found.verdict]))
+    rows.append(("latency samples per run", *(f"{each:,}" for each in pair.samples), "", ""))
     return ReportTable(("", "before", "after", "change", ""), rows)
 
 
 def comparison_layout(comparison: Comparison) -> list[Block]:
     """Return the tables and paragraphs that present a comparison.
 
-    Each shared configuration gets a table. Notes on other differences and a summary follow.
+    The summary and the warnings come first. Each shared configuration then gets a table.
     """
-    blocks: list[Block] = []
+    blocks: list[Block] = [comparison_summary(comparison), *map(Alert, comparison.warnings)]
     for pair in comparison.pairs:
-        blocks += [describe_settings(pair.settings), pair_table(pair), ""]
+        blocks += ["", describe_settings(pair.settings), pair_table(pair)]
     return [
         *blocks,
         *(f"only before: {describe_settings(each)}" for each in comparison.only_before),
         *(f"only after: {describe_settings(each)}" for each in comparison.only_after),
         *(f"measured in different environments: {each}" for each in comparison.environment_differs),
-        comparison_summary(comparison),
     ]
 
 
@@ -350,7 +383,7 @@ def phases_ms(swap: SwapFigures) -> tuple[int, int, int] | None:
 
 
 def phases_table(swaps: Sequence[SwapFigures]) -> ReportTable:
-    """Return a table of median phase durations per target engine, followed by the slowest hot swaps.
+    """Return a table of mean phase durations per target engine, followed by the slowest hot swaps.
 
     The table has no rows if no phase durations are known.
     """
@@ -358,8 +391,8 @@ def phases_table(swaps: Sequence[SwapFigures]) -> ReportTable:
     rows = []
     for engine in dict.fromkeys(swap.to for swap, _ in known):
         found = [(*phases, swap.commit_gap_ms) for swap, phases in known if swap.to == engine]
-        medians = (f"{median(column):.0f}" for column in zip(*found, strict=True))
-        rows.append((f"to {engine}", str(len(found)), *medians))
+        means = (f"{mean(column):.0f}" for column in zip(*found, strict=True))
+        rows.append((f"to {engine}", str(len(found)), *means))
     known.sort(key=lambda each: -each[0].commit_gap_ms)
     for swap, phases in known[:SLOWEST_SWAPS]:
         rows.append((f"{swap.before} -> {swap.to}", "slow", *map(str, phases), str(swap.commit_gap_ms)))
@@ -367,21 +400,20 @@ def phases_table(swaps: Sequence[SwapFigures]) -> ReportTable:
 
 
 def _swaps_layout(result: Swaps) -> list[Block]:
-
-    gaps = result.commit_gap_ms
     between = f"between {result.before} and {result.to}"
     if result.pairs > 2:
         between = f"with {result.pairs} pairs of engines"
     lines = [
+        f"longest pause around each swap: {result.commit_gap_ms}",
+        *warnings_of([result]),
         f"{result.swaps} swaps {between}, {result.replicas} replicas",
-        f"longest pause around each swap: p50 {gaps.p50:g} ms, p99 {gaps.p99:g} ms, max {gaps.max:g} ms",
         f"median latency {number(result.median_commit_latency_ms)} ms, {result.throughput_tx_s:,.0f} commands per "
         "second",
         f"{result.committed:,} commands committed, {result.lost:,} lost, {result.duplicated:,} duplicated, "
         f"{result.unknown:,} of unknown outcome, states {'equal' if result.equal_state else 'DIFFER'}",
     ]
     phases = phases_table(result.each)
-    return [*lines, phases] if phases.rows else [*lines]
+    return [*lines, "mean pauses by phase, and the slowest swaps:", phases] if phases.rows else [*lines]
 
 
 # --- `demo` ---------------------------------------------------------------------------------------------------------
@@ -392,6 +424,7 @@ def demo_lines(result: DemoResult) -> list[str]:
     unknown = f", {result.unknown:,} unknown" if result.unknown else ""
     tls, fsync = "mTLS" if result.tls else "no TLS", "fsync to disk" if result.fsync else "no fsync to a disk"
     return [
+        *warnings_of([result]),
         *(f"! {missing}" for missing in result.missing),
         f"verdict {result.verdict}: {result.committed:,} commands committed, {result.lost:,} lost, "
         f"{result.duplicated:,} duplicated{unknown}, {result.agreeing}/{result.replicas} equal state root",
@@ -412,7 +445,7 @@ def csv_of(result: Result) -> str:
     if isinstance(result, Runs):
         rows = [row for run in result.runs for row in _run_rows(run)]
     else:
-        rows = _sample_rows(result.timeline, result.events)
+        rows = [row | {"warnings": " ".join(result.warnings)} for row in _sample_rows(result.timeline, result.events)]
     text = StringIO()
     writer = csv.DictWriter(text, rows[0], lineterminator="\n")
     writer.writeheader()
@@ -421,6 +454,7 @@ def csv_of(result: Result) -> str:
 
 
 def _run_rows(run: Run) -> Iterator[dict[str, Any]]:
+    checks = {"safe": run.is_safe, "warnings": " ".join(run.warnings), "fewest_run_samples": run.latency_ms.samples}
     events = dict(enumerate(run.spread.events if run.spread else []))
     for at, timeline in enumerate((run.spread.timelines if run.spread else []) or [run.timeline]):
         whole = {
@@ -429,7 +463,7 @@ def _run_rows(run: Run) -> Iterator[dict[str, Any]]:
             for found in [each.interval(run)]
         }
         for row in _sample_rows(timeline, events.get(at, run.events if timeline == run.timeline else [])):
-            yield {**settings_of(run), "repeat": at + 1, **row, "safe": run.is_safe, **whole}
+            yield {**settings_of(run), "repeat": at + 1, **row, **checks, **whole}
 
 
 def _sample_rows(timeline: Sequence[Sample], events: Sequence[RunEvent]) -> list[dict[str, Any]]:

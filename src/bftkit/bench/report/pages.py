@@ -10,19 +10,22 @@ from importlib.resources import files
 from string import Template
 from typing import Any
 
+from bftkit.bench.report.caveats import Alert
 from bftkit.bench.report.comparison import Comparison
 from bftkit.bench.report.figures import FIGURES, P50, P99, THROUGHPUT
 from bftkit.bench.report.layout import (
     Block,
     ReportTable,
     comparison_layout,
-    figures_table,
+    details_of,
     layout_of,
     network_table,
     notes_of,
+    options_table,
+    summary_of,
 )
 from bftkit.bench.report.plots import COLOURS, Bar, Plot, bars
-from bftkit.bench.report.settings import common_settings, describe_settings
+from bftkit.bench.report.settings import describe_settings
 from bftkit.bench.results import DemoResult, Result, Runs, Swaps
 
 
@@ -62,7 +65,7 @@ def _blocks(blocks: Iterable[Block | Plot]) -> str:
         elif block.endswith(":"):
             parts.append(_tag("h3", block[0].upper() + block[1:-1]))
         else:
-            parts.append(_tag("p", block))
+            parts.append(_tag("p", block, "bad" if isinstance(block, Alert) else ""))
     return "\n".join(parts)
 
 
@@ -77,29 +80,29 @@ def page(title: str, blocks: Iterable[Block | Plot], environment: Mapping[str, A
 
 
 def result_page(result: Result, plots: Sequence[Plot]) -> str:
-    """Render a result as an HTML report with the verdict, command line, plots and tables."""
-    blocks, settings, meanings = layout_of(result), "", {}
+    """Render a result as an HTML report that opens with the verdict and the main figures."""
+    notes, details, meanings = "", [], {}
     if isinstance(result, Runs):
-        runs = result.runs
+        runs, (headline, *summary), details = result.runs, summary_of(result), [*details_of(result)]
         kind = "Simulated throughput" if result.mode == "simulated" else "Throughput"
-        title = f"{kind} and latency of {', '.join(dict.fromkeys(run.engine for run in runs))}"
-        settings = _tag("p", f"Settings: {describe_settings(common_settings(runs))}.")
-        notes = list(notes_of(result))
-        settings += f"<ul>{''.join(_tag('li', note) for note in notes)}</ul>"
-        blocks = [*(each for each in blocks if each not in notes), "all figures:", figures_table(runs)]
+        engines = dict.fromkeys(run.engine for run in runs)
+        title = f"{kind} and latency of {', '.join(engines) if len(engines) <= 3 else f'{len(engines)} engines'}"
+        opening = _tag("p", str(headline), "result") + _verdict(result) + _blocks(summary)
+        notes = f"<ul>{''.join(_tag('li', note) for note in notes_of(result))}</ul>"
+        if any(run.engine_options for run in runs):
+            details += ["engine options:", options_table(runs)]
         if result.network is not None:
-            blocks += ["links, one way:", network_table(result.network)]
+            details += ["links, one way:", network_table(result.network)]
         meanings = {each.name: each.meaning for each in FIGURES if any(each.of(run) is not None for run in runs)}
     else:
         title = "Engine swaps under load" if isinstance(result, Swaps) else f"bftkit demo with {result.engine}"
+        opening = _verdict(result) + _blocks(layout_of(result))
     return _document(
         title,
-        _verdict(result),
-        settings,
+        opening,
+        notes,
         _tag("pre", result.command),
-        _blocks(plots),
-        _tag("h2", "Numbers"),
-        _blocks(blocks),
+        _blocks([*plots, *details]),
         _definitions("Where it was measured", result.environment | {"command": None}),
         _definitions("What the numbers mean", meanings),
     )
@@ -133,4 +136,4 @@ def comparison_page(comparison: Comparison, names: tuple[str, str], environment:
         caption = f"{describe_settings(pair.settings)}. A bar ends at the median, and each dot is a repeat."
         plots.append(Plot("comparison", caption, bars([*found], [before, after])))
     meanings = _definitions("What the numbers mean", {each.name: each.meaning for each in FIGURES})
-    return page(" and ".join(names), [*plots, *comparison_layout(comparison)], environment, meanings)
+    return page(" and ".join(names), [*comparison_layout(comparison), *plots], environment, meanings)

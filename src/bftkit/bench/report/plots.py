@@ -15,7 +15,8 @@ from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
 from bftkit.bench.experiment.network import TIMEOUT_OPTIONS, Topology
-from bftkit.bench.report.figures import BYTES, COMMANDS, CPU, MESSAGES, P50, P99, PAUSE, THROUGHPUT, Figure
+from bftkit.bench.report.caveats import warnings_of
+from bftkit.bench.report.figures import BYTES, COMMANDS, CPU, LONGEST, MESSAGES, P50, P99, PAUSE, THROUGHPUT, Figure
 from bftkit.bench.report.layout import describe_event
 from bftkit.bench.report.settings import LOADS, labels_of
 from bftkit.bench.report.statistics import interval_of, meaning_of
@@ -34,8 +35,16 @@ LOGARITHMIC_FROM = 10
 Throughput axes always stay linear.
 """
 ENGINES = ("raft", "pbft", "hotstuff")
-COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
-"""The Okabe-Ito palette, which is suitable for colour-blind readers."""
+COLOURS = (
+    "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9",
+    "#000000", "#882255", "#999933", "#332288", "#888888", "#663300",
+)  # fmt: skip
+"""The Okabe-Ito palette, which is suitable for colour-blind readers, followed by five darker colours."""
+MARKERS = "os^DvPX*<>p"
+MAX_LINES = 4
+"""The maximum number of engines in one timeline, which is also the number of line styles."""
+NAME_WIDTH = 36
+"""The number of characters at which a name in a legend or beside a bar is wrapped."""
 STYLE: dict[str, Any] = {
     "font.size": 8,
     "axes.titlesize": 8,
@@ -52,7 +61,7 @@ STYLE: dict[str, Any] = {
     "svg.fonttype": "none",
     "svg.hashsalt": "bftkit",
 }
-OVER_TIME = {THROUGHPUT: "throughput_tx_s", P50: "p50_ms", P99: "p99_ms"}
+OVER_TIME = {THROUGHPUT: "throughput_tx_s", P50: "p50_ms", LONGEST: "max_ms"}
 
 
 class Plot(NamedTuple):
@@ -90,11 +99,10 @@ def plots_of(result: Result) -> list[Plot]:
     if isinstance(result, Runs):
         plots = list(_plots_of_runs(result.runs, result.network))
         if result.mode != "simulated":
-            return plots
-        for plot in plots:
-            plot.canvas.supxlabel("simulated, in virtual time", x=0.995, ha="right", size=7, color="0.35")
+            return _with_footer(plots, warnings_of(result.runs))
+        _with_footer(plots, ["simulated, in virtual time", *warnings_of(result.runs)])
         return [plot._replace(name=f"simulated-{plot.name}") for plot in plots]
-    plots = [_timeline({"": [result]})] if result.timeline else []
+    plots = [_timeline({"": [result]}, {})] if result.timeline else []
     if isinstance(result, Swaps):
         gaps: dict[str, list[float]] = {}
         for swap in result.each:
@@ -104,6 +112,15 @@ def plots_of(result: Result) -> list[Plot]:
             "each dot is one of several swaps."
         )
         plots.append(Plot("pauses", caption, bars([PAUSE], [Bar(k, [interval_of(v)]) for k, v in gaps.items()])))
+    return _with_footer(plots, warnings_of([result]))
+
+
+def _with_footer(plots: list[Plot], lines: Sequence[str]) -> list[Plot]:
+    """Write lines below each plot, so that they stay with a plot that is copied from its report."""
+    for canvas in (plot.canvas for plot in plots if lines):
+        text = "\n".join(fill(line, int(17 * canvas.get_figwidth())) for line in lines)
+        canvas.supxlabel(text, x=0.995, ha="right", size=7, color="0.35")
+        canvas.set_figheight(canvas.get_figheight() + 0.13 * len(text.splitlines()))
     return plots
 
 
@@ -117,13 +134,15 @@ def _plots_of_runs(runs: Sequence[Run], network: Topology | None) -> Iterator[Pl
     if runs[0].mode == "clients":
         whole += " All members and the load generator share one machine."
     calm = " Counted before the first fault." if runs[0].faults else ""
-    yield from _timelines([run for run in runs if run.timeline], network)
-    loads = "Each point is one load."
-    if len({(run.rate, run.outstanding) for run in runs}) == 1:
-        loads = "One load was measured; several values of --rate or --outstanding give a curve."
-    yield Plot(
-        "latency-throughput", f"Latency against throughput. {loads}{whole} {repeats}", _curves(runs, (P50, P99), LOADS)
-    )
+    whole += f" Each latency is from at least {min(run.latency_ms.samples for run in runs):,} requests."
+    # The tail is the same statistic for all runs, so that a slow engine with few samples is not left out.
+    latencies = [*([P50] if any(map(P50.of, runs)) else []), P99 if all(map(P99.of, runs)) else LONGEST]
+    timelines = _timelines([run for run in runs if run.timeline], network)
+    if runs[0].faults:
+        yield from timelines
+    if len({(run.rate, run.outstanding) for run in runs}) > 1:
+        caption = f"Latency against throughput. Each point is one load.{whole} {repeats}"
+        yield Plot("latency-throughput", caption, _curves(runs, latencies, LOADS))
     offered = " Where throughput is the offered rate, it is not the capacity." if all(run.rate for run in runs) else ""
     purposes = "that all members send to each other for one decision: to order it, to spread its batches, and the rest."
     has_sizes = len({run.replicas for run in runs}) > 1
@@ -132,7 +151,7 @@ def _plots_of_runs(runs: Sequence[Run], network: Topology | None) -> Iterator[Pl
         (
             "throughput",
             f"Throughput and latency{' against the number of members' * has_sizes}.{offered}{whole}",
-            OVER_TIME,
+            (THROUGHPUT, *latencies),
         ),
         ("pauses", PAUSE.meaning + _timeouts(runs), (PAUSE,)),
         ("messages", f"Messages {purposes}{calm}", MESSAGES),
@@ -146,6 +165,8 @@ def _plots_of_runs(runs: Sequence[Run], network: Topology | None) -> Iterator[Pl
             for label, run in zip(labels_of(runs), runs, strict=True)
         ]
         yield Plot(name, f"{caption} {repeats}", _curves(runs, known, ["replicas"]) if has_sizes else bars(known, rows))
+    if not runs[0].faults:
+        yield from timelines
 
 
 def _timeouts(runs: Sequence[Run]) -> str:
@@ -190,9 +211,17 @@ def _panels(runs: Sequence[Run], along: Collection[str]) -> dict[str, list[Run]]
 
 
 def _looks(engines: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """Return the style of each engine, which is the same in all reports for a built-in engine."""
+    places = {name: at for at, name in enumerate(ENGINES) if name in engines}
+    for name in engines:
+        places.setdefault(name, min(set(range(len(places) + 1)) - {*places.values()}))
     return {
-        engine: {"color": COLOURS[at % 6], "marker": "os^Dv"[at % 5], "linestyle": ("-", "--", "-.", ":")[at % 4]}
-        for at, engine in enumerate(dict.fromkeys([*ENGINES, *engines]))
+        name: {
+            "color": COLOURS[at % len(COLOURS)],
+            "marker": MARKERS[at % len(MARKERS)],
+            "linestyle": ("-", "--", "-.", ":")[at % MAX_LINES],
+        }
+        for name, at in sorted(places.items(), key=lambda each: each[1])
     }
 
 
@@ -203,7 +232,7 @@ def _grid(titles: Sequence[str], figures: Sequence[Figure], x: str, *, stacked: 
     """
     rows, columns = (len(figures), len(titles)) if stacked else (len(titles), len(figures))
     width = WIDTH_INCHES if stacked or columns > 1 else WIDTH_INCHES / 2
-    canvas = Canvas(figsize=(width, 1.1 + 1.45 * rows), layout="constrained")
+    canvas = Canvas(figsize=(width, 0.9 + 1.45 * rows), layout="constrained")
     is_one_scale = figures[0] in (*MESSAGES, *BYTES)
     grid = canvas.subplots(rows, columns, squeeze=False, sharex=True, sharey=is_one_scale or ("col", "row")[stacked])
     for axes in grid[-1]:
@@ -241,7 +270,13 @@ def _finish(canvas: Canvas, panels: Any, figures: Sequence[Figure], *, is_timeli
         axes.yaxis.set_major_formatter(FuncFormatter(_tick))
     lines = {name: line for axes in panels.flat for line, name in zip(*axes.get_legend_handles_labels(), strict=True)}
     if lines:
-        canvas.legend(lines.values(), lines, loc="outside upper center", ncols=5, frameon=False, handlelength=3)
+        names = [fill(name, NAME_WIDTH) for name in lines]
+        entry_inches = 0.65 + 0.065 * min(NAME_WIDTH, max(map(len, names)))
+        columns = max(1, int(canvas.get_figwidth() / entry_inches))
+        legend = canvas.legend(
+            lines.values(), names, loc="outside upper center", ncols=columns, frameon=False, handlelength=3
+        )
+        canvas.set_figheight(canvas.get_figheight() + legend.get_window_extent().height / canvas.dpi)
     canvas.align_ylabels()
 
 
@@ -300,26 +335,30 @@ def _growth(axes: Axes, sizes: Sequence[int]) -> None:
         axes.annotate(name, (sizes[-1], sizes[-1] ** power), (5, -2), textcoords="offset points", color="0.4", size=7)
 
 
-def _timelines(runs: Sequence[Run], network: Topology | None) -> Iterator[Plot]:
-    """Yield page-sized timeline plots, split by load if both the group size and the load vary."""
-    if not runs:
-        return
-    found = _panels(runs, ())
-    loads = _panels(runs, ["replicas"])
-    if len(found) <= MAX_COLUMNS or len(loads) in (1, len(found)):
-        yield _timeline(found, network)
-        return
-    for number, load in enumerate(loads.values(), 1):
-        plot = _timeline({title: shown for title, shown in found.items() if shown[0] in load}, network)
-        yield plot._replace(name=f"{plot.name}-{number}")
+def _timelines(runs: Sequence[Run], network: Topology | None) -> list[Plot]:
+    """Return page-sized timeline plots of up to `MAX_LINES` engines.
+
+    The plots are also split by load if both the group size and the load vary.
+    """
+    looks, pages = _looks([run.engine for run in runs]), []
+    for first in range(0, len(looks), MAX_LINES):
+        some = [run for run in runs if run.engine in [*looks][first : first + MAX_LINES]]
+        found, loads = _panels(some, ()), _panels(some, ["replicas"])
+        if len(found) <= MAX_COLUMNS or len(loads) in (1, len(found)):
+            pages.append(found)
+        else:
+            pages += [{title: shown for title, shown in found.items() if shown[0] in load} for load in loads.values()]
+    plots = [_timeline(page, looks, network) for page in pages]
+    return plots if len(plots) == 1 else [plot._replace(name=f"timeline-{at}") for at, plot in enumerate(plots, 1)]
 
 
-def _timeline(found: Mapping[str, Sequence[Observed]], network: Topology | None = None) -> Plot:
+def _timeline(
+    found: Mapping[str, Sequence[Observed]], looks: Mapping[str, dict[str, Any]], network: Topology | None = None
+) -> Plot:
     canvas, panels = _grid([*found], [*OVER_TIME], "time (s)", stacked=len(found) <= MAX_COLUMNS)
     every = [run for runs in found.values() for run in runs]
-    looks = _looks([run.engine for run in every if isinstance(run, Run)])
     caption = f"Throughput and latency over time, in intervals of {every[0].timeline[0].t_s:.2g} s. A command counts "
-    caption += "when its reply arrives; an interval without replies has no latency."
+    caption += "when its reply arrives; an interval with too few replies has no median."
     if any(run.events for run in every):
         caption += " Dotted vertical lines mark faults and changes."
         if isinstance(first := every[0], Run):
@@ -384,7 +423,9 @@ def bars(figures: Sequence[Figure], rows: Sequence[Bar]) -> Canvas:
 
     Each bar shows the median, the confidence interval and a dot for each repeat.
     """
-    canvas = Canvas(figsize=(WIDTH_INCHES, 0.7 + 0.25 * len(rows)), layout="constrained")
+    names = [fill(row.name, NAME_WIDTH) for row in rows]
+    row_inches = 0.12 + 0.13 * max(len(name.splitlines()) for name in names)
+    canvas = Canvas(figsize=(WIDTH_INCHES, 0.7 + row_inches * len(rows)), layout="constrained")
     (panels,) = canvas.subplots(1, len(figures), squeeze=False, sharey=True, sharex=figures[0] in (*MESSAGES, *BYTES))
     for column, (figure, axes) in enumerate(zip(figures, panels, strict=True)):
         for index, row in enumerate(rows):
@@ -395,9 +436,12 @@ def bars(figures: Sequence[Figure], rows: Sequence[Bar]) -> Canvas:
                 if len(found.values) > 1:
                     axes.plot(found.values, [index] * len(found.values), "k.")
         axes.set_xlabel(f"{figure.name}\n({figure.unit})")
-        axes.xaxis.set(major_locator=MaxNLocator(3), major_formatter=FuncFormatter(_tick))
+        axes.xaxis.set(
+            major_locator=MaxNLocator(3 if max(map(len, names)) < NAME_WIDTH / 2 else 2),
+            major_formatter=FuncFormatter(_tick),
+        )
         axes.margins(x=0.3)
         axes.grid(visible=False, axis="y")
-    panels[0].set_yticks(range(len(rows)), [row.name for row in rows])
-    panels[0].invert_yaxis()
+    panels[0].set_yticks(range(len(rows)), names)
+    panels[0].set_ylim(len(rows) - 0.5, -0.5)
     return canvas

@@ -13,14 +13,9 @@ from collections.abc import Sequence
 from math import comb
 from statistics import median_low
 
+from bftkit.bench.percentiles import CONFIDENCE
 from bftkit.bench.report.figures import FIGURES
 from bftkit.bench.results import Interval, Run, Spread
-
-CONFIDENCE = 0.95
-"""The target confidence level for intervals.
-
-Reaching this level takes at least 6 repeats, so `Spread.confidence` reports the actual level.
-"""
 
 
 def meaning_of(spread: Spread) -> str:

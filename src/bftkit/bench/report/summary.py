@@ -9,19 +9,31 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from bftkit.bench.load.verdict import joint_verdict
+from bftkit.bench.percentiles import Latency
 from bftkit.bench.report.statistics import spread_of
-from bftkit.bench.results import CheckedResult, GroupVerdict, Latency, OperationFigures, Run, Sample
+from bftkit.bench.results import Caveat, CheckedResult, GroupVerdict, Run, Sample
 
 MILLISECONDS = 1000
+BUSY_SHARE = 0.1
+"""The share of the machine's CPU time that other processes may take before a result gets a warning."""
+SATURATED_SHARE = 0.9
+"""The share of one core above which the single-threaded load generator counts as saturated."""
 
 
 def observed(events: dict[str, dict[str, Any]]) -> dict[str, Any]:
     """Extract the fields of `Observed` from the load generator's events."""
-    done = events["done"]
+    done, measured = events["done"], events["measured"]
+    applies = {
+        Caveat.BUSY_MACHINE: (measured.get("other_cpu_share") or 0) > BUSY_SHARE,
+        Caveat.SATURATED_GENERATOR: measured.get("generator_cpu_share", 0) > SATURATED_SHARE,
+        Caveat.UNANSWERED: done.get("unanswered"),
+    }
     return {
+        "warnings": [each for each in Caveat if applies[each]],
+        "other_cpu_share": measured.get("other_cpu_share"),
         **{name: done["verdict"][name] for name in CheckedResult.__struct_fields__},
         "committed": done["acknowledged"],
-        "throughput_tx_s": events["measured"]["throughput_tx_s"],
+        "throughput_tx_s": measured["throughput_tx_s"],
         "timeline": msgspec.convert(done.get("timeline", []), list[Sample]),
     }
 
@@ -32,10 +44,10 @@ def run_figures(plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls:
     commands, cpu_s = measured.get("cpu_commands", measured["commands"]), measured["cpu_s"]
     return Run(
         **plan | observed(events) | _per_block(measured["before"], measured["after"]),
-        latency_ms=msgspec.convert(measured, Latency),
-        low_load_latency_ms=msgspec.convert(events["alone"], Latency) if "alone" in events else None,
+        latency_ms=msgspec.convert(events["done"]["latency_ms"], Latency),
+        low_load_latency_ms=msgspec.convert(events["alone"]["latency_ms"], Latency) if "alone" in events else None,
         verdicts=msgspec.convert(events["done"]["verdicts"], list[GroupVerdict]) if plan.get("groups", 1) > 1 else [],
-        operations=msgspec.convert(measured.get("operations", {}), dict[str, OperationFigures]),
+        operations=msgspec.convert(events["done"].get("operations", {}), dict[str, Latency]),
         wrong_answers=events["done"]["verdict"].get("wrong_answers"),
         cpu_s_per_1000_tx=cpu_s / commands * 1000 if cpu_s is not None and commands else None,
         generator_cpu_share=measured["generator_cpu_share"],
@@ -84,7 +96,7 @@ def median_run(repeats: Sequence[Run], of: Callable[[Run], float] = attrgetter("
     """Combine repeated runs into one `Run` with the median and spread of each metric.
 
     The remaining fields come from the run with the median value of `of`. Lost, duplicated and unknown commands are
-    summed over all runs, so that the median cannot hide a violation.
+    summed over all runs, so that the median cannot hide a violation. The warnings of all runs are kept too.
     """
     repeats = [
         replace(run, commit_gap_ms=max(filter(None, (each.commit_gap_ms for each in run.events)), default=None))
@@ -92,16 +104,19 @@ def median_run(repeats: Sequence[Run], of: Callable[[Run], float] = attrgetter("
     ]
     middle, spread = sorted(repeats, key=of)[(len(repeats) - 1) // 2], spread_of(repeats)
     for key, interval in spread.figures.items():
-        if interval is not None:
-            name, _, part = key.partition(".")
-            value = replace(getattr(middle, name), **{part: interval.median}) if part else interval.median
-            middle = replace(middle, **{name: value})
+        name, _, part = key.partition(".")
+        if interval is not None or name == "latency_ms":  # a percentile needs enough samples in every repeat
+            median = interval and interval.median
+            middle = replace(middle, **{name: replace(getattr(middle, name), **{part: median}) if part else median})
     throughputs = [run.throughput_tx_s for run in repeats]
     by_group = zip(*(run.verdicts for run in repeats), strict=True)
     return replace(
         middle,
         **joint_verdict([*map(asdict, repeats)]),
         verdicts=[replace(each[0], **joint_verdict([*map(asdict, each)])) for each in by_group],
+        latency_ms=replace(middle.latency_ms, samples=min(run.latency_ms.samples for run in repeats)),
+        warnings=[each for each in Caveat if any(each in run.warnings for run in repeats)],
+        other_cpu_share=max((run.other_cpu_share for run in repeats if run.other_cpu_share is not None), default=None),
         repeats=len(repeats),
         throughput_spread_tx_s=(min(throughputs), max(throughputs)),
         spread=spread,

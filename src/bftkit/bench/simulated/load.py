@@ -1,12 +1,13 @@
 """The load of `bench run` in virtual time, submitted through the real client's session logic."""
 
 from collections.abc import Callable
+from math import inf
 from typing import Any, cast
 
 from bftkit.app.execution.requests import AnyReply, client_domain
 from bftkit.bench.load.arrivals import DueTimes
-from bftkit.bench.load.generator import commands_in_call
-from bftkit.bench.load.timeline import Timeline
+from bftkit.bench.load.generator import batching_of
+from bftkit.bench.load.window import Timeline, Window
 from bftkit.bench.load.workload import Stream, make_streams
 from bftkit.bench.run import RunPlan
 from bftkit.bench.simulated.world import BenchmarkWorld
@@ -19,7 +20,6 @@ from bftkit.client.session import CommandRun, NotAccepted, RunExecuted, Transmit
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.errors import NotReady, Overloaded
-from bftkit.node.monitoring.histograms import LogLinearHistogram
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.checks.tagged_machine import tagged
@@ -143,7 +143,14 @@ class SimulatedLoad:
 
     def __init__(self, world: BenchmarkWorld, plan: RunPlan) -> None:
         self._events = world.events
-        self.envelope: int = commands_in_call(plan.submit, plan.envelope_commands, plan.payload_bytes, plan.outstanding)
+        self._batching = batching_of(
+            plan.submit,
+            plan.envelope_commands,
+            plan.payload_bytes,
+            plan.outstanding,
+            are_independent=bool(plan.callers or plan.rate),
+        )
+        self.envelope: int = self._batching.commands_per_call
         self.streams: list[Stream] = make_streams(plan.outstanding // self.envelope, plan.payload_bytes, self.envelope)
         for stream in self.streams:
             stream.commands = [tagged(0, command)[: plan.payload_bytes] for command in stream.commands]
@@ -155,8 +162,7 @@ class SimulatedLoad:
         """The scheduled send time of each unanswered envelope."""
         self.replies_ms: list[int] = []
         """The virtual time of each reply, in milliseconds."""
-        self.latency_us: LogLinearHistogram = LogLinearHistogram()
-        self._timeline: Timeline | None = None
+        self._window, self._timeline = Window(inf, inf, self._batching), Timeline(inf, self._batching)
         self._has_ended = False
 
     @property
@@ -169,20 +175,15 @@ class SimulatedLoad:
         for stream in self.streams:
             self._plan(stream)
 
-    def measure(self) -> Timeline:
-        """Start recording replies in `latency_us`, and return a timeline that begins now."""
-        self._began_us, self._timeline = self._events.now_us, Timeline(0.0)
-        return self._timeline
+    def measure(self, seconds: float) -> tuple[Window, Timeline]:
+        """Start recording replies, and return a window and a timeline that begin now."""
+        self._window = Window(self.now, seconds, self._batching, self._due_times)
+        self._timeline = Timeline(self.now, self._batching)
+        return self._window, self._timeline
 
     def end(self) -> None:
-        """Stop sending and recording.
-
-        In an open loop, overdue envelopes count as if they were answered now.
-        """
-        self._has_ended, self._timeline = True, None
-        if self._due_times is not None:
-            for due, envelopes in [*((due, 1) for due in self.in_flight.values()), *self._due_times.missed(self.now)]:
-                self.latency_us.record(max(0, round((self.now - due) * 1e6)), envelopes * self.envelope)
+        """Stop sending."""
+        self._has_ended = True
 
     def _plan(self, stream: Stream) -> None:
         due = self.now if self._due_times is None else self._due_times.take(self.now)
@@ -195,9 +196,9 @@ class SimulatedLoad:
 
     def _on_reply(self, stream: Stream) -> None:
         stream.executed += 1
-        latency_us = round((self.now - self.in_flight.pop(stream)) * 1e6)
+        due = self.in_flight.pop(stream)
         self.replies_ms.append(self._events.now_us // 1000)
-        if self._timeline is not None:
-            self._timeline.record((self._events.now_us - self._began_us) / 1e6, latency_us, self.envelope)
-            self.latency_us.record(latency_us, self.envelope)
-        self._plan(stream)
+        self._window.record(due, self.now)
+        self._timeline.record(due, self.now)
+        if not self._has_ended:
+            self._plan(stream)

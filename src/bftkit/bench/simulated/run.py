@@ -12,7 +12,7 @@ from bftkit.bench.experiment.faults import check_faults
 from bftkit.bench.experiment.injector import with_pauses
 from bftkit.bench.experiment.network import fitting_options
 from bftkit.bench.load.tally import Tally
-from bftkit.bench.results import CheckedResult, Latency, Run, Traffic
+from bftkit.bench.results import Caveat, CheckedResult, Run, Traffic
 from bftkit.bench.run import WARM_UP_S, RunPlan
 from bftkit.bench.simulated.costs import CpuCosts
 from bftkit.bench.simulated.faults import SimulatedFaults
@@ -95,18 +95,17 @@ class SimulatedRun:
             Violation: A safety invariant is violated.
         """
         plan, load, world = self._plan, self._load, self.world
-        began_us, timeline, before = world.events.now_us, load.measure(), self._totals()
+        began_us, (window, timeline), before = world.events.now_us, load.measure(plan.seconds), self._totals()
         faults = SimulatedFaults(world, plan.network, plan.faults)
         # As in real runs, costs are measured only until the first fault.
         self._wait(min((fault.at_s for fault in plan.faults), default=plan.seconds) - 1e-6)
         costs = _costs([late - early for early, late in zip(before, self._totals(), strict=True)])
         world.events.run(began_us + round(plan.seconds * 1e6))
-        commands = load.latency_us.count
         load.end()
         faults.undo_all()
-        verdict = self._verdict(faults)
-        shares = (0.5, 0.99, 0.999, 1.0) if load.latency_us.count else ()
-        latency = Latency(*(load.latency_us.quantile(share) / 1000 for share in shares))
+        self._wait(TIMEOUT_S, lambda: not load.in_flight)
+        window.close(load.now, load.in_flight.values())
+        verdict, latency = self._verdict(faults), window.latency
         link_ms = plan.network.longest_delay_ms if plan.network and len(plan.network.regions) == 1 else None
         figures = {
             "mode": "simulated",
@@ -115,10 +114,11 @@ class SimulatedRun:
             "engine_options": fitting_options(self._spec, plan.network),
             "committed": len(load.replies_ms) * load.envelope,
             "measured_s": plan.seconds,
-            "throughput_tx_s": commands / plan.seconds,
+            "throughput_tx_s": window.throughput,
+            "warnings": [Caveat.UNANSWERED] if window.unanswered else [],
             "latency_ms": latency,
             "link_delays": latency.p50 / link_ms if latency.p50 and link_ms else None,
-            "timeline": timeline.until(plan.seconds),
+            "timeline": timeline.until(window.began + plan.seconds),
             "events": with_pauses(faults.history, began_us / 1e6, began_us / 1e6 + plan.seconds, load.replies_ms),
         }
         return Run(**self._settings | figures | costs | msgspec.structs.asdict(verdict))

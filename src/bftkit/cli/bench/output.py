@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
+from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -17,6 +18,9 @@ from bftkit.cli.options import add_options, emit, for_plots, html_option, in_a_d
 if TYPE_CHECKING:
     from bftkit.bench.report.layout import Block
     from bftkit.bench.results import Result
+
+NAME_WIDTH = 24
+"""The length above which a name in the first column is wrapped, so that the figures fit beside it."""
 
 _OPTIONS = (
     html_option,
@@ -101,7 +105,11 @@ def repeating_command() -> str:
 
 def as_text(blocks: "Iterable[Block]") -> str:
     """Format paragraphs and tables for a terminal."""
-    return "\n".join(
-        "\n".join(wrapped([each])) if isinstance(each, str) else table(each.columns, each.rows, keys=each.keys)
-        for each in blocks
-    )
+    lines: list[str] = []
+    for block in blocks:
+        if isinstance(block, str):
+            lines += wrapped(["", block] if block.endswith(":") else [block])
+        else:
+            rows = [(name if " " in name else fill(name, NAME_WIDTH), *cells) for name, *cells in block.rows]
+            lines.append(table(block.columns, rows, keys=block.keys))
+    return "\n".join(lines)

@@ -292,8 +292,10 @@ def _measure(
 
 
 def _show(event: dict[str, Any]) -> None:
+    from bftkit.bench.percentiles import Latency
+
     if event["event"] == "loading":
         print_progress(f"  {event['records']:>10,} records loaded")
     elif event["event"] == "progress":
-        latency = f"p50 {event['p50'] or 0:.1f} ms   p99 {event['p99'] or 0:.1f} ms"
+        latency = Latency(p50=event["p50"], max=event["max"], samples=event["samples"])
         print_progress(f"  {event['throughput_tx_s']:>10,.0f} tx/s   {latency}")

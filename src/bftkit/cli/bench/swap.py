@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @click.option("--from", "engine", default="pbft", show_default=True, help="The first engine.")
 @click.option("--to", default="hotstuff", show_default=True, help="The engine to swap to, and back from.")
 @click.option("--all-pairs", is_flag=True, help="Swap between all pairs of engines, instead of --from and --to.")
-@click.option("--count", default=5, show_default=True, type=click.IntRange(1, 1000), help="Number of swaps.")
+@click.option("--count", default=6, show_default=True, type=click.IntRange(1, 1000), help="Number of swaps.")
 @replicas_option
 @payload_option
 @outstanding_option
