@@ -108,9 +108,15 @@ def blame_slow_code(error: NotReady | OutcomeUnknown, slow: Activity | None) -> 
     """Raise a timeout again with slow application code as its cause, if there is any and no other cause is known."""
     if slow is None or error.is_final or error.activity is not None:
         return
-    reason = f"no answer in time: {slow.text}"
-    if isinstance(error, NotReady):
-        raise NotReady(reason, slow) from None
-    blamed = OutcomeUnknown(error.command_id, reason, activity=slow)
-    blamed.failures = error.failures
-    raise blamed from None
+    raise reworded(error, f"no answer in time: {slow.text}", slow) from None
+
+
+def reworded(error: NotReady | OutcomeUnknown, reason: str, activity: Activity) -> ClientError:
+    """Copy an error with another explanation, keeping everything that tells the caller which commands to retry."""
+    copy = (
+        NotReady(reason, activity, is_final=error.is_final)
+        if isinstance(error, NotReady)
+        else OutcomeUnknown(error.command_id, reason, is_final=error.is_final, activity=activity)
+    )
+    copy.failures = error.failures
+    return copy

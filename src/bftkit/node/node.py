@@ -69,7 +69,8 @@ class EmbeddedNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
     async def submit_many(self, commands: Sequence[bytes], *, timeout: float = 10.0) -> list[Receipt]:
         """Submit commands in order and wait until all have been executed.
 
-        The possible errors are the same as for `submit`.
+        The possible errors are the same as for `submit`. Check an error's `failures` before you retry, because the
+        other commands were executed.
 
         Args:
             commands: The encoded commands.

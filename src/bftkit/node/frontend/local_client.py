@@ -22,7 +22,7 @@ from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.internals import ClientInternals
 from bftkit.client.opening import SessionHolder
 from bftkit.client.receipt import CommandId, HeightProofs, Receipt
-from bftkit.client.replies import answer_in, blame_slow_code
+from bftkit.client.replies import answer_in, blame_slow_code, reworded
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
@@ -279,13 +279,10 @@ class MemberClient(LocalClient):
             if activity is None or (self._requests.closed and isinstance(error, OutcomeUnknown)):
                 raise
             if self._requests.closed:
-                raise NotReady(str(error), activity) from None
+                raise reworded(error, str(error), activity) from None
             lack = "; ".join(dict.fromkeys(filter(None, (lack, replica.gate.problem, activity.text))))
-            if isinstance(error, OutcomeUnknown):
-                raise OutcomeUnknown(
-                    error.command_id, f"{error.reason}, {lack}", is_final=error.is_final, activity=activity
-                ) from None
-            raise NotReady(f"{error}: {lack}", activity) from None
+            reason = f"{error.reason}, {lack}" if isinstance(error, OutcomeUnknown) else f"{error}: {lack}"
+            raise reworded(error, reason, activity) from None
 
     async def end_session(self) -> None:
         """Close the session before the node stops.
