@@ -300,7 +300,7 @@ def _command_response(calls: JsonCalls, outcome: ClaimOutcome, group: Client, **
         case ClaimState.REUSED:
             raise HttpProblem(
                 ProblemCode.KEY_REUSED,
-                "Idempotency-Key was already used for a different call; use a new key",
+                "Idempotency-Key was already used for a different call; if this is a retry, the first attempt has run",
             )
         case ClaimState.NO_ROOM:
             raise HttpProblem(ProblemCode.TOO_MANY, REFUSALS[outcome.state], retry_after=NO_ROOM_S)
