@@ -10,7 +10,7 @@ from bftkit.app.execution.requests import CommandFailure
 from bftkit.client.config import ClientSettings, check_command, check_commands
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
 from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
-from bftkit.client.repeated import require_session_in_backup
+from bftkit.client.repeated import cannot_repeat, require_session_in_backup
 from bftkit.client.replies import value_of
 from bftkit.client.reply_quorum import DISPUTED, is_disputed
 from bftkit.client.retry_policy import refusal_error
@@ -119,13 +119,11 @@ class ClientCommands:
         """Submit a command under the id that it had before a restore (see `RepeatedCommand.submit`)."""
         check_command(command, self._sessions.limits)
         require_session_in_backup(self._settings.genesis, command_id)
-        size = len(command) + ITEM_BYTES
-        self._memory.take(size)
-        try:
+        if not self._sessions:  # only opening a session resumes the earlier sessions of this key
+            raise cannot_repeat(command_id, "this client was opened with sessions=0")
+        if (run := self._sessions.repetition_of(command_id)) is None:
+            self._memory.take(len(command) + ITEM_BYTES)
             run = self._sessions.repeat(command_id, command, self._clock.now_ms())
-        except Rejected:
-            self._memory.release(size)
-            raise
         if trace is not None:
             _add_trace(run, trace)
         self._on_submitted()

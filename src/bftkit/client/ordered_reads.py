@@ -13,7 +13,7 @@ from bftkit.app.execution.requests import Busy, ReadReply, ReadRequest, Reason, 
 from bftkit.client.replies import read_error, value_of
 from bftkit.client.reply_quorum import DISPUTED, has_refusal_quorum, is_disputed
 from bftkit.client.retry_policy import AvoidedReplicas, pause_after_refusals_ms
-from bftkit.client.session import RequestInFlight, RequestSender, Transmit
+from bftkit.client.sender import RequestInFlight, RequestSender, Transmit
 from bftkit.core.authority import Grant
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
@@ -166,7 +166,7 @@ class OrderedReads(RequestSender[OrderedRead]):
     def on_busy(self, replica: int, busy: Busy, now: int) -> list[Transmit]:
         """Handle a refusal by sending the read to another replica or scheduling a retry."""
         read = self._open.get(busy.nonce)
-        if read is None:
+        if read is None or replica not in read.sent_to:
             return []
         read.refusals[replica], read.refusal = busy, busy.reason.text
         read.sent_to.discard(replica)
@@ -177,7 +177,7 @@ class OrderedReads(RequestSender[OrderedRead]):
         if read.sent_to:
             return []
         contact = self._next_contact(read)
-        sends = self._send(read, contact, now)
+        sends = self._reroute(read, contact, now)
         if not contact:
             read.retry_at = now + pause_after_refusals_ms(read.refusals.values(), self.quorum, LONGEST_RETRY_MS)
         return sends

@@ -6,29 +6,38 @@ original session id and sequence number. If the backup includes the command, the
 
 from collections.abc import Awaitable, Callable
 
-from bftkit.app.execution.requests import Reason, SessionId
+from bftkit.app.execution.requests import Reason, RefusalCode, SessionId
 from bftkit.app.typed.calls import TypedCalls
 from bftkit.app.typed.procedures import Procedure
 from bftkit.client.receipt import CommandId, Receipt
-from bftkit.client.session import ClientSession, CommandRun, NoAnswer, Transmit
-from bftkit.core.checkpoint import block_count
+from bftkit.client.sender import Transmit
+from bftkit.client.session import ClientSession, CommandRun, NoAnswer
+from bftkit.core.checkpoint import block_count, generation_of
 from bftkit.core.epoch import Genesis
 from bftkit.errors import OutcomeUnknown, Rejected
 
 
+def cannot_repeat(command_id: CommandId, reason: str) -> OutcomeUnknown:
+    """Return the error for a command that is not sent again, and whose original may have been executed."""
+    return OutcomeUnknown(command_id, f"cannot repeat the command: {reason}", is_final=True)
+
+
 def require_session_in_backup(first: Genesis | None, command_id: CommandId) -> None:
-    """Raise Rejected or OutcomeUnknown unless the command's session was opened before the backup was taken."""
+    """Require that the command's session was opened before the backup was taken.
+
+    Raises:
+        Rejected: The command certainly never ran in this cluster, so the caller may submit it as a new command.
+        OutcomeUnknown: The command cannot be repeated, but may have run.
+    """
     (opened_at, _), sequence = command_id
     if first is None or not first.is_restored:
-        raise Rejected("`repeating` requires a cluster that was restored from a backup")
+        raise cannot_repeat(command_id, "this cluster was not restored from a backup")
     if sequence < 1:
-        raise Rejected(f"invalid command id: the sequence number must be at least 1, got {sequence}")
+        raise cannot_repeat(command_id, f"the sequence number must be at least 1, got {sequence}")
     if not opened_at:
-        raise OutcomeUnknown(
-            command_id,
-            "cannot repeat the command: its id is a placeholder, because the session was not open yet",
-            is_final=True,
-        )
+        raise cannot_repeat(command_id, "its id is a placeholder, because the session was not open yet")
+    if generation_of(opened_at) == generation_of(first.start.height):
+        raise cannot_repeat(command_id, "it was submitted after the restore")
     if block_count(opened_at) > block_count(first.start.height):
         raise Rejected(
             "cannot repeat a command that is newer than the backup; it never ran in this cluster, so submit it as a "
@@ -42,15 +51,9 @@ class EarlierSession(ClientSession):
     id: SessionId
 
     def repeat(self, command_id: CommandId, command: bytes) -> CommandRun:
-        """Queue a command under its original id and return its command run.
-
-        Raises:
-            Rejected: The command is already in flight.
-        """
+        """Queue a command under its original id and return its command run."""
         self.id, sequence = command_id
         self.is_open = True
-        if any(run.first == sequence for run in self.unfinished()):
-            raise Rejected("this command is already being repeated; use `resubmit` to wait for it")
         self.acknowledged: int = max(self.acknowledged, sequence - self._policy.window)
         # Mark the run as a part: the original envelope may have held more commands, so a refusal does not prove that
         # the command never ran.
@@ -62,6 +65,16 @@ class EarlierSession(ClientSession):
         # Skip sequence numbers that are not repeated. Their results would otherwise occupy the budget permanently.
         self.acknowledged = max(self.acknowledged, min(self._runs) - 1)
         return super()._resume(now)
+
+    def _reject(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
+        """Report a rejection only if it proves that the original command never ran.
+
+        Replicas check the state only for unused sequence numbers. They give all other refusals, such as for the wrong
+        key, without looking at the sequence number.
+        """
+        if all(busy.retry_after_ms or busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values()):
+            return super()._reject(run, reason, now)
+        return self._finish(run, NoAnswer(reason), now)
 
     def _open_again(self, now: int) -> list[Transmit]:
         """Continue under the same session id, since only the earlier client could reopen this session."""
@@ -102,8 +115,8 @@ class RepeatedCommand(TypedCalls):
 
         Raises:
             Rejected: The command was rejected, or was not sent because it is newer than the backup.
-            OutcomeUnknown: No result arrived in time. If `is_final` is set, the backup lacks the session, or includes
-                the command's effect but not its result.
+            OutcomeUnknown: No result arrived in time. If `is_final` is set, the command cannot be repeated and may
+                have run, for example because the backup lacks its session or its result.
             ClientError: Any other error that `Client.submit` raises.
         """
         return await self._repeat(command, timeout)

@@ -43,7 +43,7 @@ from bftkit.client.ordered_reads import ClientReads, OrderedReads, QueryResult
 from bftkit.client.proofs import ClientProofs
 from bftkit.client.replies import ReplyHead, answer_in, blame_slow_code, decode_reply, read_error
 from bftkit.client.schema_check import SchemaCheck
-from bftkit.client.session import Transmit
+from bftkit.client.sender import Transmit
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.authority import Grant
 from bftkit.core.bounds import MAX_NAME

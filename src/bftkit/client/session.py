@@ -8,12 +8,11 @@ Replicas defer commands while the session has too many unacknowledged results. D
 numbers, and are signed again once all earlier commands have finished.
 """
 
-from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from hashlib import sha256
 from itertools import accumulate
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -38,15 +37,18 @@ from bftkit.client import retry_policy
 from bftkit.client.opening import OpeningRequest, SessionHolder
 from bftkit.client.receipt import CommandId
 from bftkit.client.replies import ReplyHead, SessionReply, results_of
-from bftkit.client.reply_quorum import has_refusal_quorum, has_reply_quorum, refusal_reason, reply_digest
-from bftkit.client.retry_policy import AvoidedReplicas, ReplicaSelector, RetransmissionTimer, SessionPolicy
+from bftkit.client.reply_quorum import has_refusal_quorum, refusal_reason
+from bftkit.client.retry_policy import AvoidedReplicas, RetransmissionTimer, SessionPolicy
+from bftkit.client.sender import RequestInFlight, RequestSender, Transmit
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
-from bftkit.protocol.wire.trace_note import TraceContext
 
 _LABEL_BYTES = len(TRANSACTION_LABEL)
+
+_WHOLE = -1
+"""The key in `open_sends` for the envelope that a run was split from, which no refusal of the run cancels."""
 
 MAX_RESUMED_RUNS = 32
 """Maximum number of deferred command runs that are resent together.
@@ -105,31 +107,6 @@ class Split(msgspec.Struct, frozen=True):
 Outcome = RunExecuted | RunRefused | NoAnswer | NotAccepted | Split
 
 
-class RequestInFlight(msgspec.Struct, eq=False, kw_only=True):
-    """A signed command run or read that is retransmitted unchanged until it has an outcome."""
-
-    data: bytes = b""
-    """The encoded, signed request, or empty until it is signed."""
-    replies: dict[int, bytes] = {}
-    """The digest of each replica's latest reply."""
-    refusals: dict[int, Busy] = {}
-    """Replicas that refused the request since it was last sent to them."""
-    sent_to: set[int] = set()
-    """Replicas that have the request and have not refused it."""
-    open_sends: int = 0
-    """Number of transmissions that were not refused.
-
-    Each of them may still cause the request to be ordered.
-    """
-    retry_at: int = 0
-    retry_ms: int = 0
-    traces: tuple[TraceContext, ...] = ()
-    """Trace contexts of the sampled calls, which accompany every transmission.
-
-    All parts of a split command run inherit them.
-    """
-
-
 class CommandRun(RequestInFlight, eq=False):
     """Commands with consecutive sequence numbers that are signed together."""
 
@@ -144,7 +121,7 @@ class CommandRun(RequestInFlight, eq=False):
     """The event on which the client's tasks wait for the outcome (not used by the session)."""
     wake_at: float = 0
     """The earliest deadline among the waiting tasks (not used by the session)."""
-    timed_out: dict[int, CommandId] = {}
+    timed_out: dict[int, CommandId] = msgspec.field(default_factory=dict)
     """The ids of timed-out commands, by offset (not used by the session)."""
     is_alone: bool = False
     """Whether the command run holds a signed transaction, whose refusal must not affect other users' commands."""
@@ -166,9 +143,9 @@ class CommandRun(RequestInFlight, eq=False):
         """Reset the command run to its unsigned state, so that it can be signed under a new session id."""
         self.data: bytes = b""
         self.signed_in = None
-        for received in (self.replies, self.refusals, self.sent_to):
+        for received in (self.replies, self.refusals, self.sent_to, self.open_sends):
             received.clear()
-        self.open_sends = self.sent_at = self.retry_at = self.retry_ms = 0
+        self.sent_at = self.retry_at = self.retry_ms = 0
 
     def command_id(self, offset: int) -> CommandId:
         """Return a command's permanent id, which consists of its session id and sequence number.
@@ -181,88 +158,11 @@ class CommandRun(RequestInFlight, eq=False):
 
 
 def _may_have_passed(run: CommandRun) -> bool:
-    """Return whether a command run that failed an application check may still be ordered.
+    """Return whether a replica may have accepted a copy of a command run.
 
-    This is possible if another copy passed the check against an earlier state.
+    Refusals by other replicas do not rule this out: their checks may have seen another state, or run another release.
     """
-    is_checked = any(busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values())
-    return is_checked and (run.open_sends > 0 or bool(run.sent_to))
-
-
-class Transmit(msgspec.Struct, frozen=True, gc=False):
-    """An encoded request and the replicas to send it to."""
-
-    data: bytes
-    replicas: tuple[int, ...]
-    traces: tuple[TraceContext, ...] = ()
-
-
-R = TypeVar("R", bound=RequestInFlight)
-
-
-class RequestSender(ABC, Generic[R]):
-    """Base class for sessions and ordered reads, which send each request to one replica and fail over to another."""
-
-    def __init__(self, quorum: Quorum, contact: int, avoided: AvoidedReplicas | None) -> None:
-        self.quorum = quorum
-        """The reply thresholds, which the client updates after a reconfiguration."""
-        self.replicas: ReplicaSelector = ReplicaSelector(contact % quorum.members, avoided)
-
-    @abstractmethod
-    def _open_requests(self) -> Iterable[R]:
-        """Return the signed requests that have no outcome yet."""
-
-    def on_connected(self, replica: int, now: int) -> list[Transmit]:
-        """Mark a replica as reachable and send it any requests that no replica holds."""
-        self.replicas.reachable.add(replica)
-        unsent = [each for each in self._open_requests() if not each.sent_to and replica not in each.refusals]
-        return [send for request in unsent for send in self._send(request, (replica,), now)]
-
-    def on_disconnected(self, replica: int, now: int) -> list[Transmit]:
-        """Mark a replica as unreachable and reroute the requests that no other replica holds."""
-        self.replicas.reachable.discard(replica)
-        sends: list[Transmit] = []
-        for request in self._open_requests():
-            if replica in request.sent_to:
-                request.sent_to.discard(replica)
-                if not request.sent_to:
-                    sends += self._send(request, self._next_contact(request), now)
-        return sends
-
-    def on_availability(self, now: int) -> list[Transmit]:
-        """Resend requests held only by unavailable replicas to an available replica."""
-        moves = ((each, self.replicas.substitute(each.sent_to, each.refusals)) for each in self._open_requests())
-        return [send for request, contact in moves if contact for send in self._send(request, contact, now)]
-
-    def send_again(self, now: int) -> list[Transmit]:
-        """Resend all pending requests to the replicas that hold them, to obtain fresh replies."""
-        held = ((each, tuple(sorted(each.sent_to))) for each in self._open_requests() if each.sent_to)
-        return [send for request, holders in held for send in self._send(request, holders, now)]
-
-    def discard_replies(self, replica: int) -> None:
-        """Discard a replica's replies because its index has been reassigned to another member."""
-        for request in self._open_requests():
-            request.replies.pop(replica, None)
-            request.refusals.pop(replica, None)
-
-    def _send(self, request: R, replicas: tuple[int, ...], now: int) -> list[Transmit]:
-        """Send a request, and schedule its retransmission."""
-        request.retry_at = now + request.retry_ms
-        for replica in replicas:
-            request.refusals.pop(replica, None)
-            request.sent_to.add(replica)
-        request.open_sends += len(replicas)
-        return [Transmit(request.data, replicas, request.traces)] if replicas else []
-
-    def _next_contact(self, request: R) -> tuple[int, ...]:
-        """Choose the best replica that neither holds nor has refused the request, if there is one."""
-        contact = self.replicas.first(lambda other: other not in request.refusals and other not in request.sent_to)
-        return () if contact is None else (contact,)
-
-    def _accepts(self, request: R, replica: int, payload: bytes | memoryview) -> bool:
-        """Store a replica's latest reply and return whether enough replies match it."""
-        request.replies[replica] = digest = reply_digest(payload)
-        return has_reply_quorum(request.replies, digest, self.quorum)
+    return any(run.open_sends.values())
 
 
 class ClientSession(RequestSender[CommandRun]):
@@ -662,7 +562,8 @@ class ClientSession(RequestSender[CommandRun]):
         size = sum(map(len, run.commands[:count]))
         head = self._runs[run.first] = CommandRun(self, run.first, run.commands[:count], size)
         # The others count as sent: replicas may have executed some, and hold their results for the next reply.
-        rest = CommandRun(self, run.first + count, run.commands[count:], run.size - size, data=run.data, open_sends=1)
+        rest = CommandRun(self, run.first + count, run.commands[count:], run.size - size, data=run.data)
+        rest.open_sends[_WHOLE] = 1
         self._runs[rest.first] = rest
         head.signed_in = rest.signed_in = run.signed_in
         rest.traces = run.traces
@@ -728,8 +629,10 @@ class ClientSession(RequestSender[CommandRun]):
             return []
         if busy.count not in (0, len(run.commands)):
             return []  # A late refusal of the envelope that this run was split from.
-        run.refusals[replica] = busy
-        run.open_sends -= 1
+        if not run.open_sends.get(replica):
+            return []  # A replica can refuse only the copies that it was sent.
+        run.refusals[replica], was_held = busy, replica in run.sent_to
+        run.open_sends[replica] -= 1
         self.refusal = refusal_reason(run.refusals)
         run.sent_to.discard(replica)
         if self.is_open and busy.reason.code is RefusalCode.UNKNOWN_SESSION:
@@ -737,15 +640,22 @@ class ClientSession(RequestSender[CommandRun]):
             if len(self._unknown_session_at) >= self.quorum.quorum:
                 return self._lose(now)
         if self.is_open and not busy.retry_after_ms and has_refusal_quorum(run.refusals, self.quorum):
-            if not _may_have_passed(run):
-                return self._reject(run, busy.reason.text, now)
-            # Keep retransmitting: once a copy has been executed, replicas reply without running the check.
-            is_late = now - run.sent_at >= self._policy.longest_retry_ms
-            return self._finish(run, NoAnswer(REFUSED_IN_DOUBT), now) if is_late else []
-        if run.sent_to:
+            return self._on_refusal_quorum(run, busy.reason.text, now)
+        # A repeated refusal must not extend the pause before the next attempt.
+        if run.sent_to or not (was_held or self._is_unaccepted(run)):
             return []
         contact = self._next_contact(run)
-        return self._send(run, contact, now) if contact else self._on_all_busy(run, now)
+        return self._reroute(run, contact, now) if contact else self._on_all_busy(run, now)
+
+    def _on_refusal_quorum(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
+        """Handle a permanent refusal by a correct replica, which does not stop a copy that another replica accepted."""
+        # Retransmitting helps against a check of the state, which replicas skip once a copy has been executed.
+        is_checked = any(busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values())
+        if not _may_have_passed(run) or (len(run.commands) > 1 and not is_checked):
+            return self._reject(run, reason, now)
+        if (is_checked or run.sent_to) and now - run.sent_at < self._policy.longest_retry_ms:
+            return []
+        return self._finish(run, NoAnswer(REFUSED_IN_DOUBT), now)
 
     def _reject(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
         """Reject a single-command run, or split a longer run to find out which command was refused."""
@@ -757,6 +667,8 @@ class ClientSession(RequestSender[CommandRun]):
             CommandRun(self, run.first + offset, [command], len(command), is_part=True, traces=run.traces)
             for offset, command in enumerate(run.commands)
         )
+        for part in parts if _may_have_passed(run) else ():
+            part.open_sends[_WHOLE] = 1
         run.outcome = Split(parts)
         self.finished.append(run)
         return [send for part in parts for send in self._start(part, now)]
@@ -789,7 +701,7 @@ class ClientSession(RequestSender[CommandRun]):
         Refusals alone do not prove this. A Byzantine replica may refuse a run and order it later, and a replica may
         have forwarded the run before crashing.
         """
-        return self.quorum.weak == 1 and run.open_sends <= 0 and not run.is_part
+        return self.quorum.weak == 1 and not _may_have_passed(run) and not run.is_part
 
     def _lose(self, now: int) -> list[Transmit]:
         """Finish all in-flight command runs with an unknown outcome, because the session's tombstone was evicted."""

@@ -12,11 +12,12 @@ from bftkit.client.receipt import CommandId
 from bftkit.client.repeated import EarlierSession
 from bftkit.client.replies import SessionReply
 from bftkit.client.retry_policy import AvoidedReplicas, RoundTrips, refusal_error
-from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, Transmit
+from bftkit.client.sender import Transmit
+from bftkit.client.session import NO_SESSION, ClientSession, CommandRun
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
-from bftkit.errors import NotReady, Rejected
+from bftkit.errors import NotReady
 from bftkit.protocol.wire.auth import SigningKey
 
 TURN_BYTES = 1_048_576
@@ -141,14 +142,13 @@ class SessionPool:
         self._turn_bytes += size
         return session
 
-    def repeat(self, command_id: CommandId, command: bytes, now: int) -> CommandRun:
-        """Queue a command in an earlier client's session.
+    def repetition_of(self, command_id: CommandId) -> CommandRun | None:
+        """Return the unfinished command run that repeats a command, if there is one."""
+        runs = session.unfinished() if (session := self._earlier.get(command_id[0])) else []
+        return next((run for run in runs if run.first == command_id[1]), None)
 
-        Raises:
-            Rejected: The command is already in flight, or the pool is empty.
-        """
-        if not self._sessions:  # only opening a session resumes the earlier sessions of this key
-            raise Rejected("cannot repeat commands: this client was opened with sessions=0")
+    def repeat(self, command_id: CommandId, command: bytes, now: int) -> CommandRun:
+        """Queue a command in an earlier client's session; the command must not be in flight."""
         session = self._earlier.get(command_id[0])
         if session is None:
             session = EarlierSession(self._key, self._domain, b"", self._quorum, self._settings.policy)

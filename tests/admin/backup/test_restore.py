@@ -109,9 +109,10 @@ async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_pat
             receipt = await client.repeating((session, sequence + 1)).submit(add(b"n", 1), timeout=60)
             assert result(receipt.result).value == b"4"
         own = await client.submit(add(b"other", 1), timeout=60)
-        for younger in (own.command_id, ((origin.height + 1, 0), 1)):
-            with pytest.raises(Rejected, match="newer than the backup"):
-                await client.repeating(younger).submit(add(b"n", 1))
+        with pytest.raises(OutcomeUnknown, match="after the restore"):
+            await client.repeating(own.command_id).submit(add(b"other", 1))
+        with pytest.raises(Rejected, match="newer than the backup"):
+            await client.repeating(((origin.height + 1, 0), 1)).submit(add(b"n", 1))
         with pytest.raises(OutcomeUnknown, match="closed the session"):
             await client.repeating(((1, 99), 1)).submit(add(b"n", 1), timeout=60)
         assert await counted(net) == 4

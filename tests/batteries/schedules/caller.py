@@ -11,7 +11,8 @@ import anyio
 from bftkit import NotReady, OutcomeUnknown, TypedCalls
 from bftkit.app.execution.blocks import UNIX_EPOCH
 from bftkit.app.execution.requests import Refusal, Reply
-from bftkit.client.session import CommandRun, Transmit
+from bftkit.client.sender import Transmit
+from bftkit.client.session import CommandRun
 from bftkit.testing.checks.tagged_machine import tagged
 from bftkit.testing.sim.authorities import HONEST, make_holder
 from bftkit.testing.sim.client import POLICY, SimulatedClient

@@ -17,12 +17,14 @@ from bftkit.protocol.wire.auth import SigningKey
 from bftkit.testing.sim.world import World
 from tests.app.execution import test_executor, test_sessions
 from tests.app.typed import test_limits
-from tests.client import test_deferred_commands, test_eviction, test_retry_policy, test_session_pool
+from tests.client import test_deferred_commands, test_eviction, test_repeated, test_retry_policy, test_session_pool
 from tests.client.test_runtime import Rig
 from tests.client.test_session_pool import open_pool, receivers
+from tests.hostile import test_contacts
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, POWER_CUTS, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, answering, doing_nothing, fails, rewriting
+from tests.node.frontend import test_interrupted_calls
 from tests.protocol.wire import test_pieces
 
 TIGHT = msgspec.structs.replace(REPEATING, session_reply_bytes=10)
@@ -550,6 +552,62 @@ MUTANTS = (
         "bftkit.client.session:ClientSession.on_tick",
         lambda original: lambda self, now: [],
         (Schedules("raft", 3, LOSSY),),
+    ),
+    Mutant(
+        "client: every reconnection restarts the timeout",
+        "Byzantine members cannot pass a request back and forth.",
+        "bftkit.client.sender:RequestSender._reroute",
+        rewriting("request.tried == tried", "False"),
+        fails(test_contacts.test_no_loop_of_faulty_moves_keeps_a_request_from_the_correct_members, "command", False),
+    ),
+    Mutant(
+        "client: an unsolicited refusal delays a read",
+        "A Byzantine member cannot extend the pause after an overload.",
+        "bftkit.client.ordered_reads:OrderedReads.on_busy",
+        rewriting(" or replica not in read.sent_to", ""),
+        fails(test_contacts.test_no_loop_of_faulty_moves_keeps_a_request_from_the_correct_members, "read", True),
+    ),
+    Mutant(
+        "client: one refusal cancels all copies",
+        "A command that a correct member has accepted is not reported as rejected.",
+        "bftkit.client.session:ClientSession._on_busy",
+        rewriting("run.open_sends[replica] -= 1", "run.open_sends.clear()"),
+        fails(test_contacts.test_no_refusals_deny_a_command_that_a_correct_member_has_accepted, FaultModel.BYZANTINE),
+    ),
+    Mutant(
+        "client: parts forget their envelope",
+        "A part is not reported as rejected while its envelope may be executed.",
+        "bftkit.client.session:ClientSession._reject",
+        rewriting("part.open_sends[_WHOLE] = 1", "pass"),
+        fails(test_contacts.test_no_refusals_deny_a_command_that_a_correct_member_has_accepted, FaultModel.CRASH),
+    ),
+    Mutant(
+        "client: any refusal rejects a repeated command",
+        "The caller would submit an executed command again.",
+        "bftkit.client.repeated:EarlierSession._reject",
+        lambda original: ClientSession._reject,
+        fails(test_repeated.test_only_a_check_of_the_state_proves_that_the_original_never_ran),
+    ),
+    Mutant(
+        "client: an explanation drops the failures",
+        "The caller would submit the executed part of a list again.",
+        "bftkit.client.replies:reworded",
+        rewriting("copy.failures = error.failures", "pass"),
+        fails(test_interrupted_calls.test_an_explanation_keeps_the_failures),
+    ),
+    Mutant(
+        "client: every refusal extends the pause",
+        "A Byzantine member cannot keep a client overloaded.",
+        "bftkit.client.session:ClientSession._on_busy",
+        rewriting("(was_held or", "(True or"),
+        fails(test_contacts.test_no_loop_of_faulty_moves_keeps_a_request_from_the_correct_members, "command", True),
+    ),
+    Mutant(
+        "client: a command of the restored cluster counts as lost",
+        "The caller would submit an executed command again.",
+        "bftkit.client.repeated:generation_of",
+        lambda original: lambda height: height,
+        fails(test_repeated.test_only_a_session_that_the_restore_lost_is_rejected),
     ),
 )
 """All of them."""

@@ -110,7 +110,7 @@ def test_a_session_opens_on_enough_equal_replies():
 def test_a_session_unknown_to_a_quorum_is_replaced():
     watched = Watched(envelopes=4)
     before = watched.nonce
-    watched.open().run()
+    watched.open().run(3 * POLICY.longest_retry_ms)  # until every member has several copies to refuse
     given_up = watched.envelopes()
     assert given_up
     unknown = Busy(SESSION, 1, UNKNOWN_SESSION, LAGGING_RETRY_MS)
@@ -241,12 +241,13 @@ def test_a_run_refused_for_good_is_split_and_each_part_concludes():
     (envelope,) = watched.envelopes()
     assert envelope.count > 1
     commands = decode_commands(envelope.commands)
+    contact, _ = watched.sent[0]
     watched.sent.clear()
-    for member in (0, 2):
+    for member in (contact, (contact + 1) % 4):
         watched.client.receive(member, Busy(SESSION, envelope.first, Reason.invalid("one of them is bad")))
     parts = watched.envelopes()
     assert [part.first for part in parts] == list(range(envelope.first, envelope.first + envelope.count))
-    for member in (0, 2):
+    for member in (contact, (contact + 1) % 4):
         watched.client.receive(member, Busy(SESSION, envelope.first, Reason.invalid("one of them is bad")))
     (reply, versions) = watched.believed.pop()
     assert (reply, versions) == (

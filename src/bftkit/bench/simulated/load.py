@@ -16,7 +16,8 @@ from bftkit.client.connector import Reachability
 from bftkit.client.memory import ITEM_BYTES
 from bftkit.client.replies import SessionReply, decode_reply
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.client.session import CommandRun, NotAccepted, RunExecuted, Transmit
+from bftkit.client.sender import Transmit
+from bftkit.client.session import CommandRun, NotAccepted, RunExecuted
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.errors import NotReady, Overloaded

@@ -30,16 +30,8 @@ from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.opening import SessionHolder
 from bftkit.client.replies import SessionReply, decode_reply
 from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy
-from bftkit.client.session import (
-    NO_SESSION,
-    ClientSession,
-    CommandRun,
-    NotAccepted,
-    RunExecuted,
-    RunRefused,
-    Split,
-    Transmit,
-)
+from bftkit.client.sender import Transmit
+from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, NotAccepted, RunExecuted, RunRefused, Split
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.replication.replica.settings import ReplicaSettings

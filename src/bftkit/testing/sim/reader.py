@@ -18,7 +18,7 @@ from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.equal_answers import EqualAnswers
 from bftkit.client.ordered_reads import OrderedRead, OrderedReads
-from bftkit.client.session import Transmit
+from bftkit.client.sender import Transmit
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.core.quorum import Quorum
 from bftkit.replication.member.reads import OTHER_EPOCH
