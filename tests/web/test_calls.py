@@ -3,7 +3,7 @@
 import json
 import socket
 import ssl
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import anyio
 import httpx
@@ -258,11 +258,17 @@ async def test_requests_that_wait_behind_another_stay_in_the_socket(client):
     assert taken < 1 << 20
 
 
-async def test_a_connection_beyond_the_limit_is_closed(directory, client):
-    async with site_of(directory, client, most=1) as site:
-        (await site.http.get("/queries/page")).raise_for_status()
-        async with site.stream("/events"):
-            assert await heard_until_closed(site.url, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n") == b""
+async def test_connections_without_a_token_evict_only_each_other(directory, client):
+    async with site_of(directory, client, most=3, require_token=True) as site:
+        async with site.stream("/events") as messages, AsyncExitStack() as flood:
+            await anext(messages)
+            for _ in range(5):
+                peer = await flood.enter_async_context(await anyio.connect_tcp("127.0.0.1", site.http.base_url.port))
+                await peer.send(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+                await peer.receive()
+            height = await site.deposit("flooded")
+            while (await anext(messages)).get("height") != height:
+                pass
         await until(lambda: not site.gateway._streams._readers)
 
 

@@ -83,8 +83,7 @@ async def test_the_metrics_address_serves_only_metrics_even_at_the_connection_li
         await anyio.connect_tcp("127.0.0.1", httpx.URL(url).port),
         httpx.AsyncClient(timeout=60, verify=False) as http,
     ):
-        with pytest.raises(httpx.TransportError):
-            await http.get(f"{url}/livez")
+        (await http.get(f"{url}/livez")).raise_for_status()
         assert (await scrape(http, f"http://{address}"))["connections_ended_total limit"] == 1
         assert (await http.get(f"http://{address}/api/v1/cluster")).status_code == 404
 

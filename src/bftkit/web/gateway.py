@@ -21,6 +21,7 @@ from bftkit.client.config import cluster_of
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
 from bftkit.web.calls import CallRoutes, json_response
+from bftkit.web.connections import SET_USER
 from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of
 from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
@@ -186,11 +187,14 @@ class Gateway:
             await self.close()
 
     async def _admit(self, scope: Scope, receive: Receive, send: Send) -> None:
+        set_user = scope.get(SET_USER) or (lambda _: None)  # other servers manage their own connections
         try:
             admission = scope[ADMISSION] = self._guard.admit(HTTPConnection(scope))
         except HttpProblem as problem:
+            set_user(None)
             await problem.response_to(HTTPConnection(scope))(scope, receive, send)
             return
+        set_user(None if admission.is_anonymous else admission.user)
 
         async def send_without_slot(message: Message) -> None:
             admission.end()  # the peer may never read its response

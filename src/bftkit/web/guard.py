@@ -218,7 +218,7 @@ class Guard:
         text = _token_in(request)
         token = None if text is None else self._tokens.find(text)
         peer = request.client.host if request.client else ""
-        user = f"the address {_subscriber_of(peer)}" if token is None else f"the token {token.name}"
+        user = f"the address {subscriber_of(peer)}" if token is None else f"the token {token.name}"
         self._count(user)
         if text is not None and token is None:
             raise HttpProblem(ProblemCode.UNAUTHORIZED, "invalid token: unknown or withdrawn")
@@ -255,7 +255,7 @@ class Guard:
             self._paid_until.popitem(last=False)
 
 
-def _subscriber_of(peer: str) -> str:
+def subscriber_of(peer: str) -> str:
     """Return a peer's address or, for IPv6, its /64 network, in which one machine can use any address."""
     address = ip_of(peer)
     return str(IPv6Network((int(address), 64), strict=False)) if isinstance(address, IPv6Address) else peer

@@ -46,11 +46,11 @@ class HttpExchange:
             event = parser.next_event()
             if type(event) is h11.Request:
                 if not has_waited:  # pipelined requests must not monopolize the event loop
-                    await anyio.lowlevel.checkpoint()
+                    await self.peer.pause()
                 self._omits_body = event.method == b"HEAD"
-                return event
+                return None if self.peer.is_lost else event
             if event is h11.NEED_DATA:
-                await (anyio.lowlevel.checkpoint() if parser.unparsed else self._read())
+                await (self.peer.pause() if parser.unparsed else self._read())
                 if self.peer.is_lost:
                     return None
                 has_waited = True
@@ -62,8 +62,11 @@ class HttpExchange:
         parser, body = self.parser, bytearray()
         while parser.their_state is h11.SEND_BODY and not self._is_over:
             if self._needs_input:
-                await (anyio.lowlevel.checkpoint() if parser.unparsed else self._read())
+                await (self.peer.pause() if parser.unparsed else self._read())
                 self._needs_input = False
+                if self.peer.is_lost:
+                    self._end()
+                    break
             try:
                 event = parser.next_event()
             except h11.RemoteProtocolError as error:

@@ -146,7 +146,7 @@ GATEWAY_METRICS = (
     GatewayMetric(
         "bftkit_gateway_connections_ended_total",
         "counter",
-        "Connections refused at the `limit`, `idle` without a complete request, `stalled` with unread output, "
+        "Connections evicted at the `limit`, `idle` without a complete request, `stalled` with unread output, "
         "ended by `malformed` input, or otherwise `closed`.",
         lambda it: {(end.value,): count for end, count in it.connections.ended.items()} if it.connections else {},
         ("reason",),

@@ -6,7 +6,8 @@ Data that the server has not requested stays in the kernel, so a peer cannot fil
 
 import socket
 import ssl
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
 from enum import StrEnum
 from typing import Any
 
@@ -92,6 +93,9 @@ class PeerSocket:
         self.end: ConnectionEnd = ConnectionEnd.CLOSED
         self.unsent: bytearray = bytearray()
         """Output that did not fit in the kernel's buffer."""
+        self.turn: Callable[[], AbstractAsyncContextManager[None]] | None = None
+        """The turn that each piece of input must wait for, while the connection is anonymous."""
+        self._pause: anyio.CancelScope | None = None
         self._socket = accepted
         self._stall_s = stall_s
         self._tasks = tasks
@@ -108,6 +112,10 @@ class PeerSocket:
         while not self.is_lost:
             await self.drain()  # a peer that does not read must not be able to cause more output
             await self._readable.wait()
+            if self.turn is not None:
+                await self.pause()
+            if self.is_lost:
+                break
             try:
                 if not (data := self._socket.recv(RECEIVE_BYTES)):
                     self.abort()
@@ -118,6 +126,16 @@ class PeerSocket:
             except OSError:
                 self.abort()
         return b""
+
+    async def pause(self) -> None:
+        """Let other connections run before more input is processed."""
+        if self.turn is None or self.is_lost:
+            await anyio.lowlevel.checkpoint()
+            return
+        with anyio.CancelScope() as self._pause:
+            async with self.turn():
+                await anyio.lowlevel.checkpoint()
+        self._pause = None
 
     def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> bytes:
         self._incoming.write(data)
@@ -196,6 +214,8 @@ class PeerSocket:
         """Discard the remaining output, and wake the tasks that wait for the socket."""
         self.is_lost, self.end = True, reason or self.end
         self.unsent.clear()
+        if self._pause is not None:
+            self._pause.cancel()
         with suppress(OSError):  # the peer may have reset the connection already
             self._socket.shutdown(socket.SHUT_RDWR)
 

@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from functools import partial
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -24,7 +25,9 @@ from bftkit.errors import ConfigurationError, TemporaryProblem
 from bftkit.host.config.hosts import for_resolver, is_loopback
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.host.platform import open_file_limits
+from bftkit.web.connections import SET_USER, ConnectionTable
 from bftkit.web.gateway import Gateway
+from bftkit.web.guard import subscriber_of
 from bftkit.web.http_exchange import HttpExchange
 from bftkit.web.metrics import ConnectionCounts
 from bftkit.web.peer_socket import RECEIVE_BYTES, ConnectionEnd, PeerSocket
@@ -34,7 +37,7 @@ from bftkit.web.websocket_exchange import WebSocketExchange
 MAX_CONNECTIONS = 16_384
 MAX_SCRAPERS = 32
 """Maximum number of connections to the metrics address."""
-ACCEPTS_PER_TURN = 256
+ACCEPTS_PER_TURN = 64
 STALL_TIMEOUTS = 3
 """Number of timeout periods after which a peer that has stopped reading is disconnected.
 
@@ -61,16 +64,15 @@ async def serving(
         gateway: The application returned by `app`.
         listen: The address to listen on, as "host:port". Port 0 selects a free port.
         tls: Paths of the certificate chain and its private key, to serve HTTPS.
-        max_connections: Maximum number of connections, capped at three quarters of the open file limit. Excess
-            connections are closed immediately.
+        max_connections: Maximum number of connections, capped at three quarters of the open file limit. At the
+            limit, a new connection replaces an old one of the address or token that has the most.
         metrics_listen: A second address, which serves only `/metrics`, without TLS or tokens.
 
     Yields:
         The gateway's URL, such as `http://127.0.0.1:8080`.
 
     Raises:
-        ConfigurationError: An address or the TLS files are invalid, or `listen` is not loopback and `require_token`
-            is off.
+        ConfigurationError: An argument is invalid, or `listen` is not loopback and `require_token` is off.
         TemporaryProblem: An address cannot be bound.
     """
     host, timeout_s = split_address(listen)[0], gateway.settings.timeout_s
@@ -78,6 +80,8 @@ async def serving(
         raise ConfigurationError(
             f"cannot listen on non-loopback address {host} without `GatewaySettings(require_token=True)`"
         )
+    if max_connections < 1:
+        raise ConfigurationError(f"max_connections must be greater than 0, not {max_connections}")
     context = None if tls is None else _tls_context(*tls)
     counts = gateway.metrics.connections = ConnectionCounts(min(max_connections, open_file_limits()[0] * 3 // 4))
     async with AsyncExitStack() as servers:
@@ -127,6 +131,7 @@ class HttpServer:
     ) -> None:
         self._app = app
         self._counts = counts
+        self._table = ConnectionTable(counts.limit)
         self._timeout_s = timeout_s
         self._tls = tls
         self._accepting = anyio.CancelScope()
@@ -177,17 +182,15 @@ class HttpServer:
         self._accepting.cancel()
 
     async def _accept_all(self, listener: socket.socket, tasks: TaskGroup) -> None:
+        # An evicted connection keeps its file descriptor for a few iterations of the event loop.
+        accepts = min(ACCEPTS_PER_TURN, self._counts.limit // 64 + 1)
         while True:
             await anyio.wait_readable(listener)
             try:
-                for _ in range(ACCEPTS_PER_TURN):
+                for _ in range(accepts):
                     accepted, _ = listener.accept()
-                    if self._counts.open < self._counts.limit:
-                        self._counts.open += 1
-                        tasks.start_soon(self._serve, accepted)
-                    else:
-                        self._counts.ended[ConnectionEnd.LIMIT] += 1
-                        accepted.close()
+                    self._counts.open += 1
+                    tasks.start_soon(self._serve, accepted)
             except (BlockingIOError, ConnectionAbortedError):
                 continue
             except OSError as error:
@@ -208,7 +211,7 @@ class HttpServer:
         try:
             accepted.setblocking(False)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            shared = {
+            shared: Scope = {
                 "asgi": {"version": "3.0", "spec_version": "2.3"},
                 "scheme": "http" if self._tls is None else "https",
                 "server": accepted.getsockname()[:2],
@@ -217,8 +220,14 @@ class HttpServer:
             }
             async with anyio.create_task_group() as tasks:
                 with closing(PeerSocket(accepted, self._tls, STALL_TIMEOUTS * self._timeout_s, tasks)) as peer:
-                    await self._answer_all(peer, shared)
-                    await peer.finish()
+                    address = subscriber_of(shared["client"][0])
+                    shared[SET_USER] = partial(self._table.set_user, peer, address)
+                    self._table.add(peer, address)
+                    try:
+                        await self._answer_all(peer, shared)
+                        await peer.finish()
+                    finally:
+                        self._table.discard(peer)
                 end = peer.end
                 tasks.cancel_scope.cancel()
         except OSError as error:

@@ -22,6 +22,7 @@ from bftkit.web.guard import TOKEN_PARAMETER, Admission, ConcurrencyLimit, requi
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Tokens
+from bftkit.web.turns import Turns
 from bftkit.web.upstream import (
     WHOLE,
     WRITE_FRAMES,
@@ -53,7 +54,7 @@ MESSAGES_PER_PUSH = 64
 CATCHING_UP = 32
 """Maximum number of readers fetching old blocks concurrently.
 
-One user may hold at most half of these slots.
+One user may hold at most half of these slots, because a stalled reader keeps its slot.
 """
 FAREWELL_TIMEOUTS = 3
 """Number of timeout periods allowed for sending the final error to a dropped reader."""
@@ -184,31 +185,6 @@ class _Shared:
         self.idle_ticks = 0
 
 
-class _Turns:
-    """Limits the number of stream readers that fetch old blocks concurrently.
-
-    One user may hold at most half of the slots, because a stalled reader keeps its slot.
-    """
-
-    def __init__(self, most: int) -> None:
-        self._all = anyio.Semaphore(most)
-        self._share = most // 2
-        self._by_user: dict[str, anyio.Semaphore] = {}
-        self._readers: Counter[str] = Counter()
-
-    @asynccontextmanager
-    async def turn(self, user: str) -> AsyncIterator[None]:
-        own = self._by_user.setdefault(user, anyio.Semaphore(self._share))
-        self._readers[user] += 1
-        try:
-            async with own, self._all:
-                yield
-        finally:
-            self._readers[user] -= 1
-            if not self._readers[user]:
-                del self._readers[user], self._by_user[user]
-
-
 _Subject = tuple[Client, bytes]
 """A subscription key, which consists of a group's client and an encoded query.
 
@@ -237,7 +213,7 @@ class StreamRoutes:
         self._watches = ConcurrencyLimit(settings.watches, "distinct watches")
         self.limits: dict[str, ConcurrencyLimit] = {"streams": self._limit, "watches": self._watches}
         self._problems = problems
-        self._catching_up = _Turns(CATCHING_UP)
+        self._catching_up = Turns(CATCHING_UP)
         self._shared: dict[_Subject, _Shared] = {}
         self._readers: set[_Reader] = set()
         self._ticker: BackgroundTask | None = None

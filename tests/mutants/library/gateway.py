@@ -3,7 +3,7 @@
 import anyio
 
 from tests.mutants.runner import Mutant, fails, rewriting
-from tests.web import test_guard as guard, test_server as server
+from tests.web import test_connections as connections, test_guard as guard, test_server as server
 
 _ADMIT = "bftkit.web.guard:Guard.admit"
 _LOCAL = fails(guard.test_only_this_machine_reads_without_a_token_and_never_writes)
@@ -14,6 +14,20 @@ def _on_uvloop(test, *arguments):
 
 
 MUTANTS = (
+    Mutant(
+        "gateway: a flood evicts the smallest owner",
+        "A flood of connections displaces only its own.",
+        "bftkit.web.connections:_Owners.oldest_of_largest",
+        rewriting("max(", "min("),
+        fails(connections.test_no_flood_evicts_a_modest_address_or_user),
+    ),
+    Mutant(
+        "gateway: anonymous connections do not take turns",
+        "The delay that a flood causes does not grow with its connections.",
+        "bftkit.web.peer_socket:PeerSocket.pause",
+        rewriting("self.turn is None or self.is_lost", "True"),
+        fails(_on_uvloop, connections.test_few_anonymous_connections_are_parsed_in_one_iteration, "pipelining"),
+    ),
     Mutant(
         "gateway: a reset behind data is missed",
         "A connection that its peer has reset no longer counts against the limit.",
