@@ -164,3 +164,17 @@ def test_hosts_and_origins_are_compared_as_dns_does():
     guard = guard_of(hosts=("Shop.Example.",), origins=("https://Shop.Example.",))
     assert outcome(guard, host="LocalHost.:80") == outcome(guard, origin="https://shop.example") == outcome(guard)
     assert outcome(guard, host="shop.example") == outcome(guard, host="SHOP.example.") == []
+
+
+@pytest.mark.parametrize("step", ["stat", "read_bytes"])
+def test_tokens_return_after_a_transient_read_error(tmp_path, monkeypatch, caplog, step):
+    def fail(*_, **__):
+        raise OSError("too many open files")
+
+    tokens = Tokens(file := tmp_path / "tokens.json")
+    text = (tokens if step == "stat" else Tokens(file)).add("eve")
+    with monkeypatch.context() as patch:
+        patch.setattr(type(file), step, fail)
+        found = [tokens.find(text), tokens.find(text)]
+    assert (found, len(caplog.records)) == ([None, None], 1)
+    assert tokens.find(text) is not None

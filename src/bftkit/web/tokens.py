@@ -100,6 +100,7 @@ class Tokens:
         self._by_digest: dict[bytes, Token] = {}
         self._lent: dict[bytes, Token] = {}
         self._stamp: object = None
+        self._problem = ""
         self._load()
 
     @classmethod
@@ -141,13 +142,16 @@ class Tokens:
 
         If the file is invalid, an error is logged and all stored tokens are rejected until the file is fixed.
         """
-        stamp = self._stamp
         try:
             self._load()
         except ConfigurationError as error:
-            if self._by_digest or stamp != self._stamp:
+            if str(error) != self._problem:
                 _log.error("the gateway rejects all stored tokens: %s", error)
-            self._by_digest = {}
+            self._by_digest, self._problem = {}, str(error)
+            if isinstance(error.__cause__, OSError):  # the next read may succeed although the file is unchanged
+                self._stamp = None
+        else:
+            self._problem = ""
 
     def add(self, name: str, rights: Iterable[Right] = USUAL_RIGHTS) -> str:
         """Create and store a token.
