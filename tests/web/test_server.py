@@ -272,3 +272,21 @@ async def test_direct_writes_stop_at_a_full_socket_and_arrive_whole():
         assert written
         for frames in written:
             assert await peer.receive_exactly(len(frames)) == frames
+
+
+async def test_unread_responses_do_not_pile_up_in_the_kernel():
+    async def large(scope, receive, send):
+        nonlocal answered
+        answered += 1
+        await Response(bytes(100_000))(scope, receive, send)
+
+    answered = 0
+    async with served(large) as (port, _):
+        with socket.socket() as peer:
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+            peer.connect(("127.0.0.1", port))
+            peer.sendall((POST + b"\r\n") * 50)
+            await until(lambda: answered)
+            for _ in range(300):
+                await anyio.lowlevel.checkpoint()
+            assert answered < 15

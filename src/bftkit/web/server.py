@@ -38,6 +38,11 @@ MAX_CONNECTIONS = 16_384
 MAX_SCRAPERS = 32
 """Maximum number of connections to the metrics address."""
 ACCEPTS_PER_TURN = 64
+UNSENT_BYTES = 32_768
+"""Amount of unsent output at which the kernel accepts no more.
+
+Linux would otherwise hold 4 MiB for each peer that does not read, out of a budget that all TCP sockets share.
+"""
 STALL_TIMEOUTS = 3
 """Number of timeout periods after which a peer that has stopped reading is disconnected.
 
@@ -211,6 +216,8 @@ class HttpServer:
         try:
             accepted.setblocking(False)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with suppress(AttributeError, OSError):  # not every platform has this option
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
             shared: Scope = {
                 "asgi": {"version": "3.0", "spec_version": "2.3"},
                 "scheme": "http" if self._tls is None else "https",
