@@ -275,12 +275,13 @@ async def test_direct_writes_stop_at_a_full_socket_and_arrive_whole():
 
 
 async def test_unread_responses_do_not_pile_up_in_the_kernel():
+    answered = 0
+
     async def large(scope, receive, send):
         nonlocal answered
         answered += 1
         await Response(bytes(100_000))(scope, receive, send)
 
-    answered = 0
     async with served(large) as (port, _):
         with socket.socket() as peer:
             peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)

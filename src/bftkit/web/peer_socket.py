@@ -112,9 +112,7 @@ class PeerSocket:
         while not self.is_lost:
             await self.drain()  # a peer that does not read must not be able to cause more output
             await self._readable.wait()
-            if self.turn is not None:
-                await self.pause()
-            if self.is_lost:
+            if self.turn is not None and not await self.pause():
                 break
             try:
                 if not (data := self._socket.recv(RECEIVE_BYTES)):
@@ -127,15 +125,16 @@ class PeerSocket:
                 self.abort()
         return b""
 
-    async def pause(self) -> None:
-        """Let other connections run before more input is processed."""
+    async def pause(self) -> bool:
+        """Let other connections run before more input is processed, and return whether this one is still open."""
         if self.turn is None or self.is_lost:
             await anyio.lowlevel.checkpoint()
-            return
-        with anyio.CancelScope() as self._pause:
-            async with self.turn():
-                await anyio.lowlevel.checkpoint()
-        self._pause = None
+        else:
+            with anyio.CancelScope() as self._pause:
+                async with self.turn():
+                    await anyio.lowlevel.checkpoint()
+            self._pause = None
+        return not self.is_lost
 
     def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> bytes:
         self._incoming.write(data)
