@@ -251,6 +251,26 @@ def test_every_damaged_byte_of_a_certificate_causes_a_refusal_or_leaves_the_gran
             assert peer_identity(end, "demo").grant == credentials.grant
 
 
+def der_values(depth):
+    """Yield small DER values, nested up to `depth` levels."""
+    yield from map(bytes.fromhex, ("0500", "020163", "0201ff", "0101ff", "030100", "0400", "3000", "8200", "870100"))
+    for inner in der_values(depth - 1) if depth else ():
+        yield from (bytes([tag, len(inner)]) + inner for tag in (0x30, 0xA0))
+
+
+def test_a_stranger_is_refused_whatever_its_extensions_contain():
+    key, name = Ed25519PrivateKey.generate(), module._issuer_name(b"stranger")
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, LONG_AGO, FUTURE)
+    known = [each for each in vars(x509.ExtensionOID).values() if isinstance(each, x509.ObjectIdentifier)]
+    for oid, value in itertools.product([*known, module._GRANT_OID], der_values(2)):
+        certificate = builder.add_extension(x509.UnrecognizedExtension(oid, value), critical=False).sign(key, None)
+        der = certificate.public_bytes(serialization.Encoding.DER)
+        end: Any = SimpleNamespace(getpeercert=lambda binary, der=der: der)
+        with pytest.raises(Exception, match="invalid certificate") as caught:
+            peer_identity(end, "demo")
+        assert caught.type is HandshakeRefused
+
+
 @pytest.mark.parametrize("name", ["", "a/b", "..", "a b", "ä", "x" * 65, "-a", "n0\n"])
 def test_invalid_names_are_refused(authority, name):
     with pytest.raises(ConfigurationError, match="letters, digits"):

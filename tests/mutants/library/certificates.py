@@ -1,11 +1,20 @@
 """The rules for authorities and their certificates (decision 0115), broken on purpose."""
 
+from contextlib import nullcontext
+
 from tests.host.network import test_credentials as credentials
 from tests.mutants.runner import Mutant, fails, rewriting
 from tests.protocol.reconfig import test_change as change
 from tests.protocol.wire import test_handshake as handshake
 
 MUTANTS = (
+    Mutant(
+        "authorities: a stranger's certificate crashes the node",
+        "Every error of the X.509 parser is a refusal.",
+        "bftkit.host.network.credentials:_parsing",
+        lambda original: lambda kind, problem: nullcontext(),
+        fails(credentials.test_a_stranger_is_refused_whatever_its_extensions_contain),
+    ),
     Mutant(
         "authorities: any key issues grants",
         "A grant comes from a key of the authority that it names.",
@@ -52,7 +61,7 @@ MUTANTS = (
         "authorities: a grant can be copied",
         "One key signs a grant and its certificate.",
         "bftkit.host.network.credentials:_identity",
-        rewriting("not verify(grant.issuer, certificate.tbs_certificate_bytes, certificate.signature)", "False"),
+        rewriting("not verify(grant.issuer, signed, signature)", "False"),
         fails(credentials.test_a_grant_is_valid_only_in_the_certificate_that_it_was_issued_with),
     ),
     Mutant(

@@ -7,7 +7,8 @@ authority of the group depends on the epoch, and `bftkit.protocol.wire.handshake
 
 import re
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import sha256
@@ -23,7 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from bftkit.core.authority import CERTIFICATE_NAME, Authority, CertificateRole, Grant
 from bftkit.core.bounds import Name
-from bftkit.errors import ConfigurationError, HandshakeRefused, MalformedMessage, TemporaryProblem
+from bftkit.errors import BftkitError, ConfigurationError, HandshakeRefused, TemporaryProblem
 from bftkit.host.clock import SystemClock
 from bftkit.host.network.hsm import TokenKey, create_token_key
 from bftkit.host.storage.plain_file import create_file, decoding_file, read_private_file, replace_file
@@ -55,15 +56,6 @@ _GRANT_OID: Final = x509.ObjectIdentifier("2.25.16327493051884610724558341209776
 """The extension that holds the cluster name and the grant, in the arc that needs no registration (ITU-T X.667)."""
 _GRANT: Codec[tuple[str, Grant]] = Codec(tuple[Name, Grant])
 _OCTET_STRING: Final = 4
-_PARSE_ERRORS: Final = (
-    ValueError,
-    UnsupportedAlgorithm,
-    MalformedMessage,
-    x509.DuplicateExtension,
-    x509.ExtensionNotFound,
-    x509.InvalidVersion,
-    x509.UnsupportedGeneralNameType,
-)
 _TOKEN_LINES: Final = re.compile(r"(pkcs11:.*)(?:\npublic:([0-9a-f]{64}))?\n?")
 _SEED_LINE: Final = re.compile(r"ed25519:([0-9a-f]{64})\n?")
 
@@ -465,10 +457,8 @@ def peer_identity(tls: TLSObject, cluster_id: str) -> ChannelIdentity:
     der = tls.getpeercert(True)
     if not isinstance(der, bytes):
         raise HandshakeRefused("the peer presented no certificate")
-    try:
+    with _parsing(HandshakeRefused, "invalid peer certificate: cannot parse it as X.509"):
         certificate = x509.load_der_x509_certificate(der)
-    except _PARSE_ERRORS:
-        raise HandshakeRefused("invalid peer certificate: cannot parse it as X.509") from None
     cluster, grant = _identity(certificate)
     if cluster != cluster_id:
         raise HandshakeRefused(
@@ -593,19 +583,18 @@ def _identity(certificate: x509.Certificate) -> tuple[str, Grant]:
     Raises:
         HandshakeRefused: The grant is missing or invalid, or was not issued together with this certificate.
     """
-    try:
+    with _parsing(HandshakeRefused, "invalid certificate: the grant is missing or malformed"):
         value = certificate.extensions.get_extension_for_oid(_GRANT_OID).value.public_bytes()
         cluster, grant = _GRANT.decode(value[2 + (int.from_bytes(value[1:2]) & 0x7F) :])
         is_own = certificate.public_key() == Ed25519PublicKey.from_public_bytes(grant.public_key)
         start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    except _PARSE_ERRORS:
-        raise HandshakeRefused("invalid certificate: the grant is missing or malformed") from None
+        signed, signature = certificate.tbs_certificate_bytes, certificate.signature
     if not all(map(CERTIFICATE_NAME.fullmatch, (cluster, grant.authority, grant.name))):
         raise HandshakeRefused("invalid certificate: the grant contains an invalid name")
     if not is_own or start > end or grant.expires_ms != _unix_ms(end):
         raise HandshakeRefused("invalid certificate: the grant is for another key or validity period")
     # Grants are public, so another authority could copy one into a certificate of its own.
-    if not verify(grant.issuer, certificate.tbs_certificate_bytes, certificate.signature):
+    if not verify(grant.issuer, signed, signature):
         raise HandshakeRefused("invalid certificate: it is not signed by the issuer of its grant")
     if not verify(*grant.claim(cluster)):
         raise HandshakeRefused("invalid certificate: the signature on the grant is invalid")
@@ -656,8 +645,20 @@ def _private_pem(key: Ed25519PrivateKey) -> bytes:
 
 def _read_certificate(path: Path) -> x509.Certificate:
     try:
-        return x509.load_pem_x509_certificate(path.read_bytes())
+        content = path.read_bytes()
     except OSError as error:
         raise ConfigurationError(f"cannot read {path}: {error.strerror}") from error
-    except _PARSE_ERRORS:
-        raise ConfigurationError(f"{path} does not contain a certificate in PEM format") from None
+    with _parsing(ConfigurationError, f"{path} does not contain a certificate in PEM format"):
+        return x509.load_pem_x509_certificate(content)
+
+
+@contextmanager
+def _parsing(kind: type[BftkitError], problem: str) -> Iterator[None]:
+    """Convert any error of the X.509 parser, which runs before a certificate is trusted.
+
+    The parser builds an object for every extension that it knows, and their constructors raise undocumented types.
+    """
+    try:
+        yield
+    except Exception as error:
+        raise kind(problem) from error
