@@ -46,8 +46,8 @@ MUTANTS = (
     Mutant(
         "authorities: a stranger reports a revocation",
         "A client counts only the dialled member's refusal.",
-        "bftkit.protocol.wire.handshake:Handshake.receive",
-        rewriting("not is_authentic", "False"),
+        "bftkit.protocol.wire.handshake:Handshake._on_refuse",
+        rewriting("self._result is None", "False"),
         fails(handshake.test_only_the_dialled_member_can_report_a_revocation),
     ),
     Mutant(

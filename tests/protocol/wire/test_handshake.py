@@ -1,5 +1,7 @@
 """The handshake: which peers are accepted, which are refused, and the reason that both sides get."""
 
+import itertools
+
 import msgspec
 import pytest
 from hypothesis import given, strategies as st
@@ -542,13 +544,15 @@ def test_an_unknown_issuer_is_accepted_only_from_a_known_member_in_a_later_epoch
 
 
 def test_only_the_dialled_member_can_report_a_revocation():
-    for other, key in (
-        (channel("n1"), REVOKED),
-        (channel("n2"), ""),
-        (channel("n1", issuer=b"n" * 32), ""),
-        (channel("n1", "node", "dark", DARK.keys[0]), ""),
-        (channel("n1", "observer", "dark", DARK.keys[0]), ""),
-    ):
-        client = side(identity("client", role="client"), True, other, expected_name="n1")
-        client.receive(frames_of([refuse_frame("revoked", REVOKED)])[0])
-        assert client.failure.key == key
+    own, local = channel("client", "client"), identity("client", role="client")
+    for key in KEYS["n1"], KEYS["n2"]:
+        reporter = identity("n1", key=key, revoked=frozenset({own.grant.digest()}))
+        member = side(reporter, False, own, accepted_roles={"client"})
+        answers = frames_of(member.receive(*frames_of(side(local, True, channel("n1")).start())))
+        assert member.failure.key == REVOKED
+        for frames in itertools.product(answers, repeat=3):
+            client = side(local, True, channel("n1"), expected_name="n1")
+            for frame in frames:
+                client.receive(frame)
+            is_proved = key is KEYS["n1"] and frames[0].type is FrameType.HELLO and len({f.type for f in frames}) == 3
+            assert (getattr(client.failure, "key", "") == REVOKED) == is_proved

@@ -8,7 +8,7 @@ hellos, and each hello names the digest of the certificate that its sender prese
         HELLO  ─────────────────────▶
                ◀───────────────────── HELLO, PROOF
         PROOF  ─────────────────────▶
-    REFUSE, from either side at any time, ends it with a reason
+    REFUSE, from either side at any time, ends it with a reason; a responder adds its PROOF to a revocation
 
 The pattern is SIGMA (Krawczyk, CRYPTO 2003) without the key exchange, which TLS has done: sign both nonces and both
 identities. The caller supplies the nonces. `Handshake._check_channel` matches the certificate to the claimed name, and
@@ -319,6 +319,8 @@ class Handshake:
         # handshake.
         self._transcript = b""
         self._protocol = 0
+        self._revocation: HandshakeRefused | None = None
+        """The responder's report of a revocation, which takes effect with its proof."""
         self._result: PeerIdentity | None = None
         self.failure: WireError | None = None
         """The error that ended the handshake, or None if it has not failed."""
@@ -352,14 +354,7 @@ class Handshake:
         # Check this before `finished`: the initiator finishes when it sends its PROOF, which the responder may still
         # refuse.
         if frame.type is FrameType.REFUSE:
-            is_authentic, self._result = self._result is not None or self._is_intended(), None
-            # If this side has refused before, its own reason is the cause and stays.
-            if self.failure is None:
-                self.failure = received = _remote_refusal(frame)
-                self.is_key_refused = received.key == WRONG_KEY
-                # A client stops permanently once enough members report its revocation.
-                if received.key == REVOKED and not is_authentic:
-                    self.failure = HandshakeRefused(received.reason)
+            self._on_refuse(_remote_refusal(frame))
             return []
         # Ignore frames that were already in flight when this side refused.
         if self.finished:
@@ -375,6 +370,19 @@ class Handshake:
             return self._fail(HandshakeRefused(f"malformed {frame.type.name}: {error}"))
         return self._fail(HandshakeRefused(f"unexpected {frame.type.name} frame during the handshake"))
 
+    def _on_refuse(self, received: HandshakeRefused) -> None:
+        # If this side has refused before, its own reason is the cause and stays.
+        if self.failure is not None:
+            return
+        # A client stops permanently once enough members report its revocation. A certificate does not identify them,
+        # because a removed authority key can issue one for each member.
+        if received.key == REVOKED and self._result is None:
+            if self._initiator and self._remote is not None:
+                self._revocation = received
+                return
+            received = HandshakeRefused(received.reason)
+        self.failure, self._result, self.is_key_refused = received, None, received.key == WRONG_KEY
+
     def _fail(self, refusal: HandshakeRefused) -> list[bytes]:
         self.failure = refusal
         return [refuse_frame(refusal.reason, refusal.key)]
@@ -387,16 +395,22 @@ class Handshake:
         # Both sides must sign the same bytes, so the initiator's hello is always first.
         pair = (self._own_hello, payload) if self._initiator else (payload, self._own_hello)
         self._transcript = b"".join(sha256(hello).digest() for hello in pair)
+        refusal = []
+        if self._channel is not None and (problem := revocation_problem(self._local.revoked, self._channel.grant)):
+            refusal = self._fail(HandshakeRefused(problem, REVOKED))
         if self._initiator:
-            return []
+            return refusal
         # The responder has both nonces and can sign immediately, which saves a round trip.
-        return [_frame(FrameType.HELLO, self._own_hello), self._proof()]
+        return [_frame(FrameType.HELLO, self._own_hello), *refusal, self._proof()]
 
     def _on_proof(self, remote: HelloMessage, payload: bytes) -> list[bytes]:
         proof = _PROOF.decode(payload)
         if not verify(remote.public_key, self._statement(initiator=not self._initiator), proof.signature):
             raise HandshakeRefused(f"invalid signature on the handshake proof from {remote.name!r}")
         self._check_run(remote, proof.signature)
+        if self._revocation is not None:
+            self.failure = self._revocation
+            return []
         self._result = PeerIdentity(
             remote.role,
             remote.name,
@@ -448,8 +462,6 @@ class Handshake:
         if remote.role not in self._accepted_roles:
             raise HandshakeRefused(f"role {remote.role!r} is not accepted on this connection", OTHER_ROLE)
         self._check_channel(remote)
-        if self._channel is not None and (problem := revocation_problem(local.revoked, self._channel.grant)):
-            raise HandshakeRefused(problem, REVOKED)
         if self._expected_name is not None and remote.name != self._expected_name:
             raise HandshakeRefused(
                 f"peer name mismatch: expected {self._expected_name!r}, got {remote.name!r}; check the configured "
@@ -509,15 +521,6 @@ class Handshake:
             return
         if problem := trust_problem(self._local, grant, remote.public_key, remote.epoch):
             raise HandshakeRefused(problem, UNTRUSTED)
-
-    def _is_intended(self) -> bool:
-        """Return whether the certificate alone shows that the other side is the party that this side expects."""
-        if self._channel is None:
-            return True
-        grant, roles = self._channel.grant, [CERTIFICATE_ROLES[role] for role in sorted(self._accepted_roles)]
-        return (
-            grant.role in roles and self._expected_name in (None, grant.name) and not grant_problem(self._local, grant)
-        )
 
     def _check_member(self, remote: HelloMessage) -> None:
         if not self._checks_members:
