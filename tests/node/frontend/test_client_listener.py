@@ -1,6 +1,7 @@
 """The client port: roles, frames, limits and disconnects."""
 
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime, timedelta
 
 import anyio
 import msgspec
@@ -8,7 +9,9 @@ import pytest
 
 from bftkit.client.admin_messages import AVAILABILITY, LEADERSHIP, AdminResponse
 from bftkit.errors import HandshakeRefused, MalformedMessage, WireError
+from bftkit.host.clock import SystemClock
 from bftkit.host.network.connection import NetworkTuning
+from bftkit.host.network.credentials import issue, read_credentials, write_credentials
 from bftkit.node.frontend import client_listener
 from bftkit.node.frontend.client_listener import (
     CLIENT_OUTBOX_BYTES,
@@ -291,3 +294,20 @@ async def test_a_new_connection_gets_the_last_announcement_of_each_kind(cluster)
             port.announce(each)
         frames = await (await connect()).receive()
         assert [msgspec.msgpack.decode(frame.payload, type=AdminResponse) for frame in frames] == news[2:]
+
+
+async def test_a_connection_ends_when_its_certificate_expires(tmp_path, monkeypatch):
+    monkeypatch.setattr(client_listener, "EXPIRY_CHECK_S", 0.01)
+    cluster = Cluster(tmp_path, ("n0", "n1"))
+    write_credentials(issue(cluster.authority, "client", "eve", valid_days=1), tmp_path / "brief")
+    async with open_port(cluster) as (_, handler, connect):
+        await connect()
+        await connect("eve", files=read_credentials(tmp_path / "brief"))
+        await handler.until(lambda: len(handler.ups) == 2)
+        monkeypatch.setattr(SystemClock, "wall_time", lambda self: datetime.now(UTC) + timedelta(days=2))
+        await anyio.sleep(0.05)
+        await anyio.wait_all_tasks_blocked()
+        assert {each.name: "has expired" in (each.reason or "") for each in handler.ups} == {
+            "alice": False,
+            "eve": True,
+        }

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+import anyio
 import msgspec
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
@@ -17,7 +18,7 @@ from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResp
 from bftkit.core.authority import Grant
 from bftkit.core.channel import CLIENTS
 from bftkit.core.fair_share import Usage
-from bftkit.host.clock import Clock
+from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.node_schema import MAX_CLIENTS
 from bftkit.host.network.addresses.exchange import AddressExchange
 from bftkit.host.network.authenticator import Authenticator, HelloFactory
@@ -59,6 +60,8 @@ UNREAD_STEP_BYTES: Final = 256 * 1024
 """Growth of one outbox after which the total size of all outboxes is checked."""
 ADMIN_REQUEST_S: Final = 0.000_05
 """Time charged to a quota for each admin request that a task answers later, where the quota cannot measure it."""
+EXPIRY_CHECK_S: Final = 10.0
+"""Interval at which connections with expired certificates are closed."""
 
 _SENDER_ROLES: Final = {
     "client": SenderRole.CLIENT,
@@ -338,7 +341,18 @@ class ClientListener:
         """
         await self._listener.open()
         task_status.started()
-        await self._listener.run(partial(self._serve, handler, observers, on_refused), on_refused)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._close_expired)
+            await self._listener.run(partial(self._serve, handler, observers, on_refused), on_refused)
+
+    async def _close_expired(self) -> None:
+        """Keep closing the connections whose grants have expired, because an expired grant cannot be revoked."""
+        while True:
+            await anyio.sleep(EXPIRY_CHECK_S)
+            now_ms = 1_000 * SystemClock().wall_time().timestamp()  # the clock of the TLS handshake
+            for client in self.connections:
+                if client.grant is not None and client.grant.expires_ms < now_ms:
+                    client.close(f"the certificate of {client.grant.holder} has expired")
 
     def broadcast(self, news: AdminResponse) -> None:
         """Send an unsolicited notification, such as a new epoch, to all connections except observers."""
