@@ -5,6 +5,7 @@ import resource
 import socket
 import sys
 import time
+from contextlib import ExitStack
 
 import anyio
 import pytest
@@ -16,11 +17,12 @@ from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, StateDiverged
 from bftkit.host.network.credentials import CERTIFICATE_DAYS
 from bftkit.node.from_files import node_parts
-from bftkit.node.monitoring.http import MonitoringServer
+from bftkit.node.monitoring.http import MAX_WAITING, MonitoringServer
 from bftkit.node.node import Node
 from docs.generators import tables
 from tests.integration.signer_cluster import write_signer
 from tests.machines import KeyValue, put
+from tests.node.parts import Hands
 from tests.node.signing.parts import running
 
 pytestmark = pytest.mark.anyio
@@ -82,6 +84,23 @@ async def test_only_the_three_paths_are_served(request_line: bytes, status: byte
         assert answer.startswith(b"HTTP/1.1 " + status)
         assert answer.partition(b"\r\n\r\n")[2] == body
         tasks.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("sent", [b"", b"GET /", b"GET /metrics HTTP/1.1\r\n\r\n"])
+async def test_a_flood_takes_bounded_resources_and_probes_still_succeed(sent: bytes, monkeypatch) -> None:
+    monkeypatch.setattr("bftkit.node.monitoring.http.SystemClock", Hands)
+    (port,), pages = choose_ports(0, 1), [b"page"] * 1_000
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(MonitoringServer(f"127.0.0.1:{port}", pages.pop, lambda: "", lambda: "").run)
+        with ExitStack() as flood:
+            for _ in range(3):
+                for _ in range(MAX_WAITING):
+                    flood.enter_context(socket.create_connection(("127.0.0.1", port))).send(sent)
+                assert await _get(port, "/livez") == (200, "ok\n")
+            held = len(anyio.get_running_tasks())
+        tasks.cancel_scope.cancel()
+    assert held < 2 * MAX_WAITING
+    assert len(pages) > 990
 
 
 async def test_the_error_names_an_address_in_use() -> None:

@@ -2,17 +2,21 @@
 
 import logging
 import socket
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 import anyio
 from anyio import TASK_STATUS_IGNORED
 from anyio.abc import SocketStream, TaskStatus
 
+from bftkit.host.clock import SystemClock
 from bftkit.host.log_lines import log_event
-from bftkit.host.network.authenticator import NoHandshake
+from bftkit.host.network.authenticator import HANDSHAKE_BYTES, NoHandshake
 from bftkit.host.network.connection import close_stream
 from bftkit.host.network.listener import ADDRESS_POLL_S, AddressMissing, Refusals, accept_all, listening, stream_of
+from bftkit.host.network.quotas import TimeQuota
 from bftkit.host.network.socket_stream import DirectStream
 
 T = TypeVar("T")
@@ -25,13 +29,20 @@ REQUEST_BYTES = 8192
 REQUEST_TIMEOUT_S = 5.0
 """Timeout for reading a request and sending the response."""
 
+MAX_WAITING = 64
+"""Maximum number of connections that are waiting for their client to write or to read."""
+
+ANSWER_S = 0.01
+"""Estimated cost of computing a response, which limits each path to 25 new responses per second."""
+
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MonitoringServer:
     """A minimal HTTP server for the monitoring endpoints.
 
-    The server handles one GET or HEAD request per connection.
+    The server handles one GET or HEAD request per connection. It refuses no connection during a flood, because a failed
+    probe may restart the node. Instead, it closes waiting connections and repeats recent responses.
     """
 
     def __init__(
@@ -50,6 +61,10 @@ class MonitoringServer:
         self._page = page
         self._probes = {b"/livez": why_not_live, b"/readyz": why_not_ready}
         self._node = node
+        self._waiting: dict[anyio.CancelScope, str] = {}
+        """The remote host of each waiting connection, oldest first."""
+        self._quotas = {path: TimeQuota(SystemClock()) for path in (b"/metrics", *self._probes)}
+        self._latest = dict.fromkeys(self._quotas, _response("503 Service Unavailable", b"too many requests\n"))
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Serve HTTP requests until cancelled.
@@ -65,7 +80,7 @@ class MonitoringServer:
                 async with listening(self._listen_address) as listeners, anyio.create_task_group() as tasks:
                     for listener in listeners:
                         tasks.start_soon(
-                            accept_all, listener, lambda one, _: tasks.start_soon(self._serve, one), Refusals()
+                            accept_all, listener, lambda *one: tasks.start_soon(self._serve, *one), Refusals()
                         )
                     task_status.started()
             except AddressMissing as error:
@@ -77,21 +92,41 @@ class MonitoringServer:
                 is_waiting, task_status = True, TASK_STATUS_IGNORED
                 await anyio.sleep(ADDRESS_POLL_S)
 
-    async def _serve(self, accepted: socket.socket) -> None:
+    async def _serve(self, accepted: socket.socket, address: tuple[str, int]) -> None:
         try:
             stream = await stream_of(accepted)
         except NoHandshake:
             return
         opened: SocketStream | DirectStream = stream
         try:
-            opened = DirectStream(stream)
+            opened = DirectStream(stream, HANDSHAKE_BYTES)
             with anyio.move_on_after(REQUEST_TIMEOUT_S):
-                await opened.send(await self._answer(await _read_head(opened)))
+                with self._waiting_for(address[0]) as reading:
+                    head = await _read_head(opened)
+                if not reading.cancelled_caught:
+                    response = await self._answer(head)
+                    with self._waiting_for(address[0]):
+                        await opened.send(response)
         except (OSError, anyio.EndOfStream, anyio.BrokenResourceError, anyio.ClosedResourceError):
             return  # the client has closed the connection
         finally:
             with anyio.CancelScope(shield=True):
                 await close_stream(opened)
+
+    @contextmanager
+    def _waiting_for(self, host: str) -> Iterator[anyio.CancelScope]:
+        """Take a slot, and cancel the oldest wait of the busiest host if none is free."""
+        if len(self._waiting) >= MAX_WAITING:
+            counts = Counter(self._waiting.values())
+            oldest = max(self._waiting, key=lambda scope: counts[self._waiting[scope]])
+            oldest.cancel()
+            del self._waiting[oldest]
+        with anyio.CancelScope() as scope:
+            self._waiting[scope] = host
+            try:
+                yield scope
+            finally:
+                self._waiting.pop(scope, None)
 
     async def _answer(self, head: bytes) -> bytes:
         words = head.split(b"\r\n", 1)[0].split(b" ")
@@ -103,10 +138,16 @@ class MonitoringServer:
         return header + body if words[0] == b"GET" else header
 
     async def _get(self, path: bytes) -> tuple[bytes, bytes]:
+        if (quota := self._quotas.get(path)) is None:
+            return _response("404 Not Found", b"not found; try /livez, /readyz or /metrics\n")
+        if not quota.delay_s:
+            quota.charge(ANSWER_S)
+            self._latest[path] = await self._compute(path)
+        return self._latest[path]
+
+    async def _compute(self, path: bytes) -> tuple[bytes, bytes]:
         if path == b"/metrics":
             return _response("200 OK", await _result(self._page()), _METRICS_TYPE)
-        if path not in self._probes:
-            return _response("404 Not Found", b"not found; try /livez, /readyz or /metrics\n")
         if reason := await _result(self._probes[path]()):
             return _response("503 Service Unavailable", f"{reason}\n".encode())
         return _response("200 OK", b"ok\n")
