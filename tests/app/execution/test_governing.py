@@ -1,12 +1,13 @@
 """What an application requests of its group, and what it learns: by the log alone, one block after the other."""
 
+from itertools import groupby, product
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from bftkit import EngineChoice, Member, Rejected, change_members, load_engine, members
+from bftkit import EngineChoice, Member, Rejected, change_members, command, load_engine, members
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.first_state import begin
 from bftkit.app.execution.governing import NOT_GOVERNED, GroupCalls, GroupView, in_group
@@ -177,6 +178,42 @@ def test_a_new_member_needs_an_admission_from_its_own_authority():
     ):
         with pytest.raises(Rejected, match="admission for n5"):
             admitted(member, "acme", "bolt", admission=invalid)
+
+
+class Club(Council):
+    @command
+    def admit(self, member: Member, admission: bytes) -> None:
+        change_members(add=[member], admissions={member.name: admission})
+
+
+def test_only_a_new_admission_brings_back_a_removed_key():
+    genesis, member = governing(), replace(N5, authority="bolt")
+    first = replace(
+        genesis.config,
+        authorities=tuple(Authority(name, (key.public_key,)) for name, key in ISSUERS.items()),
+        members=tuple(replace(each, authority="acme") for each in genesis.config.members),
+    )
+    admission = sign_admission(first, member, ISSUERS["bolt"], 0)
+    for moves in product(("admit", "leave", "step", "expel"), repeat=3):
+        group, listed = Group(replace(genesis, config=first), Club()), []
+        group.executor.sessions.open(open_session().public_key, bytes(16), 1, 0)  # without a grant
+        for move in ("admit", "step", *moves, "step", "step", "step", "expel", "fall back", "admit", "step"):
+            config = group.executor.changes.state.governance.config or first
+            if move == "admit":
+                group.call(Club.admit, member, admission)
+            elif move == "leave":
+                group.call(Club.change, [], [member.name])
+            elif move == "expel":
+                group.carry_out(
+                    Change(replace(first, epoch=config.epoch + 1, fallback=current_engine_fallback(first, 1)), 1_000)
+                )
+            elif move == "fall back":
+                group.executor.enter_epoch(config.epoch + 1)
+            elif group.change is not None:
+                group.carry_out()
+            listed.append(member.name in group.executor.changes.state.names)
+        assert [each for each, _ in groupby(listed)] == [False, True, False], moves
+        assert group.call(Club.admit, member, sign_admission(config, member, ISSUERS["bolt"], 0)) is None
 
 
 def test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated():

@@ -254,6 +254,25 @@ MUTANTS = (
             ("an admission fits any key", "protocol.reconfig.admission:_statement", "member.public_key, ", ""),
         )
     ),
+    *(
+        _mutant(
+            name,
+            "A removed key returns.",
+            f"bftkit.{target}",
+            old,
+            new,
+            by_the_log.test_only_a_new_admission_brings_back_a_removed_key,
+        )
+        for name, target, old, new in (
+            ("an admission outlives a removal", "app.execution.governing:GroupCalls.add", "self.view.removals", "()"),
+            (
+                "a request outlives a removal",
+                "app.execution.governing:GovernedBlock._void_admissions",
+                "len(after.authorities) > 1",
+                "False",
+            ),
+        )
+    ),
     _mutant(
         "a paused member signs",
         "The application keeps invalidating the requests of operators.",

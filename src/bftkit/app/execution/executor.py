@@ -285,8 +285,9 @@ class Executor:
                 authorities=self.authorities,
             )
             if (config := self._governed_config()) is not None:
-                waiting = self.changes.state.governance.requests
-                state = msgspec.structs.replace(state, group=Governance(names, fallback_config(config), waiting))
+                kept = self.changes.state.governance
+                group = Governance(names, fallback_config(config), kept.requests, removals=kept.removals)
+                state = msgspec.structs.replace(state, group=group)
             self.changes = ChangeStateMachine(state)
 
     def execute(

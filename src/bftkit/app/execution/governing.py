@@ -22,6 +22,7 @@ from bftkit.protocol.reconfig.governance import (
     ChangeOutcome,
     EngineChoice,
     Governance,
+    Removals,
     RequestedChange,
     config_with,
     next_step,
@@ -65,6 +66,7 @@ class GroupView(msgspec.Struct, frozen=True):
     outcomes: tuple[ChangeOutcome, ...] = ()
     """Outcomes of the reconfiguration requests that finish in this block."""
     evidence: Evidence | None = None
+    removals: Removals = ()
     verify: Callable[[bytes, bytes, bytes], bool] | None = None
     """The verifier for admissions, or None in simulations, whose authorities consent to every member."""
 
@@ -99,7 +101,8 @@ class GroupCalls:
         next_step(config, request, self.height)
         if len(config.authorities) > 1 and (verify := self.view.verify) is not None:
             for member in request.add:
-                if problem := admission_problem(config, member, admissions.get(member.name, b""), self.time_ms, verify):
+                admission = admissions.get(member.name, b"")
+                if problem := admission_problem(config, self.view.removals, member, admission, self.time_ms, verify):
                     raise Rejected(problem)
         self.made.append((index, request))
 
@@ -256,6 +259,7 @@ class GovernedBlock:
         governance, log = before.governance, ChangeStateMachine(before)
         self._config = (governance.config or first) if first.is_governed else None
         self._requests, self._change, self._accused = governance.requests, governance.change, governance.accused
+        self._removals = governance.removals
         self._outcomes: list[ChangeOutcome] = []
         evidence = None
         if isinstance(command, ReportEvidence) and command.epoch == before.epoch:
@@ -265,7 +269,7 @@ class GovernedBlock:
         elif self._change is not None:
             self._follow(self._change, before, log, command)
         self._begin_step()
-        self.view: GroupView = GroupView(self._config, self._requests, tuple(self._outcomes), evidence)
+        self.view: GroupView = GroupView(self._config, self._requests, tuple(self._outcomes), evidence, self._removals)
 
     def _accuse(self, names: tuple[str, ...], command: ReportEvidence) -> Evidence | None:
         name, vote = names[command.evidence.signer], command.evidence.first
@@ -278,9 +282,25 @@ class GovernedBlock:
         if self._config is not None:
             if change == self._change and change.config == config_with(self._config, self._requests[0]):
                 self._finish(None)
+            self._void_admissions(self._config, change.config)
             self._config = change.config
         # Signatures are bound to their epoch. A request that is not finished begins its next step in the new one.
         self._change, self._accused = None, ()
+
+    def _void_admissions(self, before: EpochConfig, after: EpochConfig) -> None:
+        """Keep earlier admissions, including those of pending requests, from bringing back a removed key."""
+        kept = {each.public_key for each in after.members + after.learners}
+        gone = {
+            each.public_key: each.authority for each in before.members + before.learners if each.public_key not in kept
+        }
+        epochs = dict(self._removals) | dict.fromkeys(gone.values(), after.epoch)
+        self._removals = tuple(
+            sorted((each.name, epochs[each.name]) for each in after.authorities if each.name in epochs)
+        )
+        if len(after.authorities) > 1:
+            void = [each for each in self._requests if any(member.public_key in gone for member in each.add)]
+            self._outcomes += [ChangeOutcome(each, "a key was removed after its admission") for each in void]
+            self._requests = tuple(each for each in self._requests if each not in void)
 
     def _follow(self, change: Change, before: ChangeState, log: ChangeStateMachine, command: AnyControl | None) -> None:
         """Abandon the current reconfiguration step if it can no longer start.
@@ -315,5 +335,5 @@ class GovernedBlock:
             self._requests += calls.requests
             self._begin_step()
         config = self._config if after.epoch else None
-        governance = Governance(after.names, config, self._requests, self._change, self._accused)
+        governance = Governance(after.names, config, self._requests, self._change, self._accused, self._removals)
         return after if governance == after.governance else replace(after, group=governance)

@@ -25,6 +25,9 @@ from bftkit.protocol.reconfig.change import MAX_CHANGE_BYTES, Change, change_pro
 MAX_REQUESTS = 16
 """Maximum number of queued application requests."""
 
+Removals = Annotated[tuple[tuple[Name, Number], ...], Meta(max_length=MAX_MEMBERS)]
+"""Authorities in ascending order, each with the latest epoch that removed one of its consensus keys."""
+
 
 class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """An engine with its version and options, as passed to `change_engine`.
@@ -97,6 +100,7 @@ class Governance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The next step of the oldest reconfiguration request, which is the only change that correct members sign."""
     accused: Names = ()
     """Members against which evidence was ordered in this epoch."""
+    removals: Removals = ()
 
 
 class Agenda(msgspec.Struct, frozen=True):
