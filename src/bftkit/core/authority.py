@@ -59,7 +59,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
     def statement(self, cluster: str) -> bytes:
         """Return the bytes that the authority signs, which are the same for all groups of a cluster."""
-        return b"bftkit/grant\x00" + canonical((cluster, self.digest()))
+        return grant_statement(cluster, self.public_key, self.digest())
 
     def claim(self, cluster: str) -> SignedBytes:
         """Return the key, the statement and the signature to verify."""
@@ -68,3 +68,8 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     def has_issuer_in(self, authorities: Iterable[Authority]) -> bool:
         """Return whether the issuer is a key of the named authority; the caller must still verify `claim`."""
         return any(each.name == self.authority and self.issuer in each.keys for each in authorities)
+
+
+def grant_statement(cluster: str, public_key: bytes, digest: bytes) -> bytes:
+    """Return the bytes that an authority signs, which certify the holder's key without revealing its name."""
+    return b"bftkit/grant\x00" + canonical((cluster, public_key, digest))

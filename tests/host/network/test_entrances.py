@@ -189,6 +189,10 @@ async def test_while_workers_have_all_their_places_an_operator_gets_in_and_a_wor
         worker, entrance = endpoint("web", "client"), listener._pools.choose("127.0.0.1", WORKER)
         places = [entrance.admit("127.0.0.1") for _ in range(QUICK.max_unauthenticated_per_address)]
         await close(await dial(endpoint("operator", "admin"), listener.address, "n0"))
+        await close(await dial(worker, listener.address, "n0"))  # with its ticket
+        await until(lambda: not listener._pools.ticketed)
+        for number in range(QUICK.max_unauthenticated):
+            listener._pools.ticketed.admit(str(number), is_known=True, has_sent=True, authority=b"main")
         with pytest.raises(HandshakeRefused) as refusal:
             await dial(worker, listener.address, "n0")
         assert refusal.value.key == NO_ROOM

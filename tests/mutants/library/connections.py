@@ -15,10 +15,10 @@ from bftkit.host.network.listener import UnauthenticatedConnections
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.framing import CAPS, HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
 from bftkit.protocol.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
-from tests.host.network import test_entrances
+from tests.host.network import test_entrances, test_ticket
 from tests.host.network.stalled_peer import StalledPeer
 from tests.mutants.library.wire import shake_hands
-from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails
+from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails, rewriting
 from tests.virtual_time import run_in_virtual_time
 
 
@@ -168,6 +168,13 @@ def _look_at_a_revoked_client() -> str | None:
 
 
 MUTANTS = (
+    Mutant(
+        "handshake: a public grant is a ticket",
+        "An outsider takes the handshake slots of members.",
+        "bftkit.host.network.ticket:ticket_in",
+        rewriting("verify(key, _LABEL + digest, by_holder)", "True"),
+        fails(test_ticket.test_a_ticket_needs_the_keys_of_a_current_authority_and_of_the_holder),
+    ),
     Mutant(
         "handshake: a revoked certificate is accepted",
         "A client goes on after its authority has revoked its certificate.",

@@ -28,12 +28,14 @@ from bftkit.host.network.credentials import (
     certificate_file_digest,
     client_context,
     peer_identity,
-    read_grant,
+    read_holder,
     server_context,
     tls_refusal,
 )
 from bftkit.host.network.socket_stream import DirectStream
+from bftkit.host.network.ticket import Ticket, ticket_in, ticket_names
 from bftkit.host.network.tls_stream import CONNECTION_ERRORS, RECEIVE_BYTES, ByteStream, TlsStream, linger
+from bftkit.protocol.wire.auth import SignatureVerifier
 from bftkit.protocol.wire.framing import (
     ADMIN_FRAMES,
     CLIENT_FRAMES,
@@ -139,6 +141,9 @@ class Authenticator:
 
         OpenSSL cannot drop a trust anchor, so the set may include removed keys, which `grant_problem` refuses.
         """
+        self._latest_hello: LocalIdentity | None = None
+        """The identity in the latest handshake; `hello` is too slow to call for each connection of a flood."""
+        self._tickets = SignatureVerifier(ADDRESSES_KEPT)
         self._digest = self._authority = b""
         self._own_certificate = ""
         """Certificate details to append to TLS errors, because OpenSSL does not identify the rejected certificate."""
@@ -154,6 +159,11 @@ class Authenticator:
         """Return whether `authority` names an authority other than the one that issued the local certificate."""
         return authority not in (b"", self._authority)
 
+    def ticket_in(self, first_bytes: bytes) -> Ticket | None:
+        """Return the valid ticket in the first bytes of an inbound connection, if any."""
+        local = self._latest_hello = self._latest_hello or self.hello()
+        return ticket_in(first_bytes, local.cluster, local.authorities, self._tickets.verify)
+
     def use_credentials(self, credentials: CredentialFiles) -> None:
         """Reload the credentials for new connections.
 
@@ -164,7 +174,8 @@ class Authenticator:
         # TLS accepts only a node's certificate at the listening end (extended key usage).
         server = server_context(credentials, ()) if credentials.role in SERVER_ROLES else None
         # Not `credentials.digest`: a client dials with the same paths after its files were renewed.
-        digest, grant = certificate_file_digest(credentials.certificate), read_grant(credentials.certificate)
+        digest, (grant, key) = certificate_file_digest(credentials.certificate), read_holder(credentials)
+        client.set_alpn_protocols(ticket_names(grant, key))
         self._client, self._server, self._digest = client, server, digest
         self._authority = grant.authority.encode()
         self._issuers.clear()
@@ -239,7 +250,7 @@ class Authenticator:
     async def _establish(
         self, stream: ByteStream, address: str, initiator: bool, expected_name: str | None
     ) -> FramedConnection:
-        local = self.hello()
+        local = self._latest_hello = self.hello()
         digest = self._digest  # the certificate may be renewed during the TLS handshake
         channel: ChannelIdentity | None = None
         if self.is_secure:

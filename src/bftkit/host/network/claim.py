@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from bftkit.protocol.wire.handshake import LocalIdentity
 
 CLAIM_WITHIN_BYTES: Final = 1_024
-"""Number of bytes at the start of a connection that are searched for a role claim."""
+"""Number of bytes at the start of a connection that are searched for a role claim and a ticket."""
 NO_ROOM_ALERT: Final = bytes([21, 3, 3, 0, 2, 2, 80])
 """The fatal TLS alert `internal_error` (RFC 8446 §6.2), sent to a client when no handshake slot is free."""
 NO_ROOM: Final = "no room"

@@ -56,6 +56,8 @@ REFUSED_CLAIM_MS: Final = 600_000
 """How long a refused role claim is remembered, unless a connection with the same claim authenticates."""
 REFUSED_CLAIMS_KEPT: Final = 4_096
 """Maximum number of refused role claims that are remembered per port."""
+TICKET_SLOTS: Final = 2
+"""Maximum number of pending handshakes that one ticket adds to the limits of its holder's address."""
 ROUND_CONNECTIONS: Final = 128
 """Maximum number of connections accepted per round while handshakes are failing."""
 ROUND_PAUSE_S: Final = 0.02
@@ -270,6 +272,8 @@ class HandshakePools:
     Operators, workers and repeatedly failing workers may share an address, so operators and workers each have their own
     pool. Connections with no claim or a previously refused claim use the common pool. An attacker can claim any role,
     and so can consume at most the limits of all three pools.
+
+    A connection that its pool refuses can use a fourth pool if it has a ticket, which an outsider cannot create.
     """
 
     def __init__(self, tuning: NetworkTuning, clock: Clock) -> None:
@@ -278,6 +282,9 @@ class HandshakePools:
         self._operators = UnauthenticatedConnections(tuning, clock)
         # If a fleet of workers could take every slot, it would evict its own handshakes and be penalized for them.
         self._workers = UnauthenticatedConnections(tuning, clock, exempt=frozenset())
+        for_tickets = msgspec.structs.replace(tuning, max_unauthenticated_per_address=TICKET_SLOTS)
+        self.ticketed: UnauthenticatedConnections = UnauthenticatedConnections(for_tickets, clock)
+        """The pool for connections with a ticket, in which the ticket takes the place of the address."""
         self._clock = clock
         self._refused_until: OrderedDict[tuple[str, Claim], int] = OrderedDict()
         """Expiry time of each refused role claim, oldest first.
@@ -313,7 +320,7 @@ class _Arrival(NamedTuple):
     """An accepted connection that holds a handshake slot."""
 
     accepted: socket.socket
-    address: str
+    address: tuple[str, int]
     claim: Claim | None
     pool: UnauthenticatedConnections
     slot: HandshakeSlot
@@ -412,18 +419,10 @@ class Listener:
         address: tuple[str, int],
     ) -> None:
         """Start a connection's handshake, or reject the connection cheaply, before creating a task or stream."""
-        host, sent = address[0], b""
-        with suppress(OSError):
-            sent = accepted.recv(CLAIM_WITHIN_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        host, sent = address[0], first_bytes(accepted)
         claim = claim_in(sent) if self._reads_claims else None
-        pool = self._pools.choose(host, claim)
-        known = self._endpoint.known_hosts
-        authority = known.get(host, b"")
-        is_foreign = self._reads_claims and self._endpoint.is_foreign(authority)
         try:
-            slot = pool.admit(
-                host, is_known=host in known, has_sent=bool(sent), authority=authority, is_foreign=is_foreign
-            )
+            pool, slot = self._reserve(host, claim, sent)
         except HandshakeRefused as refusal:
             self._refusals.note(host, str(refusal))
             if claim is not None:
@@ -433,7 +432,22 @@ class Listener:
                     accepted.send(NO_ROOM_ALERT, socket.MSG_DONTWAIT)
             accepted.close()
         else:
-            tasks.start_soon(authenticate, _Arrival(accepted, _address_text(address), claim, pool, slot))
+            tasks.start_soon(authenticate, _Arrival(accepted, address, claim, pool, slot))
+
+    def _reserve(self, host: str, claim: Claim | None, sent: bytes) -> tuple[UnauthenticatedConnections, HandshakeSlot]:
+        """Reserve a slot for a connection's address or else for its ticket, or raise `HandshakeRefused`."""
+        pool, known = self._pools.choose(host, claim), self._endpoint.known_hosts
+        authority = known.get(host, b"")
+        is_foreign = self._reads_claims and self._endpoint.is_foreign(authority)
+        try:
+            return pool, pool.admit(
+                host, is_known=host in known, has_sent=bool(sent), authority=authority, is_foreign=is_foreign
+            )
+        except HandshakeRefused:
+            if (ticket := self._endpoint.ticket_in(sent)) is None:
+                raise
+        pool = self._pools.ticketed
+        return pool, pool.admit(ticket.digest.hex(), is_known=True, has_sent=True, authority=ticket.authority)
 
     async def _authenticate(
         self,
@@ -441,7 +455,8 @@ class Listener:
         on_refused: OnRefused,
         arrival: _Arrival,
     ) -> None:
-        accepted, address, claim, pool, slot = arrival
+        accepted, remote, claim, pool, slot = arrival
+        host, address = remote[0], _address_text(remote)
         charge = partial(pool.charge, slot.host)
         stream = connection = None
         try:
@@ -454,20 +469,20 @@ class Listener:
             # `admit` has cancelled the scope for a newer connection, and the scope does not pass on its own
             # cancellation.
             if connection is None:
-                self._refusals.note(slot.host, "evicted before authenticating, to make room for another")
+                self._refusals.note(host, "evicted before authenticating, to make room for another")
         except HandshakeRefused as refusal:
-            self._refusals.note(slot.host, str(refusal))
+            self._refusals.note(host, str(refusal))
             if not isinstance(refusal, NoHandshake):
-                on_refused(slot.host, str(refusal))
+                on_refused(host, str(refusal))
                 # Without a stream, the address was refused for earlier failures, not because of this claim.
                 if stream is not None:
-                    self._pools.on_refused(slot.host, claim)
+                    self._pools.on_refused(host, claim)
         finally:
             pool.release(slot, is_authenticated=connection is not None)
             if stream is None:
                 accepted.close()
         if connection is not None:
-            self._pools.on_authenticated(slot.host, claim)
+            self._pools.on_authenticated(host, claim)
             grant = connection.peer.grant
             if self._reads_claims and grant is not None and self._endpoint.is_foreign(grant.authority.encode()):
                 self._quotas[slot.authority].charge(HANDSHAKE_S)
@@ -540,6 +555,14 @@ async def accept_all(
                 await anyio.sleep(_ACCEPT_PAUSE_S)
     finally:
         port.detach()  # the listener closes the descriptor
+
+
+def first_bytes(accepted: socket.socket) -> bytes:
+    """Return the beginning of what a new connection has sent so far, without consuming it."""
+    try:
+        return accepted.recv(CLAIM_WITHIN_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:
+        return b""
 
 
 async def stream_of(accepted: socket.socket) -> SocketStream:

@@ -22,8 +22,9 @@ from bftkit.core.bounds import LongText, Name, Number
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import HandshakeRefused
 from bftkit.host.config.node_schema import UNIX, SignerSection
-from bftkit.host.network.credentials import client_context, read_credentials, tls_refusal
+from bftkit.host.network.credentials import client_context, read_credentials, read_holder, tls_refusal
 from bftkit.host.network.listener import host_and_port, stream_of
+from bftkit.host.network.ticket import ticket_names
 from bftkit.node.signature_process import LENGTH_BYTES, with_length
 from bftkit.protocol.wire.run_key import RunCertificate
 from bftkit.protocol.wire.sanitize import printable
@@ -154,4 +155,6 @@ def signer_tls(signer: SignerSection) -> ssl.SSLContext | None:
     if signer.address.startswith(UNIX):
         return None
     files = read_credentials(Path(signer.certificates))
-    return client_context(files, [files.grant.issuer])
+    context = client_context(files, [files.grant.issuer])
+    context.set_alpn_protocols(ticket_names(*read_holder(files)))
+    return context

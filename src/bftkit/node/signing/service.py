@@ -19,6 +19,7 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import SocketListener, TaskGroup, TaskStatus
 from msgspec.structs import replace
 
+from bftkit.core.authority import Authority
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import (
     BftkitError,
@@ -39,9 +40,11 @@ from bftkit.host.network.listener import (
     Refusals,
     UnauthenticatedConnections,
     accept_all,
+    first_bytes,
     listening,
     stream_of,
 )
+from bftkit.host.network.ticket import ticket_in
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.interface import Storage
 from bftkit.host.systemd import feed_watchdog, ignoring_sighup, notify
@@ -52,7 +55,7 @@ from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.reconfig.rotated_keys import rotated_key_files
 from bftkit.node.signing.channel import TIMEOUT_S, ChannelLost, SignerChannel, SignerGreeting, SignerHello, channel_on
 from bftkit.node.signing.guard_log import GuardLog, RunNumbers
-from bftkit.protocol.wire.auth import check_signature_rules
+from bftkit.protocol.wire.auth import check_signature_rules, verify
 from bftkit.protocol.wire.run_key import RunCertificate
 from bftkit.protocol.wire.sanitize import printable
 from bftkit.replication.signer.messages import MAX_STATEMENTS, SignAnswer, SignRequest
@@ -115,7 +118,7 @@ class SignerService:
         """
         self._directory, self._forgets = directory, forget_checkpoints
         own = self._own = load_signer_file(directory)
-        files = None if own.listen.startswith(UNIX) else read_credentials(directory / TLS_DIR)
+        files = self._files = None if own.listen.startswith(UNIX) else read_credentials(directory / TLS_DIR)
         # The issuer has signed only this certificate and the node's. No authority of the cluster is trusted here.
         self._tls = None if files is None else server_context(files, [files.grant.issuer])
         self._failpoints = parse_failpoints(os.environ.get(VARIABLE, ""))
@@ -204,12 +207,18 @@ class SignerService:
     def _admit(self, tasks: TaskGroup, accepted: socket.socket, address: tuple[str, int]) -> None:
         host = address[0] if self._tls is not None else "127.0.0.1"
         try:
-            place = self._entrance.admit(host, is_known=host == self._known_host)
+            place = self._entrance.admit(host, is_known=host == self._known_host or self._has_ticket(accepted))
         except HandshakeRefused as refusal:
             self._refusals.note(host, refusal.reason)
             accepted.close()
         else:
             tasks.start_soon(self._serve, accepted, place)
+
+    def _has_ticket(self, accepted: socket.socket) -> bool:
+        if (files := self._files) is None:
+            return False
+        issuer = Authority(files.grant.authority, (files.grant.issuer,))
+        return ticket_in(first_bytes(accepted), files.cluster_id, (issuer,), verify) is not None
 
     async def _serve(self, accepted: socket.socket, place: HandshakeSlot) -> None:
         hello: SignerHello | None = None
