@@ -131,8 +131,9 @@ async def refusal_by(node: Node, directory: str) -> str:
     identity = LocalIdentity(cluster=files.cluster_id, role="client", name=files.name, key=key, nonce=b"").in_epoch(
         node.runtime.settings.genesis.config
     )
+    members = {each.name: each.public_key for each in identity.replicas}
     with pytest.raises(HandshakeRefused) as refusal:
-        await connect_client(node.runtime._parts.port.address, lambda: identity, {}, credentials=files)
+        await connect_client(node.runtime._parts.port.address, lambda: identity, members, credentials=files)
     return refusal.value.reason
 
 

@@ -143,7 +143,7 @@ MUTANTS = (
         "an abandoned epoch drops requests",
         "Requests that wait are lost in a fallback.",
         "bftkit.app.execution.executor:Executor.enter_epoch",
-        "self.changes.state.governance.requests",
+        "kept.requests",
         "()",
         by_the_log.test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch,
     ),

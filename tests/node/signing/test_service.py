@@ -19,7 +19,9 @@ from msgspec.structs import replace
 from bftkit.admin.signers import write_certificates
 from bftkit.errors import ConfigurationError, KeyUnavailable, StorageError, StorageLocked
 from bftkit.host import systemd
+from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.credentials import client_context
+from bftkit.host.network.listener import UnauthenticatedConnections
 from bftkit.host.storage.files import FileStorage
 from bftkit.node.failpoints.failpoints import VARIABLE, Failpoints, parse_failpoints
 from bftkit.node.failpoints.storage import FailpointStorage
@@ -29,6 +31,7 @@ from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.node.signing.service import MAX_CONNECTIONS, SignerService, run_signer
 from bftkit.protocol.wire.auth import SigningKey
 from tests.admin.doctor.patients import expect
+from tests.node.parts import Hands
 from tests.node.signing.parts import KEYS, PATIENCE_S, HostileNode, running, short_dir, until, votes
 
 pytestmark = pytest.mark.anyio
@@ -202,6 +205,18 @@ async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path, 
                 ).__aenter__()
         async with node.connection() as channel:
             assert await node.ask(channel, votes([1], b"a"))
+
+
+async def test_the_node_connects_to_a_new_signer_during_a_flood(tmp_path, monkeypatch):
+    node, pool = HostileNode(tmp_path, "tls"), UnauthenticatedConnections(NetworkTuning(max_unauthenticated=1), Hands())
+    pool.admit("192.0.2.1")
+    monkeypatch.setattr(service, "UnauthenticatedConnections", lambda *arguments: pool)
+    async with running(node.signer):
+        with anyio.fail_after(PATIENCE_S):
+            while not node.signed:
+                with suppress(ChannelLost):  # the connection may be accepted before its ticket arrives
+                    async with node.connection() as channel:
+                        assert await node.ask(channel, votes([1], b"a"))
 
 
 async def test_doctor_dials_the_signer(tmp_path):
