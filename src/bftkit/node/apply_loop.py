@@ -31,6 +31,7 @@ from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.inline_work import BlockingWorker
 from bftkit.node.monitoring.stage_times import StageTimes
 from bftkit.node.state.in_database import StateInDatabase
+from bftkit.node.state.in_files import StateInFiles
 from bftkit.node.state.keeper import ChunksDamaged, Roots, StateKeeper
 from bftkit.protocol.reconfig.commands import Followed
 from bftkit.protocol.state.rows import StateFailure
@@ -162,7 +163,7 @@ class ApplyLoop:
         """
         if isinstance(job, SaveSnapshot):
             self.state.hold(job.certificate.position)
-        if isinstance(job, SaveSnapshot) and self._wake_saver is not None:
+        if isinstance(job, SaveSnapshot) and job.replay is None and self._wake_saver is not None:
             self._saves.append(job)
             self._wake_saver.set()
         else:
@@ -539,7 +540,14 @@ class ApplyLoop:
             A job that reports the snapshot, or None if the checkpoint's state is no longer available.
         """
         self.executor.sync_blocks()
-        head = self.state.save(job)
+        if job.replay is not None and isinstance(self.state, StateInFiles):
+            try:
+                head = self.state.rebuild(job, job.replay, self._payloads)
+            except StorageError as error:  # this member does not need the snapshot, and the peer asks again
+                _logger.warning("cannot rebuild a snapshot for a peer: %s", error, extra={"event": "rebuild_failed"})
+                return None
+        else:
+            head = self.state.save(job)
         return None if head is None else _SnapshotWritten(job.certificate, head)
 
     def _install(self, job: InstallSnapshot) -> SnapshotInstalled | ChunksLost:

@@ -25,7 +25,7 @@ from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replication.replica import test_message_validation
 from tests.replication.replica.epochs import test_epochs_gone_wrong, test_unproven_log
-from tests.replication.replica.sync import test_withheld_chunks
+from tests.replication.replica.sync import test_no_common_snapshot, test_state_sources, test_withheld_chunks
 
 FETCHING = msgspec.structs.replace(AWAY, duration_ms=500, crashes=1, down_ms=(1_500, 100), clients=6, envelopes=30)
 """One member that is away until everything heals, and needs a state then."""
@@ -371,6 +371,29 @@ MUTANTS = (
         "bftkit.replication.replica.sync.commit_log:CommitLog.keep_state_at_end",
         doing_nothing,
         (GroupTest(test_unproven_log.test_false_commits_from_before_the_next_epoch_was_known_are_replaced, (3,)),),
+    ),
+    Mutant(
+        "states: a stalled group rebuilds no snapshot",
+        "A lagging member gets equal offers even if the next checkpoint needs its vote.",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing._rebuild_if_stalled",
+        doing_nothing,
+        fails(test_no_common_snapshot.test_a_stalled_group_rebuilds_a_common_snapshot, "pbft"),
+    ),
+    Mutant(
+        "states: a rebuild leaves the earlier state",
+        "After a rebuild, the state machine has its current state again.",
+        "bftkit.app.execution.executor:Executor.rewound",
+        rewriting("scratch.restore(current)", "pass"),
+        fails(test_no_common_snapshot.test_a_stalled_group_rebuilds_a_common_snapshot, "pbft"),
+    ),
+    Mutant(
+        "states: a deleted snapshot has priority",
+        "Only a snapshot that a correct member still offers outranks the other offers.",
+        "bftkit.replication.replica.sync.state_transfer:StateTransfer._is_confirmed",
+        rewriting("counts_recent and ", ""),
+        fails(
+            test_state_sources.test_a_withheld_snapshot_that_correct_members_have_deleted_does_not_outrank_their_offers
+        ),
     ),
 )
 """All of them."""

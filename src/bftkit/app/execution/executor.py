@@ -8,6 +8,8 @@ so all correct replicas return the same results and reach the same state roots.
 
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from copy import copy
 from hashlib import sha256
 from itertools import starmap
 from typing import Protocol
@@ -655,6 +657,24 @@ class Executor:
         # Last, as in `execute`: a thread that reads this height also finds its sessions.
         self.height = header.height
         self.changes = ChangeStateMachine(header.changes)
+
+    @contextmanager
+    def rewound(self, stream: Iterable[bytes]) -> Iterator["Executor"]:
+        """Lend a byte-level state machine to a scratch executor that starts from an earlier snapshot.
+
+        The scratch executor records no blocks. On exit, the state machine gets its current state back.
+
+        Raises:
+            StorageError: The stream is damaged.
+            ApplicationError: The state machine cannot save or restore a state.
+        """
+        current, scratch = self.snapshot(), copy(self)
+        vars(scratch).update(sessions=SessionTable(self._limits), _history=None, _observer=None)
+        try:
+            scratch.restore(stream)
+            yield scratch
+        finally:
+            scratch.restore(current)
 
     def query(self, request: bytes) -> Result:
         """Run a query against the current state and return its answer or failure."""

@@ -95,6 +95,8 @@ class StateMachine(Protocol):
         """Replace the whole state with a snapshot that this or another replica made.
 
         The node calls this at startup if it has a snapshot on disk, and whenever it fetches a snapshot from a peer.
+        If the group is stalled because a peer needs a snapshot, the node may also restore its last snapshot, replay
+        commands, and then restore the current state.
 
         The node passes only bytes that a correct member has produced: a checkpoint certifies them, or f + 1 members
         offer them. If this method raises for a fetched snapshot, the node calls it again with the previous state.

@@ -13,9 +13,10 @@ from bftkit.core.ids import canonical
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
 from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
+from bftkit.node.body_cache import BodyCache
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.state.keeper import SNAPSHOTS_KEPT, ChunksDamaged, Restored, Roots, manifest_of
-from bftkit.replication.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, SaveSnapshot
+from bftkit.replication.replica.outputs import STATES_KEPT, Execute, InstallSnapshot, Replay, SaveSnapshot
 from bftkit.replication.replica.records import SnapshotManifest
 from bftkit.replication.replica.sync.commit_log import CommitLog
 
@@ -179,11 +180,33 @@ class StateInFiles:
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
         """Write a retained copy of the state to a snapshot file."""
-        state, height = self._kept.get(job.certificate.position), job.certificate.checkpoint.height
+        state = self._kept.get(job.certificate.position)
         if self._held == job.certificate.position:
             self._held = None  # even if the disk is full: a newer state may be smaller
-        if state is None:
+        return None if state is None else self._write(job, state)
+
+    def rebuild(self, job: SaveSnapshot, replay: Replay, bodies: BodyCache) -> MerkleRoot | None:
+        """Execute logged batches again, and save the resulting snapshot unless it is already durable.
+
+        Raises:
+            StorageError: The earlier snapshot or a batch is unreadable, the result is not the certified state, or the
+                snapshot cannot be written. The current state is intact.
+        """
+        checkpoint = job.certificate.checkpoint
+        if checkpoint.position <= self._durable:
             return None
+        with self._executor.rewound(self.parts(replay.height)) as scratch:
+            for height, (ref, epoch, is_verified) in enumerate(replay.batches, replay.height + 1):
+                if (body := bodies.get(ref.digest)) is None:
+                    raise StorageError(f"the batch at height {height} is missing from the log")
+                scratch.enter_epoch(epoch)
+                scratch.execute(ref, body[1], height, is_verified=is_verified)
+            if scratch.roots() != (checkpoint.state_root, checkpoint.sessions_root):
+                raise StorageError("the replayed state differs from the certified state; run `bftkit check-app`")
+            return self._write(job, scratch.snapshot())
+
+    def _write(self, job: SaveSnapshot, state: Iterable[bytes]) -> MerkleRoot:
+        height = job.certificate.checkpoint.height
         self._hit("application.before_snapshot")
         with self.snapshots.adding(keep=SNAPSHOTS_KEPT):
             self.snapshots.save(height, state, canonical(SnapshotManifest(job.certificate, job.links)))

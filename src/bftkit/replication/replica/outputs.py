@@ -108,6 +108,15 @@ class DeleteBodies(msgspec.Struct, frozen=True, gc=False):
     digests: tuple[bytes, ...]
 
 
+class Replay(msgspec.Struct, frozen=True, gc=False):
+    """The executed batches that lead from a durable snapshot to a later checkpoint."""
+
+    height: int
+    """Height of the durable snapshot."""
+    batches: tuple[tuple[BatchRef, int, bool], ...]
+    """Each batch, with its `Execute.epoch` and `Execute.trusts_members`."""
+
+
 class SaveSnapshot(msgspec.Struct, frozen=True, gc=False):
     """Write the retained state at a stable checkpoint to disk, together with its certificate.
 
@@ -117,6 +126,8 @@ class SaveSnapshot(msgspec.Struct, frozen=True, gc=False):
     certificate: CheckpointCertificate
     links: tuple[EpochTransition, ...] = ()
     """The transitions that lead to the certificate's epoch, to be saved with the snapshot."""
+    replay: Replay | None = None
+    """How to rebuild a byte-level state that was not retained."""
 
 
 class SendSnapshotChunk(msgspec.Struct, frozen=True, gc=False):

@@ -338,3 +338,27 @@ def test_a_useless_download_is_dropped_and_does_not_count_as_a_failure():
     host.fire("replica/sync")
     transfer = host.replica.state_transfer
     assert (transfer.download, transfer.failures, transfer.offers) == (None, 0, [None] * 4)
+
+
+def with_a_deleted_snapshot(make_offer) -> Host:
+    """Let member 1 offer a snapshot that the others had recently; each of them now has a different one."""
+    host = fetching()
+    host.hear(1, old := make_offer(host, 8))
+    for member in (2, 3):
+        recent = (snapshot_digest(old.certificate, old.head),)
+        host.hear(member, replace(make_offer(host, 8 * member), recent=recent))
+    return host
+
+
+def test_a_withheld_snapshot_that_correct_members_have_deleted_does_not_outrank_their_offers():
+    host = with_a_deleted_snapshot(newer)
+    for _ in range(10 * MAX_IDLE_TICKS):
+        host.fire("replica/sync")
+    assert {message.position for _, message in host.messages(FetchSnapshot)} > {8}
+
+
+def test_a_withheld_snapshot_does_not_prevent_the_request_for_a_new_one():
+    host = with_a_deleted_snapshot(lambda host, position: uncertified(host, b"%d" % position, position))
+    for _ in range(NEW_SNAPSHOT_TICKS):
+        host.fire("replica/sync")
+    assert [to for to, request in host.messages(FetchState) if request.needs_new] == [1, 2, 3]

@@ -18,6 +18,7 @@ from bftkit.replication.replica.messages import (
     PeerStatus,
     SnapshotAvailable,
     SnapshotChunk,
+    snapshot_digest,
 )
 from bftkit.replication.replica.settings import ReplicaTuning
 from bftkit.replication.replica.sync.state_transfer import MAX_IDLE_TICKS
@@ -25,8 +26,9 @@ from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish
 from tests.mutants.library.schedules import AWAY
 from tests.mutants.library.state_transfer import FETCHING
-from tests.replication.replica.parts import Host, certified, settings_of
+from tests.replication.replica.parts import Host, certified, checkpoint_at, settings_of
 from tests.replication.replica.sync.chunks import Chunks
+from tests.replication.replica.sync.fetching import fetching, offered
 from tests.replication.replica.sync.test_catch_up import decide
 
 MEMBERS, FAULTS = 7, 2
@@ -139,6 +141,31 @@ def test_with_f_byzantine_members_a_replica_gets_its_snapshot_in_bounded_time_af
     rounds = rounds_until_well(behind, sources, lambda turn: turn < healed and chance.random() < 0.9)
     assert behind.executor.height == 8
     assert rounds - healed <= MEMBERS + FAULTS * (2 * 8 * MAX_IDLE_TICKS + MAX_IDLE_TICKS)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_replica_gets_one_of_several_staggered_snapshots_while_byzantine_members_withhold_older_ones(seed):
+    chance, behind = Random(seed), fetching(members=MEMBERS)
+    behind.executing = False
+    states = [b"%d" % number * 30 for number in range(MEMBERS + 1)]
+    offers = [
+        offered(behind, state, certificate=certified(checkpoint_at(8 + 4 * number, 8), MEMBERS, range(5)))
+        for number, state in enumerate(states)
+    ]
+    digests = [snapshot_digest(offer.certificate, offer.head) for offer in offers]
+    held = dict(zip(chance.sample(range(1, MEMBERS), MEMBERS - 1), range(MEMBERS), strict=False))
+    for member, number in held.items():
+        recent = tuple(chance.sample(digests[:number], min(number, 2)))
+        behind.hear(member, msgspec.structs.replace(offers[number], recent=recent))
+    for _ in range(MEMBERS * MAX_IDLE_TICKS):
+        behind.fire("replica/sync")
+        while behind.sent:
+            to, request = behind.sent.popleft()
+            if isinstance(request, FetchSnapshot) and held[to] >= FAULTS and request.head == offers[held[to]].head:
+                behind.hear(to, behind.cut(states[held[to]]).message(request.position, request.number))
+        if behind.replica.state_transfer.installing is not None:
+            return
+    raise AssertionError("it never gets a snapshot")
 
 
 ASKING_MEMBER_0 = {"pbft": (0, 4, 32, 36, 40), "hotstuff": (10, 15, 18, 19, 26)}

@@ -6,14 +6,14 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import CaughtUp, CheckpointStable
 from bftkit.core.merkle import MerkleRoot
-from bftkit.protocol.reconfig.epoch_chain import links_to
+from bftkit.protocol.reconfig.epoch_chain import epoch_at, links_to
 from bftkit.replication.replica.batching.dissemination import Dissemination
 from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.engine_io import EngineHost
 from bftkit.replication.replica.epochs.commit_gate import CommitGate
 from bftkit.replication.replica.inputs import SnapshotInstalled, SnapshotSaved
 from bftkit.replication.replica.messages import CheckpointVote, FetchState
-from bftkit.replication.replica.outputs import SaveSnapshot, Trim
+from bftkit.replication.replica.outputs import Replay, SaveSnapshot, Trim
 from bftkit.replication.replica.records import RecordKind
 from bftkit.replication.replica.reports import (
     CaughtUpReport,
@@ -26,6 +26,7 @@ from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.log_budget import LogBudget
 from bftkit.replication.replica.sync.peers import Peers
 from bftkit.replication.replica.sync.serving import SyncServer
+from bftkit.replication.replica.sync.state_transfer import NEW_SNAPSHOT_TICKS
 from bftkit.replication.replica.sync.timers import arm_progress
 
 
@@ -55,6 +56,8 @@ class Checkpointing:
         """Position of the checkpoint at which this replica or a peer needs a snapshot."""
         self._requested: dict[str, tuple[int, int]] = {}
         """For each peer: how many snapshots it has triggered, and the earliest time at which it may trigger another."""
+        self._asked_at = -1, 0
+        """The executed position at the latest request for a new snapshot, and the time of the first request there."""
 
     # -- votes ----------------------------------------------------------------------------------------------------
 
@@ -183,6 +186,29 @@ class Checkpointing:
         if message.needs_new and not is_typed and self.wanted <= stable.position and self._grants_snapshot(sender):
             self.wanted = (commits.executing // commits.interval + 1) * commits.interval
             commits.snapshot_every_checkpoint()
+        if message.needs_new and not is_typed:
+            self._rebuild_if_stalled(sender)
+
+    def _rebuild_if_stalled(self, peer: ReplicaIndex) -> None:
+        """Rebuild the snapshot at the stable checkpoint, if nothing was executed since an earlier request.
+
+        The next checkpoint may need the vote of the peer that is waiting for equal offers. But f + 1 correct members
+        have signed the stable checkpoint, and each of them can reach it again from its own snapshot and log.
+        """
+        context, commits, held, stable = self._context, self._commits, self._serving.snapshot, self._checkpoints.stable
+        if self._asked_at[0] != commits.executed:
+            self._asked_at = commits.executed, context.now
+        is_stalled = context.now - self._asked_at[1] >= NEW_SNAPSHOT_TICKS * context.settings.tuning.sync_grace_ms
+        if held is None or not commits.base <= held[0].position < stable.position <= commits.executed:
+            return
+        if is_stalled and self._grants_snapshot(peer):
+            batches = []
+            for position, ref in commits.batches(held[0].position):
+                if position <= stable.position:
+                    epoch = epoch_at(context.transitions, position)
+                    batches.append((ref, epoch, context.trusts_members(epoch)))
+            replay = Replay(held[0].checkpoint.height, tuple(batches))
+            context.emit(SaveSnapshot(stable, links_to(context.transitions, stable), replay))
 
     def cover_damage(self, height: int) -> None:
         """Take a snapshot at or above `height` soon, even in an idle group.

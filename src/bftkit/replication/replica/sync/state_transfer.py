@@ -225,8 +225,12 @@ class StateTransfer:
         """Return whether execution is blocked by a missing batch body or a missing state."""
         return self._commits.lacks_state or any(not self._bodies.holds(ref) for ref in self._commits.next_refs or ())
 
-    def _is_confirmed(self, member: ReplicaIndex) -> bool:
-        """Return whether f + 1 members offer, or recently had, the snapshot that `member` offers."""
+    def _is_confirmed(self, member: ReplicaIndex, *, counts_recent: bool = False) -> bool:
+        """Return whether f + 1 members offer the snapshot that `member` offers.
+
+        With `counts_recent`, members that had the snapshot recently count too. They prove the snapshot's contents, but
+        not that a correct member can still send it.
+        """
         offer = self.offers[member]
         if offer is None:
             return False
@@ -235,7 +239,8 @@ class StateTransfer:
             [
                 peer
                 for peer, other in enumerate(self.offers)
-                if other is not None and (_snapshot_id(other) == _snapshot_id(offer) or digest in other.recent)
+                if other is not None
+                and (_snapshot_id(other) == _snapshot_id(offer) or (counts_recent and digest in other.recent))
             ]
         )
 
@@ -278,7 +283,7 @@ class StateTransfer:
             for member, offer in enumerate(self.offers)
             if offer is not None
             and offer.head not in self.earlier_installs
-            and (self._is_confirmed(member) or self._is_certified(offer))
+            and (self._is_confirmed(member, counts_recent=True) or self._is_certified(offer))
         ]
         return [member for *_, member in sorted(ranked)]
 
@@ -335,12 +340,21 @@ class StateTransfer:
         candidates = self._candidates()
         if self.download is None and candidates and self._context.now >= self.retry_at:
             self._start_download(candidates[0])
-        if self.download is not None or candidates:
+        is_fetching = self.download is not None or bool(candidates)
+        if is_fetching and not self._may_lack_correct_source(candidates):
             self._unproven_ticks = 0
-            return True
-        if any(self.offers) or self._commits.lacks_state:
+        elif any(self.offers) or self._commits.lacks_state:
             self._request_offers()
-        return any(self.offers)
+        return is_fetching or any(self.offers)
+
+    def _may_lack_correct_source(self, candidates: list[ReplicaIndex]) -> bool:
+        """Return whether the download needs equal offers, and only Byzantine members may have a proven snapshot."""
+        download = self.download
+        return (
+            download is not None
+            and not certifies_bytes(download.certificate.checkpoint, download.head)
+            and not self._includes_honest(download.sources.union(candidates))
+        )
 
     def _request_offers(self) -> None:
         """Request snapshot offers from all members simultaneously, so that the offers are likely to match."""
