@@ -148,7 +148,14 @@ def test_lossy_input_is_refused(annotation, value, words):
 
 
 @pytest.mark.parametrize("bits", ["fff8000000000000", "7ff8000000000001", "7ff0000000000001"])
-def test_a_nan_keeps_its_sign_and_payload(bits):
+def test_all_nans_are_stored_alike_because_their_bits_depend_on_the_cpu(bits):
     value = msgspec.msgpack.decode(bytes.fromhex(f"cb{bits}"))
+    lookalike = bytes.fromhex(f"cb{bits}")
+    for kind, make in (
+        (float, lambda number: number),
+        (Point, lambda number: Point(number, lookalike)),
+        (Any, lambda number: [lookalike, -inf, 2**70, {number: number}]),
+    ):
+        assert ValueCodec(kind, "value").encode(make(value)) == dump(make(nan))
     check_round_trip(Any, [value, [2**70, value]])
     check_round_trip(dict[float, float], [{value: value}])

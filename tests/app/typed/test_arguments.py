@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from enum import Enum, Flag, IntEnum
+from enum import Enum, Flag, IntEnum, IntFlag
 from functools import cache
 from types import GenericAlias
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from bftkit import Rejected, Replicated, command, renamed_from
+from bftkit import ConfigurationError, Rejected, Replicated, command, renamed_from
 from bftkit.app.typed.encoding import MAX_COLLIDING_KEYS, MAX_INTEGER_KEYS, dump
 from bftkit.app.typed.json_values import value_as_json
 from bftkit.app.typed.machine import TypedMachine
@@ -363,3 +363,13 @@ def test_a_decimal_nan_is_refused(value):
 def test_a_url_can_express_none(kind, text, value):
     _, http = echo_of(kind)
     assert http.from_parameters([("value", text)]) == http.procedure.encode((value,), {})
+
+
+@pytest.mark.parametrize("kind", [IntFlag("Open", ["READ"]), Flag("Wide", [f"BIT{bit}" for bit in range(17)])])
+def test_a_flag_whose_cached_values_could_fill_the_memory_is_refused(kind):
+    class Rights(Replicated):
+        @command
+        def grant(self, rights: list[kind]) -> None: ...
+
+    with pytest.raises(ConfigurationError, match="unbounded Flag"):
+        TypedMachine(Rights())

@@ -21,6 +21,7 @@ from bftkit.testing.checks.safety import Violation
 from bftkit.testing.faults.profile import Profile, profile_of
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish
+from tests.app.export import test_exact_json
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replication.replica import test_message_validation
@@ -394,6 +395,13 @@ MUTANTS = (
         fails(
             test_state_sources.test_a_withheld_snapshot_that_correct_members_have_deleted_does_not_outrank_their_offers
         ),
+    ),
+    Mutant(
+        "states: a NaN keeps its bits",
+        "The state does not depend on the CPU that computed a NaN.",
+        "bftkit.app.typed.values:dump_floats",
+        rewriting("if _NAN.match(data, at):", "if False:"),
+        fails(test_exact_json.test_all_nans_are_stored_alike_because_their_bits_depend_on_the_cpu, "fff8000000000000"),
     ),
 )
 """All of them."""

@@ -8,7 +8,6 @@ jq, which may read every number as a double.
 import json
 import math
 import re
-import struct
 from base64 import b64decode, b64encode
 from collections.abc import Callable
 from datetime import datetime
@@ -32,19 +31,12 @@ _MAP = "$map"
 _decode_raw = decoder_for(msgspec.Raw)
 
 
-def _nan_from_bits(text: str) -> float:
-    if not re.fullmatch("[7f]ff(?!0{13})[0-9a-f]{13}", text):
-        raise ValueError("expected the 16 hexadecimal digits of a NaN")
-    return float(struct.unpack(">d", bytes.fromhex(text))[0])
-
-
 _ESCAPES: dict[str, Callable[[str], Any]] = {
     "$bytes": lambda text: b64decode(text, validate=True),
     "$datetime": lambda text: msgspec.convert(text, datetime),
     "$float": float,
     "$int": lambda text: int(text, 0),
     "$msgpack": lambda text: _decode_raw(b64decode(text, validate=True)),
-    "$nan": _nan_from_bits,
     "$str": lambda text: b64decode(text, validate=True).decode("utf-8", "surrogatepass"),
 }
 """The parser for each escape that holds a string."""
@@ -95,8 +87,6 @@ def _number_to_json(value: float, shape: Shape) -> Any:
         if value.bit_length() > _MAX_DECIMAL_BITS:
             return {"$int": hex(value)}
         return {"$int": str(value)} if takes_text(shape, str(value)) else str(value)
-    if math.isnan(value) and dump(value) != dump(math.nan):
-        return {"$nan": struct.pack(">d", value).hex()}
     if not math.isfinite(value):
         return {"$float": json.dumps(value)} if takes_text(shape, json.dumps(value)) else json.dumps(value)
     # Other tools may drop the ".0", and "-0" is the integer 0.

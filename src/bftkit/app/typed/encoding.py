@@ -1,5 +1,6 @@
 """Msgpack encoding of application values, with arbitrary-size integers and limits on untrusted input."""
 
+import re
 from collections.abc import Callable
 from datetime import datetime
 from traceback import walk_tb
@@ -63,6 +64,10 @@ _COLLIDING = frozenset([*_CONTAINERS, *range(0xC7, 0xCC), *range(0xD4, 0xD9)])
 """The msgpack formats (containers, extensions and floats) that allow hash collisions among untyped keys."""
 _INTEGERS = frozenset([*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x100)])
 
+_NAN = re.compile(rb"\xcb[\x7f\xff](?!\xf0\x00{6})[\xf0-\xff]")
+"""Matches the start of an encoded NaN with any sign and payload."""
+_CANONICAL_NAN = bytes.fromhex("cb7ff8000000000000")
+
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -87,6 +92,24 @@ def dump(value: Any) -> bytes:
         return _encode(
             _with_big_integers(msgspec.to_builtins(value, builtin_types=(bytes, bytearray, memoryview, datetime)))
         )
+
+
+def dump_floats(value: Any) -> bytes:
+    """Encode a value like `dump`, but give every NaN the same bits.
+
+    The sign and payload of a computed NaN depend on the CPU: `inf - inf` is negative on x86 and positive on ARM.
+    """
+    if not _NAN.search(data := dump(value)):
+        return data
+    at, result = 0, bytearray(data)
+    while at < len(data) and data[at] in _FORMATS:  # a `Raw` may be malformed
+        if _NAN.match(data, at):
+            result[at : at + len(_CANONICAL_NAN)] = _CANONICAL_NAN
+        width, length, values = _FORMATS[data[at]]
+        at += 1 + width
+        if not values:
+            at += length + int.from_bytes(data[at - width : at])
+    return bytes(result)
 
 
 def _with_big_integers(value: Any) -> Any:

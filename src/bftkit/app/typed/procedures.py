@@ -27,6 +27,7 @@ from bftkit.app.typed.values import (
     class_attributes,
     equality_is_whole,
     refuse_decimal_nan,
+    require_bounded_flags,
     require_encodable,
     require_unchanged,
     type_hints,
@@ -274,6 +275,7 @@ class Procedure:
         self.result: Any = hints.get("return", Any)
         for name, annotation, *_ in fields:
             require_encodable(annotation, f"{self._title}: {name}")
+            require_bounded_flags(annotation, f"{self._title}: {name}")
         if self.shard_by and not _is_key(types.type_info(hints.get(self.shard_by, Any))):
             raise ConfigurationError(
                 f"{self._title}: shard key {self.shard_by} must be str, bytes, int, or another key type of a Table"

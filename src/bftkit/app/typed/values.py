@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from copy import copy as copy_of
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import KEEP, Enum, Flag
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
@@ -19,12 +19,23 @@ import msgspec
 from msgspec import inspect as types
 
 from bftkit.app.execution.user_code import is_local
-from bftkit.app.typed.encoding import MAX_DEPTH, decode_plain, decoder_for, dump, is_nested_too_deep, raised_by_user
+from bftkit.app.typed.encoding import (
+    MAX_DEPTH,
+    decode_plain,
+    decoder_for,
+    dump,
+    dump_floats,
+    is_nested_too_deep,
+    raised_by_user,
+)
 from bftkit.app.typed.shapes import Shape, contents_of, has_missing_hook, rename, shape_of, type_info, wire_type
 from bftkit.errors import ConfigurationError
 
 BELOW_A_MICROSECOND = re.compile(r"\.[0-9]{6}0*+[1-9]")
 """Matches sub-microsecond digits in a time string, which msgspec would silently round."""
+
+MAX_FLAG_BITS = 16
+"""Maximum number of bits that a Flag in an argument may define."""
 
 _SIMPLE = (bool, bytes, float, int, str, type(None))
 _RECURSION = types.NoneType()
@@ -54,11 +65,12 @@ class Layout:
         self.has_aliases: bool = self.aliased != self.shape
         if self.has_aliases and any(each.kind in ("Raw", "Ext") for each in self.shape.walk()):
             raise ConfigurationError(f"{title} cannot combine `renamed_from` with msgspec's Raw or Ext types")
-        self.encode: Callable[[Any], bytes] = dump
+        encode = dump_floats if any(each.kind in ("Any", "float") for each in self.shape.walk()) else dump
+        self.encode: Callable[[Any], bytes] = encode
         """A function that encodes a value without validation."""
         self.decode: Callable[[bytes], Any] = decode
         if self.has_aliases:
-            self.encode = lambda value: dump(rename(decode_plain(dump(value)), self.aliased))
+            self.encode = lambda value: encode(rename(decode_plain(dump(value)), self.aliased))
             self.decode = lambda data: decode(dump(rename(decode_plain(data), self.aliased, to_aliases=True)))
 
 
@@ -351,6 +363,21 @@ def require_encodable(annotation: Any, title: str) -> None:
                 raise ConfigurationError(f"unsupported type {kind} in {title}: msgpack cannot encode it{advice}")
     except (TypeError, NameError) as error:
         raise ConfigurationError(f"{title}: {error}") from None
+
+
+def require_bounded_flags(annotation: Any, title: str) -> None:
+    """Raise ConfigurationError if an argument has a Flag with too many possible values.
+
+    Python caches every value of a Flag forever, so clients could fill the memory of all members.
+    """
+    for part in _parts(annotation):
+        if isinstance(part, types.EnumType) and issubclass(part.cls, Flag):
+            members = vars(part.cls)
+            if members["_boundary_"] is KEEP or members["_flag_mask_"].bit_count() > MAX_FLAG_BITS:
+                raise ConfigurationError(
+                    f"unbounded Flag in {title}: Python would cache every value that a client sends; declare "
+                    f"{part.cls.__name__} with `boundary=enum.STRICT` and at most {MAX_FLAG_BITS} bits, or use an int"
+                )
 
 
 def _depends_on_unicode(pattern: str) -> bool:
