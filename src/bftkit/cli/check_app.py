@@ -22,6 +22,7 @@ EFFECTS = {
     "event": "emits different events",
     "state": "leads to different states",
     "exception": "stops its node in some runs only",
+    "overflow": "exceeds the recursion limit, which members reach at different depths",
     "raises": "stops its node: any client can submit it, and every member that executes it stops",
 }
 """Description of each possible `effect` of a finding."""
@@ -160,6 +161,8 @@ def _text(verdict: "ApplicationVerdict") -> str:
 def _hint(found: "ApplicationFinding") -> str:
     from bftkit.testing.determinism.conditions import CAUSES
 
+    if found.effect == "overflow":
+        return "count the depth and raise `Rejected` well below the limit, or use a loop"
     if found.effect == "raises":
         return "raise `Rejected` instead; `check` does not help, as a Byzantine member can skip it"
     return CAUSES.get(

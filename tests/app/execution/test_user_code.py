@@ -308,7 +308,7 @@ def test_a_recursion_limit_that_is_too_high_is_refused():
     limit = sys.getrecursionlimit()
     sys.setrecursionlimit(HIGHEST_LIMIT * 2)
     try:
-        with pytest.raises(ConfigurationError, match="recursive commands overflow at the same depth"):
+        with pytest.raises(ConfigurationError, match="the same stack space"):
             require_machine(Counter())
     finally:
         sys.setrecursionlimit(limit)

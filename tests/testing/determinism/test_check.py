@@ -110,3 +110,10 @@ def test_what_cannot_be_tried_is_refused():
         check_application("tests.testing.determinism.wrong_applications:Missing")
     with pytest.raises(ConfigurationError, match="move the class to an importable module"):
         check_application("__main__:Mine")
+
+
+def test_a_command_that_reaches_the_recursion_limit_is_reported():
+    commands = [encode_call(wrong.Recursive.count, levels) for levels in (3, 5_000)]
+    finding = check_application(wrong.Recursive, commands, count=2).finding
+    assert finding is not None
+    assert (finding.effect, finding.number) == ("overflow", 2)

@@ -252,3 +252,15 @@ class Founders(Replicated):
             raise Rejected("only founders vote")
         self.votes[caller()] = True
         return time.time() if all(self.votes.values()) else 0.0
+
+
+class Recursive(Replicated):
+    """On Python 3.11, the depth that overflows depends on how often the command has run."""
+
+    @command
+    def count(self, levels: int) -> int:
+        return _count(levels)
+
+
+def _count(levels: int) -> int:
+    return 1 + sum(_count(each) for each in [levels - 1]) if levels else 0

@@ -20,7 +20,7 @@ def require_machine(machine: Any) -> None:
     if sys.getrecursionlimit() > HIGHEST_LIMIT:
         raise ConfigurationError(
             f"recursion limit too high: sys.getrecursionlimit() is {sys.getrecursionlimit():,}; it must be at most "
-            f"{HIGHEST_LIMIT:,}, so that recursive commands overflow at the same depth on all members"
+            f"{HIGHEST_LIMIT:,}, so that commands have the same stack space on all members"
         )
     name = type(machine).__name__
     missing = [method for method in _REQUIRED if not callable(getattr(machine, method, None))]

@@ -472,10 +472,11 @@ def has_stack_room() -> bool:
 
 
 def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
-    """Call a function at a fixed stack depth, so that RecursionError occurs at the same point on every replica.
+    """Call a function at a fixed stack depth, so that it has the same number of frames on every replica.
 
     Replicas call the state machine from different stack depths, so a recursive command could otherwise fail on only
-    some of them. The caller must ensure that `padding_frames()` is not negative.
+    some of them. Python does not count frames reproducibly, so a command must still stay well below the limit (decision
+    0049). The caller must ensure that `padding_frames()` is not negative.
 
     Raises:
         ApplicationError: The program's recursion limit is too high.

@@ -49,7 +49,7 @@ class ApplicationFinding(msgspec.Struct, frozen=True, kw_only=True):
     effect: str
     """The kind of difference: "result", "event", "state" or "exception".
 
-    The value is "raises" if the command halts every node instead.
+    The value is "raises" if the command halts every node instead, and "overflow" if it raises RecursionError.
     """
     number: int
     """The command's position in the sequence, counting from 1."""
@@ -198,12 +198,23 @@ def _find(laboratory: Laboratory, batches: Sequence[list[bytes]], usual: Trace) 
                 batches, usual, other, place, cause
             )
     if not usual.steps[-1].error:
-        return None
+        return _first_overflow(batches, usual)
     apart = _last_apart(batches[: len(usual.steps)])
     alone = laboratory.execute(apart)
     if alone.steps[-1].error:
         return _describe(apart, alone, alone, len(alone.steps) - 1)
     return _describe(batches, usual, usual, len(usual.steps) - 1)
+
+
+def _first_overflow(batches: Sequence[list[bytes]], usual: Trace) -> ApplicationFinding | None:
+    """Return the first command that exceeds the recursion limit, whose exact depth differs between members."""
+    pairs = (
+        pair for batch, step in zip(batches, usual.steps, strict=True) for pair in zip(batch, step.results, strict=True)
+    )
+    for number, (command, result) in enumerate(pairs, 1):
+        if result == CommandFailure(RecursionError.__name__):
+            return ApplicationFinding(effect="overflow", number=number, command=command, batch=1, detail=_shown(result))
+    return None
 
 
 def _last_apart(batches: Sequence[list[bytes]]) -> list[list[bytes]]:
