@@ -367,9 +367,8 @@ def test_a_url_can_express_none(kind, text, value):
 
 @pytest.mark.parametrize("kind", [IntFlag("Open", ["READ"]), Flag("Wide", [f"BIT{bit}" for bit in range(17)])])
 def test_a_flag_whose_cached_values_could_fill_the_memory_is_refused(kind):
-    class Rights(Replicated):
-        @command
-        def grant(self, rights: list[kind]) -> None: ...
+    def grant(self, rights): ...
 
+    grant.__annotations__ = {"rights": GenericAlias(list, kind)}
     with pytest.raises(ConfigurationError, match="unbounded Flag"):
-        TypedMachine(Rights())
+        TypedMachine(type("Rights", (Replicated,), {"grant": command(grant)})())

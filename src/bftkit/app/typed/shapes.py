@@ -227,9 +227,8 @@ def _shape(kind: Any, with_aliases: bool) -> Shape:
         case types.DictType():
             return Shape("dict", (inner(kind.key_type), inner(kind.value_type)), constraints=constraints)
         case types.UnionType():
-            return Shape(
-                "union", tuple(sorted((one for each in kind.types for one in inner(each).alternatives), key=dump))
-            )
+            items = sorted((one for each in kind.types for one in inner(each).alternatives), key=dump)
+            return ANY if ANY in items else Shape("union", tuple(items))  # msgspec ignores the alternatives to Any
         case types.LiteralType():
             return Shape("enum", members=tuple(sorted((ascii(value), value) for value in kind.values)))
         case types.EnumType():

@@ -1,0 +1,38 @@
+"""If a union may gain a type, then old and new programs store and read all values alike until the upgrade."""
+
+from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+from enum import IntEnum
+from itertools import permutations
+from typing import Any, Literal
+from uuid import UUID
+
+import msgspec
+
+from bftkit import ConfigurationError
+from bftkit.app.typed.schema import event_differences
+from bftkit.app.typed.values import ValueCodec
+
+Level = IntEnum("Level", ["LOW"])
+Cat = msgspec.defstruct("Cat", [], tag=True)
+VALUES = [None, 1, 0.5, "a", bytes(16), Decimal(1), UUID(int=1), date.min, Level.LOW, Cat(), [1], {}]
+TYPES: list[Any] = [*map(type, VALUES), Any, Literal[1]]
+
+
+def stored(codec: ValueCodec, value: Any) -> str:
+    try:
+        return repr((data := codec.encode(value), codec.decode(data)))
+    except TypeError:
+        return "refused"
+
+
+def test_an_accepted_alternative_changes_no_value():
+    accepted = 0
+    for first, added in permutations(TYPES, 2):
+        with suppress(ConfigurationError):  # an ambiguous union
+            old, new = ValueCodec(first, "old"), ValueCodec(first | added, "new")
+            if not event_differences("value", old.layout.shape, new.layout.shape):
+                new, accepted = new.restricted(old.layout.shape), accepted + 1
+                assert [stored(old, each) for each in VALUES] == [stored(new, each) for each in VALUES], (first, added)
+    assert accepted > 100
