@@ -88,6 +88,7 @@ def check_round_trip(annotation, values):
         (float, [1.0, -0.0, 0.1, 1e23, 1e308, 5e-324, inf, -inf, nan]),
         (int | float | str | bool | None, [1, 1.0, "1", 2**60, str(2**60), 2.0**60, nan, "NaN", True, None]),
         (int | float | bytes, [10**19, b"\xd7m\xf8", inf]),
+        (Decimal | Rights, [Rights.READ, Decimal(1)]),
         (Decimal, [Decimal("1.10"), Decimal("-0"), Decimal("1E+400"), Decimal("NaN")]),
         (Decimal | int | float, [Decimal(5), 5, 2**60, 0.5, 5.0]),
         (datetime, [MOMENT, MOMENT.replace(tzinfo=None), datetime.max.replace(tzinfo=UTC)]),

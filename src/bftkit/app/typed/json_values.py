@@ -188,6 +188,10 @@ def scalar_from_json(value: Any, shape: Shape, path: str, *, in_hex: bool) -> An
                 values = dict.fromkeys(repr(member) for each in shape.alternatives for _, member in each.members)
                 raise ValueError(f"Invalid enum value {reprlib.repr(value)}: expected one of {', '.join(values)}")
             return _bytes(value, in_hex) if "bytes" in kinds else value
+        if type(value) is int and any(
+            each.is_open or value in dict(each.members).values() for each in shape.alternatives
+        ):
+            return value  # a member of an enum, even if the union also has a Decimal
         return _number(value, kinds) if type(value) in (int, Decimal) else value
     except ValueError as error:
         raise ValueError(f"{error} - at `{path}`") from None
