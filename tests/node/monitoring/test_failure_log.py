@@ -39,6 +39,7 @@ def test_each_place_is_logged_once_a_minute_with_its_traceback(caplog):
         "a query raised KeyError",
         "the command at 7/6 raised ValueError; 4 more since the last message",
     ]
+    assert [vars(record)["event"] for record in caplog.records[1:3]] == ["command_failed", "query_failed"]
     assert all(record.exc_info for record in caplog.records)
 
 

@@ -38,8 +38,9 @@ class FailureLog:
             self._latest[kind, place] = (logged_at, more + 1)
             return
         self._latest[kind, place] = (now, 0)
-        which = "a check" if failed.is_check else "a query"
+        which, event = ("a check", "check_failed") if failed.is_check else ("a query", "query_failed")
         if failed.index is not None:
+            event = "command_failed"
             which = f"the {'command' if failed.index >= 0 else 'hook or timer'} at {failed.height}/{failed.index}"
         text = f"{which} raised {kind}{f'; {more} more since the last message' if more else ''}"
         about = {"height": failed.height, "index": failed.index, "kind": kind}
@@ -48,7 +49,7 @@ class FailureLog:
             traceback.format_exception(failed.error)  # it calls methods of the exception, and `logging` would raise
         except Exception:
             error, text = None, f"{text}; its traceback, which ends at {place}, cannot be formatted"
-        log_event(_logger, logging.WARNING, self._node, "command_failed", text, error, **about)
+        log_event(_logger, logging.WARNING, self._node, event, text, error, **about)
 
     def note_skip(self, entries: str) -> None:
         """Warn that `node.skip` is set, because an incorrect setting can undo executed commands."""
