@@ -458,8 +458,14 @@ class EngineSpec(msgspec.Struct, frozen=True):
             raise ValueError(
                 f"engine {self.name} must define `commit_problem`; otherwise a member could forge decisions"
             )
+        self._check_reads(is_byzantine=is_byzantine)
+
+    def _check_reads(self, *, is_byzantine: bool) -> None:
         if is_byzantine and self.answers_reads:
             raise ValueError(f"{self.name} cannot set `answers_reads`: a BFT engine must use `voted_position`")
+        # A client of a crash-tolerant group accepts a single answer, but one member's votes may lag behind a quorum's.
+        if not is_byzantine and self.voted_position is not None:
+            raise ValueError(f"{self.name} cannot set `voted_position`: a crash-tolerant engine uses `answers_reads`")
 
     def window_problem(self, context: EngineContext) -> str | None:
         """Check that the engine's window is large enough to reach the first checkpoint.

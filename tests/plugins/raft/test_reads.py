@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.core.inputs import ReadIndexRequest
 from bftkit_raft.election import become_follower
+from bftkit_raft.engine import SPEC
 from bftkit_raft.messages import AppendEntries, AppendRejected, ReadIndex, ReadIndexReply, ReadIndexSession, TimeoutNow
 from tests.plugins.raft.lone import Lone, batch, index_of, reads, sent, sent_to
 from tests.plugins.raft.parts import elected, group_of, leader_of
@@ -302,3 +304,8 @@ def test_groups_with_leases_elect_and_serve():
     assert [answer.token for _, answer in group.reads] == [1]
     group.crash(leader.number)
     group.run_until(lambda: (now := leader_of(group)) is not None and now is not leader, limit=6 * T)
+
+
+def test_a_crash_tolerant_engine_cannot_serve_reads_from_one_members_votes():
+    with pytest.raises(ValueError, match="cannot set `voted_position`"):
+        replace(SPEC, answers_reads=False, voted_position=lambda engine: engine.state.log.last)

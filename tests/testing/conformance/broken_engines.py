@@ -419,7 +419,9 @@ class LooseOptions(msgspec.Struct, frozen=True):
     batches_per_position: int = 16
 
 
-CRASH_TOLERANT = msgspec.structs.replace(PBFT, name="majorities", fault_model=FaultModel.CRASH, min_members=2)
+CRASH_TOLERANT = msgspec.structs.replace(
+    PBFT, name="majorities", fault_model=FaultModel.CRASH, min_members=2, voted_position=None
+)
 """PBFT for crash faults only: a majority is a quorum."""
 
 BROKEN: dict[str, EngineSpec] = {
