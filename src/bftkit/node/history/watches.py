@@ -4,8 +4,10 @@ Clients then fetch the result with a normal read, so they need not trust the not
 one of its dependencies changes: a row, the set of keys, or the current block.
 """
 
-from collections import deque
+import math
+from collections import defaultdict, deque
 from hashlib import sha256
+from operator import attrgetter
 from time import perf_counter
 
 import anyio
@@ -13,7 +15,7 @@ import anyio
 from bftkit.app.execution.blocks import BlockUse, after_block
 from bftkit.app.execution.executor import Executor
 from bftkit.client.admin_messages import AwaitChange
-from bftkit.core.fair_share import fair_choice
+from bftkit.core.fair_share import authority_of, fair_choice
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.history.waiting import Waiter, Waiting
 
@@ -23,12 +25,9 @@ MAX_ROWS = 64
 A query that reads more rows is rerun after every block.
 """
 ROUND_S = 0.005
-"""The time budget for one round of watch queries, and also the minimum delay between rounds."""
-PAUSE_FACTOR = 9
-"""Delay after a round of watch queries, as a multiple of the round's duration.
-
-This factor limits watches to a tenth of the application thread's time.
-"""
+"""The time budget for one round of watch queries, and also the minimum delay between an authority's rounds."""
+TIME_SHARE = 0.1
+"""The share of the application thread's time for watches, which busy authorities divide equally."""
 MAX_QUERIES_PER_ROUND = 256
 """Maximum number of watch queries run in one call into the application thread."""
 
@@ -48,6 +47,24 @@ class _RowsRead(set[bytes | None]):
             super().add(key)
 
 
+class _Share:
+    """The watches of one authority that must be rerun.
+
+    Each authority pauses separately, so it does not pay for the expensive queries of another.
+    """
+
+    def __init__(self) -> None:
+        self.due: dict[Waiter, None] = {}
+        self.resume_at = -math.inf
+        self.served_at: dict[bytes, float] = {}
+        """The time of each holder's latest turn."""
+
+    def next_round(self) -> list[Waiter]:
+        """Choose the watches to run, starting with the holder whose latest turn is the oldest."""
+        self.served_at = {each.holder: self.served_at.get(each.holder, -math.inf) for each in self.due}
+        return fair_choice(sorted(self.due, key=lambda each: self.served_at[each.holder]), MAX_QUERIES_PER_ROUND, b"")
+
+
 class Watches:
     """Serves `AwaitChange` requests, which wait until a query's result changes."""
 
@@ -56,7 +73,8 @@ class Watches:
         self._executor = application.executor
         self.waiting: Waiting = Waiting(self._forget)
         self._requests: dict[Waiter, AwaitChange] = {}
-        self._due: dict[Waiter, None] = {}
+        self._shares = defaultdict[bytes, _Share](_Share)
+        self._is_running = False
         self._sources: dict[Waiter, list[Source]] = {}
         self._readers: dict[Source, dict[Waiter, None]] = {}
         self._versions: dict[Source, int] = {}
@@ -67,12 +85,17 @@ class Watches:
     def add(self, request: AwaitChange, waiter: Waiter) -> None:
         """Register a watch, to be answered when its query result changes."""
         if self.waiting.add(waiter):
-            self._requests[waiter], self._due[waiter] = request, None
-            self._wake.set()
+            self._requests[waiter] = request
+            self._schedule(waiter)
+
+    def _schedule(self, waiter: Waiter) -> None:
+        self._unlink(waiter)
+        self._shares[authority_of(waiter.holder)].due[waiter] = None
+        self._wake.set()
 
     def _forget(self, waiter: Waiter) -> None:
         del self._requests[waiter]
-        self._due.pop(waiter, None)
+        self._shares[authority_of(waiter.holder)].due.pop(waiter, None)
         self._unlink(waiter)
 
     def _unlink(self, waiter: Waiter) -> None:
@@ -85,32 +108,39 @@ class Watches:
         """Schedule the watches affected by newly executed batches."""
         rows = self._executor.rows
         # A running query's dependencies are not known yet, so `run` checks for changes after it finishes.
-        if not self._due and (self._requests or (rows is not None and rows.written is not None)):
+        if not self._is_running and (self._requests or (rows is not None and rows.written is not None)):
             self._find_due()
-            if self._due:
-                self._wake.set()
 
     async def run(self) -> None:
         """Rerun the queries whose dependencies have changed, until cancelled."""
-        served_last = b""
         while True:
             self._find_due()
-            if not self._due:
+            share = min((each for each in self._shares.values() if each.due), key=attrgetter("resume_at"), default=None)
+            if share is None or anyio.current_time() < share.resume_at:
                 self._wake = anyio.Event()
-                await self._wake.wait()
-                continue
-            waiters = fair_choice(list(self._due), MAX_QUERIES_PER_ROUND, served_last)
-            requests = [self._requests[waiter] for waiter in waiters]
-            outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
-            self.queries += len(outcomes)
-            served_last = waiters[len(outcomes) - 1].holder
-            for waiter, sources in zip(waiters, outcomes, strict=False):
-                self._settle(waiter, sources)
-            await anyio.sleep(max(ROUND_S, PAUSE_FACTOR * took_s))
+                with anyio.CancelScope(deadline=math.inf if share is None else share.resume_at):
+                    await self._wake.wait()
+            elif self._executor.runner.pauses_queries:
+                await anyio.sleep(ROUND_S)
+            else:
+                await self._run_round(share)
+
+    async def _run_round(self, share: _Share) -> None:
+        waiters, began, self._is_running = share.next_round(), anyio.current_time(), True
+        requests = [self._requests[waiter] for waiter in waiters]
+        outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
+        self.queries += len(outcomes)
+        for waiter, sources in zip(waiters, outcomes, strict=False):
+            share.served_at[waiter.holder] = began
+            self._settle(waiter, sources)
+        busy = sum(each is share or bool(each.due) or each.resume_at > began for each in self._shares.values())
+        share.resume_at = anyio.current_time() + max(ROUND_S, busy * took_s / TIME_SHARE - took_s)
+        self._is_running = False
 
     def _find_due(self) -> None:
         for source in self._take_changes():
-            self._due |= self._readers.get(source, {})
+            for waiter in tuple(self._readers.get(source, ())):
+                self._schedule(waiter)
 
     def _take_changes(self) -> list[Source]:
         rows, versions = self._executor.rows, dict[Source, int]({_BLOCK: self._executor.height})
@@ -131,8 +161,7 @@ class Watches:
         if sources is None:
             self.waiting.answer(waiter)
         elif waiter in self._requests:
-            del self._due[waiter]
-            self._unlink(waiter)
+            del self._shares[authority_of(waiter.holder)].due[waiter]
             self._sources[waiter] = sources
             for source in sources:
                 self._readers.setdefault(source, {})[waiter] = None
