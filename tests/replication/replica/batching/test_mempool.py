@@ -254,3 +254,15 @@ def test_a_request_that_was_in_a_batch_is_never_refused():
     mempool.take_back(lost.ref.__eq__)
     assert (mempool.in_flight, mempool.waiting_requests) == (1, 1)
     assert not any(mempool.drain())
+
+
+@pytest.mark.parametrize("rivals", [[b"acme/evil"] * 8, [b"evil/%d" % name for name in range(8)]])
+def test_a_late_read_comes_first_in_its_share_of_the_batches(rivals: list[bytes]):
+    firsts = 0
+    for attempt in range(100):
+        mempool = Mempool(settings_of())
+        for number, client in enumerate([*rivals, b"acme/shop"]):
+            mempool.admit(0, Submission(number, b"%d %d" % (attempt, number), canonical(client), 1, client, True))
+        (body,) = close(mempool, now=1_000)
+        firsts += msgspec.msgpack.decode(body.blob)[0] == b"acme/shop"
+    assert 35 <= firsts <= 65

@@ -6,12 +6,14 @@ decides when a smaller batch closes. Clients are served round-robin, so a faulty
 
 import sys
 from collections.abc import Callable, Sequence
+from hashlib import sha256
 from operator import attrgetter
 
 from msgspec.structs import replace
 
 from bftkit.app.execution.requests import OVERLOADED, Reason
 from bftkit.core.batch import BatchRef, cost_us, full_us
+from bftkit.core.fair_share import authority_of
 from bftkit.replication.replica.batching.client_queue import RequestQueue
 from bftkit.replication.replica.batching.pacing import BatchPacer
 from bftkit.replication.replica.inputs import Submission
@@ -39,6 +41,16 @@ Each token is refused if the request is evicted.
 """
 
 _is_read = attrgetter("is_read")
+
+
+def _shuffle_parties(reads: list[Submission]) -> None:
+    """Give each authority, and each of its clients, an equal chance to come first in a batch of reads.
+
+    The first read can exhaust the batch's budget, so in order of arrival a busy client would starve all others. The
+    order depends on all nonces, which no single client knows.
+    """
+    seed = sha256(b"".join(each.key for each in reads)).digest()
+    reads.sort(key=lambda each: [sha256(seed + name).digest() for name in (authority_of(each.client), each.client)])
 
 
 class Mempool:
@@ -154,6 +166,8 @@ class Mempool:
                 waiting.appendleft(other)
                 count -= other.count
             chosen = [each for each in chosen if each.is_read == are_reads]
+            if are_reads:
+                _shuffle_parties(chosen)
         ref = make([submission.data for submission in chosen], count, are_reads)
         self._in_flight[ref.digest] = ref, chosen, now
         self._pacer.on_closed(now)
