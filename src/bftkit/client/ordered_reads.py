@@ -37,7 +37,10 @@ class QueryResult(msgspec.Struct, frozen=True):
     answer: bytes
     """The bytes that the state machine returned."""
     height: int | None
-    """The executed height that the answer reflects, or None for a stale read, whose height is unknown."""
+    """The executed height that the answer reflects, or None for a stale read, whose height is unknown.
+
+    If members gave the answer at different heights, this may be any height in between.
+    """
     ordered: bool = False
     """Whether the read was ordered through the log."""
 
