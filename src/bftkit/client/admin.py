@@ -175,21 +175,6 @@ class ClientAdmin:
         self._require_open()
         return (await self._barrier(timeout)).height or 0
 
-    async def changed_height(self, *, timeout: float = 10.0) -> int:
-        """Order a barrier to find out when the state last changed.
-
-        Args:
-            timeout: Maximum time to wait, in seconds.
-
-        Returns:
-            The last height before the barrier at which a command may have changed the state.
-
-        Raises:
-            NotReady: The barrier timed out.
-        """
-        self._require_open()
-        return int((await self._barrier(timeout)).answer)
-
     async def ask_one(self, name: str, operation: AdminOperation, *, timeout: float) -> AdminResponse | None:
         """Send an admin request to one replica.
 

@@ -266,13 +266,6 @@ class OfferEpochs(_Operation, frozen=True, tag=20):
     records: AddressRecords
 
 
-class GetChangedHeight(_Operation, frozen=True, tag=16):
-    """A request for the last height at which an observer's state may have changed.
-
-    This is the observer's equivalent of a barrier (see `ReadRequest`).
-    """
-
-
 Subscription = GetBlocks | AwaitChange
 """Long-polling operations.
 
@@ -296,7 +289,6 @@ NodeOperation = (
     | GetBodies
     | FindTransaction
     | OfferEpochs
-    | GetChangedHeight
 )
 """The operations that do not query the application."""
 

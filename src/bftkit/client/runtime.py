@@ -10,7 +10,7 @@ import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from bftkit.app.execution.requests import Busy, ReadReply, Reason, RefusalCode
-from bftkit.app.execution.state_machine import SCHEMA_QUERY
+from bftkit.app.execution.state_machine import READY_QUERY, SCHEMA_QUERY
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.admin import ClientAdmin
 from bftkit.client.admin_messages import (
@@ -25,7 +25,6 @@ from bftkit.client.admin_messages import (
     AdminRequest,
     AdminResponse,
     AnyQuery,
-    GetChangedHeight,
     LinearizableQuery,
     Listen,
     StaleQuery,
@@ -367,7 +366,7 @@ class ClientRuntime:
         """Fetch the evidence for a row (see `Client.prove`)."""
         deadline = anyio.current_time() + timeout
         return await self._proofs.fetch_row(
-            row, await self.admin.changed_height(timeout=timeout), deadline - anyio.current_time()
+            row, await self.admin.barrier(timeout=timeout), deadline - anyio.current_time()
         )
 
     async def _read(self, request: bytes, timeout: float, stale_ok: bool) -> QueryResult:
@@ -415,17 +414,15 @@ class ClientRuntime:
             return await self._reads.read(None, timeout)
         refusals = deque[Reason](maxlen=1)
         with anyio.move_on_after(timeout):
-            answer = await self._ask_observer(GetChangedHeight(), refusals.append)
-            if answer is not None and answer.body.isdigit():
-                return QueryResult(answer.body, answer.height)
+            answer = await self._ask_observer(StaleQuery(READY_QUERY), refusals.append)
+            if answer is not None and answer.refusal is None:
+                return QueryResult(b"", answer.height)
         self.require_open()
         raise NotReady(
             f"no answer from the observer: {(refusals[0] if refusals else self._replicas.problem_of(0)).text}"
         )
 
-    async def _ask_observer(
-        self, operation: StaleQuery | GetChangedHeight, on_refusal: Callable[[Reason], None]
-    ) -> AdminResponse | None:
+    async def _ask_observer(self, operation: StaleQuery, on_refusal: Callable[[Reason], None]) -> AdminResponse | None:
         """Query the observer, retrying until its state is at least as recent as any that this client has seen."""
         least = self._seen_height
         while answer := await self._queries.first_reply(operation, self._send_query, on_refusal, lambda: True):

@@ -63,7 +63,7 @@ def run(executor: Executor, *requests):
     return [answer.reply for answer in executor.execute(body.ref, body.blob, executor.height + 1)]
 
 
-def named(number: int, request: bytes = b"q") -> ReadRequest:
+def named(number: int, request: bytes | None = b"q") -> ReadRequest:
     return read_request(request, number.to_bytes(16, "big"))
 
 
@@ -204,4 +204,10 @@ def test_an_answer_that_is_too_long_takes_the_room_of_its_batch():
     query = b"size %d" % (max(LIMITS.max_answer_bytes, log_reads.MAX_ANSWERS_BYTES) + 1)
     reads = [ReadRequest(CLIENT.public_key, bytes([number]) * 16, query, b"") for number in range(3)]
     for _ in range(2):  # a replica that remembers the first reply must agree with one that has restarted
-        assert [reply.problem == CROWDED for _, reply in queries.answer(reads, 0, 0, LIMITS)] == [False, True, True]
+        assert [reply.problem == CROWDED for _, reply in queries.answer(reads, 0, LIMITS)] == [False, True, True]
+
+
+def test_a_barrier_needs_no_room_in_its_batch(monkeypatch):
+    monkeypatch.setattr(log_reads, "MAX_ANSWERS_BYTES", 10)
+    replies = run(executor_of(), named(1, b"size 40"), named(2), named(3, None))
+    assert [reply.problem for reply in replies] == [None, CROWDED, None]

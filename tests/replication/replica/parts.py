@@ -223,7 +223,7 @@ def envelope(
     return SignedCommands(session, first, count, acknowledged, msgspec.Raw(raw), signature)
 
 
-def read_request(request: bytes = b"", nonce: bytes = bytes(16), *, key: SigningKey = CLIENT) -> ReadRequest:
+def read_request(request: bytes | None = b"", nonce: bytes = bytes(16), *, key: SigningKey = CLIENT) -> ReadRequest:
     signature = key.sign(read_statement(DOMAIN, key.public_key, nonce, request))
     return ReadRequest(key.public_key, nonce, request, signature)
 

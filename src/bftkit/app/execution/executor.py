@@ -360,7 +360,7 @@ class Executor:
             return None
         reads = (request for request, _ in requests if isinstance(request, ReadRequest))
         with after_block(self.last_block.header, self.limits):
-            replies = self._reads.answer(reads, self.height, self.sessions.last_height, self.limits)
+            replies = self._reads.answer(reads, self.height, self.limits)
             return [Answer(public_key, reply, reply.nonce[-TAG_BYTES:]) for public_key, reply in replies]
 
     def _open(

@@ -53,14 +53,10 @@ class OrderedQueries:
         """
         self._recent_bytes = 0
 
-    def answer(
-        self, reads: Iterable[ReadRequest], height: int, changed_at: int, limits: Limits
-    ) -> Iterator[tuple[bytes, ReadReply]]:
+    def answer(self, reads: Iterable[ReadRequest], height: int, limits: Limits) -> Iterator[tuple[bytes, ReadReply]]:
         """Yield the client's key and the reply for each read of one batch.
 
         Only database errors propagate.
-
-        `changed_at` is the last height at which a command may have changed the state.
         """
         room = MAX_ANSWERS_BYTES
         # A Byzantine member may repeat a read in its batch.
@@ -68,21 +64,19 @@ class OrderedQueries:
             reply, size = self._recent.get(identity, (None, 0))
             # All replicas process the reads in batch order and exhaust the budget at the same read, unless only some of
             # them have a retried read in their cache.
-            if room <= 0:
-                reply = reply or ReadReply(read.nonce, height, b"", CROWDED)
-            elif reply is None and read.request is not None and self._runner.pauses_queries:
+            if reply is None and read.request is not None and (room <= 0 or self._runner.pauses_queries):
                 reply = ReadReply(read.nonce, height, b"", CROWDED)
             elif reply is None:
-                answer, problem = self._ask(read.request, height, changed_at, limits)
+                answer, problem = self._ask(read.request, height, limits)
                 # An oversized answer is withheld but still charged, because it was expensive to compute.
                 reply, size = ReadReply(read.nonce, height, b"" if problem else answer, problem), len(answer)
                 self._keep(identity, reply, size)
             room -= size
             yield read.public_key, reply
 
-    def _ask(self, query: bytes | None, height: int, changed_at: int, limits: Limits) -> tuple[Result, Reason | None]:
+    def _ask(self, query: bytes | None, height: int, limits: Limits) -> tuple[Result, Reason | None]:
         if query is None:
-            return b"%d" % changed_at, None
+            return b"", None
         if len(query) > limits.max_command_bytes:
             return b"", Reason.too_long("a query", len(query), limits)
         answer = self._runner.query(query, height)

@@ -109,8 +109,7 @@ class ReadRequest(ClientRequest, frozen=True, tag=2):
     request: Payload | None
     """The argument for the application's `query` method, or None for a barrier.
 
-    A barrier returns the last height at which a session was used, in decimal digits. No command has changed the state
-    since that height.
+    A barrier's answer is empty; only the height in its reply matters.
     """
     signature: Signature
 

@@ -223,8 +223,6 @@ class AdminHandler:
                 return _check_session(node, operation, asker)
             case admin_messages.GetRevocations():
                 return _revocations_by(node, operation.issuer)
-            case admin_messages.GetChangedHeight():
-                raise Rejected("GetChangedHeight is not supported by members: send a barrier request instead")
             case admin_messages.GetSnapshot():
                 return await node.backups.answer(operation, asker)
 

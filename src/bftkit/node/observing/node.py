@@ -159,7 +159,7 @@ class ObserverNode(EmbeddedNode):
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         deadline, runtime = anyio.current_time() + timeout, await self._readable(timeout)
-        height = runtime.apply_loop.executor.sessions.last_height
+        height = runtime.apply_loop.executor.height
         return await runtime.service.prover.own_proof(runtime.parts.first, row, height, deadline)
 
     async def status(self) -> ObserverStatus:

@@ -129,8 +129,6 @@ class ObserverService:
             return self.epochs_after(operation.after)
         if why := self.why_no_reads():
             raise NotReady(why)
-        if isinstance(operation, admin_messages.GetChangedHeight):
-            return b"%d" % self._executor.sessions.last_height
         if not isinstance(operation, HistoryOperation):
             raise Rejected(f"{type(operation).__name__} is not supported by observers: send the request to a member")
         if isinstance(operation, admin_messages.AwaitChange) and (problem := self._problem_of(operation)):

@@ -1,0 +1,34 @@
+"""Row proofs agree with linearizable reads, whatever has changed the row. Time is virtual."""
+
+from datetime import timedelta
+from random import Random
+from unittest.mock import patch
+
+import anyio
+
+from bftkit import command, now, schedule
+from tests import long_links
+from tests.long_links import Bank, LongLinks, on_long_links
+
+
+class TimedBank(Bank):
+    @command
+    def deposit_later(self, name: str) -> None:
+        schedule(now() + timedelta(seconds=1), TimedBank.deposit, name)
+
+
+def test_a_proof_is_as_recent_as_an_earlier_read():
+    async def scenario(net: LongLinks) -> list[tuple[int, int]]:
+        random, seen = Random(0), []
+        async with net.client() as client:
+            for _ in range(12):
+                if method := random.choice([TimedBank.deposit, TimedBank.deposit_later, None, None]):
+                    await client.call(method, "eve")
+                else:
+                    await anyio.sleep(2)
+                read, proof = await client.call(TimedBank.balance, "eve"), await client.prove(TimedBank.accounts, "eve")
+                seen.append((read, proof.verify(net.directory) or 0))
+        return seen
+
+    with patch.object(long_links, "Bank", TimedBank):
+        assert all(read <= proved for read, proved in on_long_links("raft", scenario, delay_s=0.005))
