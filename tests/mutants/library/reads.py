@@ -20,12 +20,15 @@ from bftkit.protocol.wire.auth import SigningKey, verify
 from bftkit.replication.replica.sync.read_index import ReadQueue
 from bftkit.testing.faults.profile import Profile
 from tests.app.execution import test_ordered_queries
-from tests.client import test_equal_answers, test_read_targets
+from tests.client import test_equal_answers, test_fresh_proofs, test_read_targets
 from tests.mutants.library.schedules import BYZANTINE_REPLIES, READING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, fails, rewriting
 from tests.node import test_apply_loop_task
 from tests.node.health import test_slow_code
+from tests.node.history import test_watch_shares
+from tests.plugins.raft import test_reads as test_raft_reads
 from tests.replication.member import test_reads
+from tests.replication.replica.batching import test_mempool
 from tests.replication.replica.sync import test_read_index
 
 KEY = SigningKey(bytes(range(32)))
@@ -322,6 +325,34 @@ MUTANTS = (
         "bftkit.app.execution.ordered_queries:OrderedQueries._keep",
         _forgetful,
         (GroupTest(test_ordered_queries.test_a_read_that_is_ordered_again_gets_its_first_answer),),
+    ),
+    Mutant(
+        "reads: a barrier ignores timers",
+        "A row proof shows a row that a timer has changed since.",
+        "bftkit.app.execution.executor:Executor.read",
+        rewriting("reads, self.height,", "reads, self.sessions.last_height,"),
+        fails(test_fresh_proofs.test_a_proof_is_as_recent_as_an_earlier_read),
+    ),
+    Mutant(
+        "reads: a batch is in order of arrival",
+        "A busy client uses up the budget of every batch.",
+        "bftkit.replication.replica.batching.mempool:Mempool.close_batch",
+        rewriting("_shuffle_parties(chosen)", "pass"),
+        fails(test_mempool.test_a_late_read_comes_first_in_its_share_of_the_batches, [b"acme/evil"] * 8),
+    ),
+    Mutant(
+        "reads: the oldest watch runs first",
+        "The watches of other clients expire before their turn.",
+        "bftkit.node.history.watches:_Share.next_round",
+        rewriting("self.served_at[each.holder]", "0"),
+        fails(test_watch_shares.test_a_holder_with_older_watches_does_not_starve_the_others_of_its_authority),
+    ),
+    Mutant(
+        "reads: a crash-tolerant engine may use voted positions",
+        "A lagging member answers a linearizable read alone.",
+        "bftkit.core.engine:EngineSpec._check_reads",
+        rewriting("not is_byzantine and self.voted_position is not None", "False"),
+        fails(test_raft_reads.test_a_crash_tolerant_engine_cannot_serve_reads_from_one_members_votes),
     ),
 )
 """All of them."""
