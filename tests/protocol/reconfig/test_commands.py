@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import Phase, given, settings, strategies as st
 
 from bftkit.client.reconfigure import cancel, prepare
 from bftkit.core.certificate import QuorumCertificate
@@ -145,6 +145,20 @@ def test_the_number_of_changes_kept_as_over_is_bounded():
         log.take(2 * number + 2, off(change))
     assert log.open is None
     assert len(log.state.over) == MAX_CLOSED
+
+
+@settings(max_examples=10, deadline=None, phases=[Phase.generate])
+@given(st.lists(st.sampled_from([(off,), (ask, off), (off, ask)]), min_size=MAX_CLOSED + 1, max_size=2 * MAX_CLOSED))
+def test_no_cancelled_change_returns_however_many_were_cancelled(histories):
+    log, changes = ChangeStateMachine(), [msgspec.structs.replace(A, at=1 + at) for at in range(len(histories))]
+    for height, (change, history) in enumerate(zip(changes, histories, strict=True), 1):
+        for command in history:
+            log.take(height, command(change))
+    log.restart(msgspec.msgpack.decode(canonical(log.state), type=ChangeState))
+    for change in (*changes, B):
+        log.take(500, ask(change))
+    assert log.open is not None
+    assert log.open.change == B
 
 
 def test_a_change_that_is_ruled_out_repeatedly_is_kept_once():

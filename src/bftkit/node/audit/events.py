@@ -84,7 +84,7 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
             )
         case CancelChange(_, change):
             event = request_event(AuditAction.CHANGE_CANCELLED, config, command)
-            return None if _is_over(before, change) else event
+            return None if before.is_closed(change) else event
         case ReportEvidence():
             return None  # a member records evidence when it finds it
         case CommitChange(_, change, ready):
@@ -104,11 +104,7 @@ def _is_known(state: ChangeState, change: bytes) -> bool:
 
     Duplicates occur because operators may send the same request to several nodes.
     """
-    return _is_over(state, change) or (state.open is not None and state.open.change.digest() == change)
-
-
-def _is_over(state: ChangeState, change: bytes) -> bool:
-    return any(digest == change for digest, _ in state.over)
+    return state.is_closed(change) or (state.open is not None and state.open.change.digest() == change)
 
 
 def request_event(action: AuditAction, config: EpochConfig, command: ProposeChange | CancelChange) -> Event:

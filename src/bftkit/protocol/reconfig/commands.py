@@ -43,9 +43,15 @@ UNGUARDED_KINDS = (READY_KIND, REQUEST_KIND, ROOT_KIND)
 """Statement kinds without equivocation protection, because a correct member may sign several of each."""
 
 MAX_CLOSED = 64
-"""Maximum number of closed changes recorded per epoch.
+"""Maximum number of closed changes that are listed by digest.
 
 Only operators can add entries that have not expired.
+"""
+
+FILTER_BYTES = 8_192
+"""Size of the Bloom filter for older closed changes.
+
+After 1,000 of them in one epoch, it rejects about one new request in 80,000.
 """
 
 
@@ -247,6 +253,18 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """
     authorities: Authorities = ()
     """The active authorities, or an empty tuple in the first epoch, where the genesis defines them."""
+    closed_filter: Annotated[bytes, Meta(max_length=FILTER_BYTES)] = b""
+    """A Bloom filter of the changes that were evicted from `over` before they expired, or empty if there are none.
+
+    Forgetting such a change would let any client replay it. A false positive only requires a new request.
+    """
+
+    def is_closed(self, change: bytes) -> bool:
+        """Return whether the change with this digest can no longer be proposed."""
+        if any(digest == change for digest, _ in self.over):
+            return True
+        is_in_filter = not _filter_bits(change) & ~int.from_bytes(self.closed_filter)
+        return is_in_filter and (self.open is None or self.open.change.digest() != change)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -270,6 +288,14 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
             group=group,
             authorities=config.in_order().authorities if config.epoch else (),
         )
+
+
+def _filter_bits(change: bytes) -> int:
+    """Return the mask of the up to four bits that represent a digest in `ChangeState.closed_filter`."""
+    mask = 0
+    for offset in range(0, 8, 2):
+        mask |= 1 << int.from_bytes(change[offset : offset + 2])
+    return mask
 
 
 class ChangeStateMachine:
@@ -359,7 +385,7 @@ class ChangeStateMachine:
 
     def is_closed(self, change: bytes) -> bool:
         """Return whether the change with this digest is closed and can no longer be proposed."""
-        return any(digest == change for digest, _ in self.state.over)
+        return self.state.is_closed(change)
 
     def _rule_out(self, height: int, change: bytes, expires: int) -> None:
         """Close the change with this digest so that it cannot be proposed again."""
@@ -368,7 +394,11 @@ class ChangeStateMachine:
         # Drop expired entries to make room, since those requests cannot be proposed anyway.
         over = [(digest, last) for digest, last in self.state.over if last > height]
         over.append((change, expires))  # even if it has just expired: operators read the outcome here
-        self.state = msgspec.structs.replace(self.state, over=tuple(over[-MAX_CLOSED:]))
+        closed_filter = self.state.closed_filter
+        if len(over) > MAX_CLOSED:
+            evicted, _ = over.pop(0)
+            closed_filter = (int.from_bytes(closed_filter) | _filter_bits(evicted)).to_bytes(FILTER_BYTES)
+        self.state = msgspec.structs.replace(self.state, over=tuple(over), closed_filter=closed_filter)
 
 
 class Followed(NamedTuple):
