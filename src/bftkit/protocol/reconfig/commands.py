@@ -387,6 +387,14 @@ class ChangeStateMachine:
         """Return whether the change with this digest is closed and can no longer be proposed."""
         return self.state.is_closed(change)
 
+    def is_redundant(self, height: int, command: AnyControl) -> bool:
+        """Return whether a command repeats a proposal or a cancellation that can have no effect after `height`."""
+        if isinstance(command, ProposeChange):
+            change = command.request.change
+            is_pending = self.open is not None and self.open.change == change
+            return is_pending or change.expires <= height or self.is_closed(change.digest())
+        return isinstance(command, CancelChange) and self.is_closed(command.change)
+
     def _rule_out(self, height: int, change: bytes, expires: int) -> None:
         """Close the change with this digest so that it cannot be proposed again."""
         if self.is_closed(change):

@@ -146,7 +146,9 @@ class Replica:
             context, host, commits, bodies, self.tracks, self.mempool, self.serving, budget, self.readings
         )
         self.alarm: Alarm = Alarm(context, commits, self.peers, self.readings, self.dissemination)
-        self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination, self.readings)
+        self.readiness: Readiness = Readiness(
+            context, host, commits, changes, bodies, self.dissemination, self.readings
+        )
         self.governing: Governing = Governing(context, host, commits, changes, bodies, self.dissemination)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
         pending, roots, batches = self.pending_snapshots, self.requested_roots, self.dissemination

@@ -16,9 +16,12 @@ from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, fallback_config
 from bftkit.core.ids import ReplicaIndex
 from bftkit.protocol.reconfig.commands import (
+    AnyControl,
+    CancelChange,
     ChangeStateMachine,
     CommitChange,
     OpenChange,
+    ProposeChange,
     ready_statement,
     unready_problem,
 )
@@ -35,6 +38,7 @@ from bftkit.replication.replica.reports import (
     UnreadyReport,
 )
 from bftkit.replication.replica.settings import ReplicaSettings
+from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.time.readings import ClockReadings
 
 
@@ -44,6 +48,7 @@ class Readiness:
 
     _context: ReplicaContext
     _host: EngineHost
+    _commits: CommitLog
     _changes: ChangeStateMachine
     _bodies: BodyIndex
     _dissemination: Dissemination
@@ -66,16 +71,23 @@ class Readiness:
         """
         self._ready_votes: list[ReadyVote | None] = [None] * len(membership.replicas)
         """Each replica's latest ready vote."""
+        self._submitted: dict[object, bytes] = {}
+        """Digests of the batches in which this replica submitted operators' commands, by the command's subject."""
         self._end_command = b""
         """Digest of the batch in which this replica proposed the end of the epoch."""
 
     def on_control_command(self, event: OrderControlCommand) -> None:
-        """Submit an operator's command for ordering, unless it is already pending or this replica is a learner."""
-        known = self._bodies.commands.items()
-        if self._context.settings.has_vote and not any(
-            command == event.command and self._bodies.is_undecided(digest) for digest, command in known
-        ):
-            self._dissemination.order(event.command)
+        """Submit an operator's command for ordering, unless it is a repetition or this replica is a learner.
+
+        Any client can replay signed commands, and must not be able to fill the slots for control batches with them.
+        """
+        command, bodies = event.command, self._bodies
+        if not self._context.settings.has_vote or self._changes.is_redundant(self._commits.height, command):
+            return
+        # Other members' batches do not count, because a batch after a gap in its track is never ordered.
+        self._submitted = {subject: batch for subject, batch in self._submitted.items() if bodies.is_undecided(batch)}
+        if (subject := _subject(command)) not in self._submitted:
+            self._submitted[subject] = self._dissemination.order(command)
 
     def begin_change(self) -> None:
         """Prepare for a newly committed reconfiguration request, or report its cancellation or expiry."""
@@ -223,6 +235,13 @@ class Readiness:
             certificate = QuorumCertificate.of(statement, ready, len(membership))
             end = CommitChange(settings.epoch, change.change, certificate)
             self._end_command = self._dissemination.order(end)
+
+
+def _subject(command: AnyControl) -> object:
+    """Identify an operator's command regardless of its signatures, of which each signer can make many variants."""
+    if isinstance(command, ProposeChange):
+        return command.request.change.statement()
+    return command.change if isinstance(command, CancelChange) else command
 
 
 def engines_of(config: EpochConfig) -> tuple[str, ...]:
