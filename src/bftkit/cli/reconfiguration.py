@@ -279,12 +279,11 @@ async def try_change(operator: "Operator", change: "Change", second_step: "NextC
     """Dry-run a change on every replica, and return the results as a JSON document."""
     import msgspec
 
-    from bftkit.protocol.reconfig.change import retained_members
-    from bftkit.protocol.reconfig.commands import ready_needed
+    from bftkit.protocol.reconfig.commands import ready_needed, ready_voters
 
     answers = await operator.dry_run(change)
-    retained = retained_members(operator.genesis.config, change.config)
-    ready = [answer for name, answer in answers.items() if name in retained and not answer["problem"]]
+    voters = ready_voters(operator.genesis.config, change)
+    ready = [answer for name, answer in answers.items() if name in voters and not answer["problem"]]
     present = [name for name, answer in answers.items() if not answer["problem"]]
     steps = [change.config, *([second_step(change.config)] if second_step else [])]
     print_warnings(steps[-1])

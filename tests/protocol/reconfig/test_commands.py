@@ -246,3 +246,19 @@ REFUSED = {
 @pytest.mark.parametrize(("command", "reason"), REFUSED.values(), ids=REFUSED.keys())
 def test_an_invalid_command_is_refused_with_the_reason(command, reason):
     assert reason in str(decoding_problem(command) or control_problem(GENESIS, command))
+
+
+def test_a_member_that_gets_a_new_key_votes_with_its_old_key_and_only_for_itself():
+    first, *others = GENESIS.config.members
+    config = next_config(GENESIS, members=(msgspec.structs.replace(first, public_key=KEYS[4].public_key), *others))
+    strict, lenient = (sealed(change_of(GENESIS, config, allow_missing=each), range(3)) for each in (False, True))
+    assert control_problem(GENESIS, strict) == "2 members are ready, but 3 are required"
+    assert control_problem(GENESIS, lenient) is None
+    assert all(verify(*claim) for claim in control_claims(GENESIS, lenient))
+
+
+@given(st.integers(0, 2 * GENESIS.config.limits.max_batch_bytes // 100))
+def test_the_end_of_an_epoch_fits_into_a_batch_if_its_change_is_accepted(hundreds):
+    change = change_of(GENESIS, next_config(GENESIS, options=bytes(100 * hundreds)))
+    fits = len(encode_control(sealed(change))) < GENESIS.config.limits.max_batch_bytes
+    assert fits or "max_batch_bytes" in str(control_problem(GENESIS, ask(change)))

@@ -19,7 +19,7 @@ from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
 from bftkit.core.ids import SIGNATURE_BYTES, canonical, digest_of
-from bftkit.core.limits import raise_problem
+from bftkit.core.limits import ENVELOPE_BYTES, raise_problem
 from bftkit.core.membership import Member, name_problem, sorted_by_name
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
@@ -215,7 +215,17 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     problem = problem or _faults_problem(old, new, change, len(membership))
     if problem is None and new.fallback is not None:
         problem = _fallback_problem(old, change, new.fallback, len(membership))
-    return problem or _state_problem(old, new) or size_problem(old, change, len(old.operators.keys), MAX_CHANGE_BYTES)
+    problem = problem or _state_problem(old, new)
+    return (
+        problem or size_problem(old, change, len(old.operators.keys), MAX_CHANGE_BYTES) or _batch_problem(old, change)
+    )
+
+
+def _batch_problem(old: EpochConfig, change: Change) -> str | None:
+    """Reject a change whose commands may not fit into a batch, since peers would refuse their origin's batch."""
+    signers = max(len(old.operators.keys), len(change.config.members))
+    size, most = len(canonical(change)) + signers * (SIGNATURE_BYTES + 2) + ENVELOPE_BYTES, old.limits.max_batch_bytes
+    return f"the change takes {size:,} bytes, but max_batch_bytes is {most:,}" if size > most else None
 
 
 def size_problem(old: EpochConfig, change: Change, requesters: int, most: int) -> str | None:
@@ -231,6 +241,11 @@ def retained_members(old: EpochConfig, new: EpochConfig) -> frozenset[str]:
     # The key must match, because a replica with a new key may have lost its disk and therefore its state.
     known = keys_of(old.members + old.learners)
     return frozenset(member.name for member in new.members if known.get(member.name) == member.public_key)
+
+
+def handoff_signers(old: EpochConfig, new: EpochConfig) -> frozenset[str]:
+    """Return the names of next-epoch members that can sign in the current epoch, if only with their old key."""
+    return retained_members(old, new) | (keys_of(old.members).keys() & keys_of(new.members).keys())
 
 
 def promoted_learners(old: EpochConfig, new: EpochConfig) -> frozenset[str]:

@@ -29,6 +29,8 @@ from bftkit.protocol.reconfig.change import (
     authorizing_keys,
     cancel_statement,
     change_problem,
+    handoff_signers,
+    keys_of,
     promoted_learners,
     retained_members,
 )
@@ -81,7 +83,7 @@ class CommitChange(ControlCommand, frozen=True, tag="seal"):
     # Members exchange ready votes as messages, so the log holds one certificate instead of one command per member
     # (decision 0020).
     ready: QuorumCertificate
-    """Signatures of the next epoch's members, in the signing domain of the outgoing epoch."""
+    """Signatures of the next epoch's members, with their keys and the signing domain of the outgoing epoch."""
 
 
 class CancelChange(ControlCommand, frozen=True, tag="cancel"):
@@ -137,6 +139,15 @@ def ready_needed(old: EpochConfig, change: Change) -> int:
     return after.members - after.faults if change.allow_missing else len(retained_members(old, config))
 
 
+def ready_voters(old: EpochConfig, change: Change) -> frozenset[str]:
+    """Return the members whose ready votes count towards `ready_needed`.
+
+    With `allow_missing`, this includes members that get a new key. Otherwise they would count among the f missing
+    members, and the Byzantine members could veto a key rotation.
+    """
+    return handoff_signers(old, change.config) if change.allow_missing else retained_members(old, change.config)
+
+
 def unready_problem(old: EpochConfig, change: Change, ready: Collection[ReplicaIndex]) -> str | None:
     """Return an error message if too few members are ready for the epoch to end, and None otherwise.
 
@@ -146,11 +157,12 @@ def unready_problem(old: EpochConfig, change: Change, ready: Collection[ReplicaI
         ready: The ready members, by their indices in the next epoch.
     """
     needed, membership = ready_needed(old, change), change.config.membership()
-    if len(ready) < needed:
-        return f"{len(ready)} members are ready, but {needed} are required"
+    names = ready_voters(old, change) & {membership.name(index) for index in ready}
+    if len(names) < needed:
+        return f"{len(names)} members are ready, but {needed} are required"
     # `allow_missing` does not cover learners that become members. One that has not caught up would count in every
     # quorum without being able to vote (Raft thesis §4.2.1).
-    learning = promoted_learners(old, change.config) - {membership.name(index) for index in ready}
+    learning = promoted_learners(old, change.config) - names
     return f"{', '.join(sorted(learning))} would get a vote before holding the state" if learning else None
 
 
@@ -210,8 +222,8 @@ def control_claims(genesis: Genesis, command: AnyControl) -> Iterator[KeySignatu
         case CancelChange(_, _, authorization):
             yield from certificate_claims(domain, authorization, operators)
         case CommitChange(_, change, ready):
-            successors = change.config.membership().members
-            yield from certificate_claims(domain, ready, [member.public_key for member in successors])
+            successors, current = change.config.membership().members, keys_of(genesis.config.members)
+            yield from certificate_claims(domain, ready, [current.get(one.name, one.public_key) for one in successors])
 
 
 class OpenChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from hypothesis import Phase, given, settings, strategies as st
 from msgspec.structs import replace
 
+from bftkit.admin.member_changes import with_key, with_member, with_member_for, without_member
+from bftkit.admin.request_file import RequestFile
 from bftkit.client.reconfigure import cancel, prepare
 from bftkit.core.batch import make_batch
 from bftkit.core.inputs import Received
+from bftkit.core.membership import Member
+from bftkit.errors import Rejected
 from bftkit.protocol.reconfig.commands import encode_control
 from bftkit.replication.replica.inputs import OrderControlCommand
-from tests.replication.replica.epochs.changes import OPERATOR, Journey, change_of
+from bftkit.replication.replica.messages import EpochTransitions, ReadyVote, TransitionVote
+from tests.replication.replica.epochs.changes import OPERATOR, Journey, bare, change_of
+from tests.replication.replica.parts import KEYS
 
 
 def test_replayed_commands_take_no_slots():
@@ -39,3 +46,34 @@ def test_a_member_cannot_suppress_a_command_with_a_batch_that_is_never_ordered()
     assert (len(host.replica.tracks.undecided), len(host.replica.tracks.pending)) == (1, 0)
     host.step(OrderControlCommand(host.now, command))
     assert [ref.origin for ref in host.replica.tracks.undecided] == [3, 0]
+
+
+LEARNER, STRANGER = (Member(f"n{index}", KEYS[index].public_key) for index in (5, 6))
+EDITS = (
+    lambda config: with_key(config, "n1", STRANGER.public_key),
+    lambda config: with_member(config, LEARNER),
+    lambda config: with_member(config, STRANGER),
+    lambda config: with_member_for(config, "n4", LEARNER),
+    lambda config: with_member_for(config, "n4", STRANGER),
+    lambda config: without_member(config, "n4"),
+)
+
+
+@settings(max_examples=24, deadline=None, phases=[Phase.generate])
+@given(st.sampled_from(EDITS), st.sampled_from([3, 4]), st.sampled_from([ReadyVote, TransitionVote]))
+def test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent(edit, silent, first_withheld):
+    net = Journey(5, learners=1)
+    config, withheld = edit(net.genesis.config), (first_withheld, TransitionVote, EpochTransitions)
+    try:
+        RequestFile(net.genesis, change_of(net.genesis, config)).signed([OPERATOR])
+    except Rejected:
+        assert STRANGER in config.members
+        return
+    net.lose = lambda sender, to, message: sender == silent and isinstance(bare(message), withheld)
+    net.ask(range(5), config=config, allow_missing=True)
+    net.tick(3)
+    seals = [ref for ref in net[0].replica.tracks.undecided if ref.control]
+    assert seals
+    net.decide(seals[0], by=range(5))
+    net.tick(3)
+    assert net.epochs[:3] == [1] * 3

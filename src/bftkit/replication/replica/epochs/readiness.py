@@ -15,6 +15,7 @@ from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis, fallback_config
 from bftkit.core.ids import ReplicaIndex
+from bftkit.protocol.reconfig.change import handoff_signers
 from bftkit.protocol.reconfig.commands import (
     AnyControl,
     CancelChange,
@@ -191,21 +192,19 @@ class Readiness:
         return f"members to be ready for epoch {config.epoch}", tuple(index for index in missing if index is not None)
 
     def ready_signatures(self) -> dict[ReplicaIndex, bytes]:
-        """Return the ready signatures for the pending reconfiguration, by the voter's index in the next epoch.
-
-        A vote counts only if the voter keeps its key, because the certificate is verified with the next epoch's keys.
-        """
+        """Return the ready signatures for the pending reconfiguration, by the voter's index in the next epoch."""
         change = self._changes.open
         if change is None:
             return {}
         digest, membership = change.change.digest(), change.change.config.membership()
         current = self._context.settings.membership
+        signers = handoff_signers(self._context.settings.genesis.config, change.change.config)
         signatures: dict[ReplicaIndex, bytes] = {}
         for member, vote in enumerate(self._ready_votes):
             if vote is None or (vote.prepared_at, vote.change) != (change.prepared_at, digest):
                 continue
             index = membership.voter(current.name(member))
-            if index is not None and membership.public_key(index) == current.public_key(member):
+            if index is not None and current.name(member) in signers:
                 signatures[index] = vote.signature
         return signatures
 
