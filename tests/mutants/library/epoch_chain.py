@@ -18,7 +18,7 @@ from bftkit.protocol.reconfig.commands import CommitChange, ProposeChange, encod
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, Thresholds, verify_epoch_chain
 from bftkit.replication.replica.inputs import EngineLoaded
 from bftkit.replication.replica.message_validation import validate_message
-from bftkit.replication.replica.messages import Commits, NoProgress
+from bftkit.replication.replica.messages import Commits, NoProgress, StallPhase
 from bftkit.replication.replica.outputs import LoadEngine
 from bftkit.testing.byzantine.members import tolerated_byzantine
 from bftkit.testing.engine_specs import default_options, spec_of
@@ -37,7 +37,8 @@ from tests.mutants.runner import (
     fails,
     rewriting,
 )
-from tests.replication.replica.epochs import test_skip_epochs, test_unproven_log
+from tests.protocol.reconfig import test_commands
+from tests.replication.replica.epochs import test_skip_epochs, test_unproven_log, test_vetoes
 
 ONCE = msgspec.structs.replace(CHANGING, swaps=1, clients=2)
 
@@ -75,7 +76,7 @@ def _look_at_a_learner_that_votes() -> str | None:
     learning = msgspec.structs.replace(config, members=config.members[:-1], learners=config.members[-1:])
     genesis = msgspec.structs.replace(settings.genesis, config=learning)
     try:
-        validate_message(settings.after(genesis, settings.spec), lambda *claim: True, 4, NoProgress(voting_paused=True))
+        validate_message(settings.after(genesis, settings.spec), lambda *claim: True, 4, NoProgress(StallPhase.PAUSED))
     except MalformedMessage:
         return None
     return "a learner is heard like a member"
@@ -408,6 +409,27 @@ MUTANTS = (
         "bftkit.protocol.reconfig.commands:ChangeStateMachine._apply",
         _listening_on,
         (Schedules(profile=CHANGING),),
+    ),
+    Mutant(
+        "change: old cancellations are forgotten",
+        "A cancelled request is valid again after 64 later cancellations.",
+        "bftkit.protocol.reconfig.commands:ChangeStateMachine._rule_out",
+        rewriting("_filter_bits(evicted)", "0"),
+        fails(test_commands.test_no_cancelled_change_returns_however_many_were_cancelled),
+    ),
+    Mutant(
+        "change: a new key counts as missing",
+        "One member can veto a key rotation.",
+        "bftkit.protocol.reconfig.commands:ready_voters",
+        rewriting("if change.allow_missing", "if False"),
+        fails(test_vetoes.test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent),
+    ),
+    Mutant(
+        "change: no learner step",
+        "A member stops the group by withholding its handoff signature.",
+        "bftkit.admin.request_file:RequestFile.signed",
+        rewriting("if unknown and", "if False and"),
+        fails(test_vetoes.test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent),
     ),
     Mutant(
         "change: what was cancelled comes back",

@@ -5,7 +5,8 @@ import msgspec
 from bftkit.core.epoch import Genesis, fallback_config
 from bftkit.testing.sim.world import World
 from tests.mutants.library.schedules import CHANGING
-from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing
+from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.replication.replica.epochs import test_fallback, test_stall_detector
 from tests.testing.faults.mute_engine import FOR_EVER_MS, mute
 
 CALM = msgspec.structs.replace(CHANGING, swaps=3, clients=2)
@@ -33,6 +34,20 @@ def test_a_member_that_has_voted_in_an_epoch_does_not_sign_that_nothing_was_comm
 
 
 MUTANTS = (
+    Mutant(
+        "abandon: a timeout ends the pause",
+        "A member votes again although others have signed in reliance on its pause.",
+        "bftkit.replication.replica.epochs.stall_detector:StallDetector.update",
+        rewriting(">= to_resume", ">= 0"),
+        fails(test_stall_detector.test_no_delay_leaves_both_the_signers_and_the_voters_without_a_quorum),
+    ),
+    Mutant(
+        "abandon: a restart ends the pause",
+        "A member forgets its promise not to vote.",
+        "bftkit.replication.replica.epochs.fallback:EpochFallback.recover",
+        rewriting("self._may_sign()", "False"),
+        fails(test_fallback.test_members_that_missed_the_signatures_stay_paused_even_after_a_restart),
+    ),
     Mutant(
         "abandon: voters give up, too",
         "A member signs that nothing was decided, though it has cast a vote that may have decided something.",

@@ -136,7 +136,10 @@ def test_a_group_without_operators_cannot_be_changed():
 
 
 def test_a_change_whose_transition_fits_into_no_message_is_refused():
-    assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, options=bytes(40_000)))) is None
+    roomy = replace(
+        GENESIS, config=replace(GENESIS.config, limits=replace(GENESIS.config.limits, max_batch_bytes=1 << 19))
+    )
+    assert change_problem(roomy, change_of(roomy, next_config(roomy, options=bytes(40_000)))) is None
     assert "limit is 49,152" in str(
         change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, options=bytes(50_000))))
     )

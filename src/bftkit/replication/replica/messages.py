@@ -1,6 +1,7 @@
 """Engine-independent messages between replicas, for batch bodies, checkpoints, catch-up and epochs."""
 
 from collections.abc import Iterator, Sequence
+from enum import IntEnum
 from typing import Annotated, Any
 
 import msgspec
@@ -307,11 +308,25 @@ class HistoryPage(ReplicaMessage, frozen=True, tag="history"):
     """The concatenated bodies, or one piece of a body that is larger than a page."""
 
 
-class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
-    """A stall report, sent when the sender has pending work but the epoch has no commits yet."""
+class StallPhase(IntEnum):
+    """The meaning of a `NoProgress` message (see `StallDetector`)."""
 
-    voting_paused: bool
-    """Whether the sender has paused voting, so that the members can safely abandon the epoch."""
+    STALLED = 0
+    """The sender has pending work, and its engine is running."""
+    PAUSED = 1
+    """The sender has paused voting, and asks which members have paused too."""
+    RESUMING = 2
+    """The sender wants to vote again, and asks which members are not abandoning the epoch."""
+    CONFIRMED = 3
+    """The positive answer to either question."""
+
+
+class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
+    """A stall report about an epoch that has no commits yet, or the answer to one."""
+
+    phase: StallPhase
+    since: Integer = 0
+    """Start of the phase on the reporting member's clock, which an answer repeats."""
 
 
 class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="ready"):

@@ -281,6 +281,7 @@ class Replica:
             # The previous run signed the end of this epoch, so nothing else may be signed in it.
             self.host.close_epoch()
         else:
+            self.fallback.recover()
             self.host.start()
         newest, after = self.commits.newest, max(settings.start, self.commits.executed)
         if newest is not None and newest.position >= max(self.checkpoints.stable.position, after + 1):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import BatchesAvailable, EpochEnded
 from bftkit.protocol.reconfig.change import current_engine_fallback
-from bftkit.replication.replica.messages import NoProgress, TransitionVote
+from bftkit.replication.replica.messages import NoProgress, StallPhase, TransitionVote
 from tests.replication.replica.epochs.changes import Journey, bare, next_config
 from tests.replication.replica.parts import open_session
 
@@ -173,3 +173,22 @@ def test_a_member_that_has_voted_never_signs_the_fallback(voter):
     lose_votes(net)
     wait(net)
     assert [host.replica.guard.epoch_closed for host in net.travellers] == [own != voter for own in MEMBERS]
+
+
+def test_members_that_missed_the_signatures_stay_paused_even_after_a_restart():
+    net = Journey()
+    begin(net)
+    net.share("late")
+    net.lose = lambda sender, to, message: (
+        to > 1
+        and (isinstance(bare(message), TransitionVote) or getattr(bare(message), "phase", None) is StallPhase.CONFIRMED)
+    )
+    wait(net, 40)
+    assert [host.replica.fallback.has_signed for host in net.travellers] == [True, True, False, False]
+    restarted = net[2].restarted()
+    restarted.engine.status_now = net[2].engine.status_now
+    restarted.start()
+    assert all(host.replica.stall.voting_paused for host in (net[2], net[3], restarted))
+    net.lose = lambda sender, to, message: False
+    wait(net)
+    assert net.epochs == [2] * 4

@@ -2,113 +2,86 @@
 
 from __future__ import annotations
 
-import pytest
-from hypothesis import given, strategies as st
+from random import Random
 
-from bftkit.replication.replica.epochs.stall_detector import (
-    PAUSE_ANNOUNCED_FOR,
-    PAUSE_KEPT_FOR,
-    PAUSE_VALID_FOR,
-    STALL_VALID_FOR,
-    StallDetector,
-)
+from bftkit.replication.replica.epochs.stall_detector import STALL_VALID_FOR, StallDetector
+from bftkit.replication.replica.messages import NoProgress, StallPhase
 
 PERIOD_MS = 100
-PATIENCE_MS = 1_000
+TIMEOUT_MS = 400
 ENOUGH = 3
-CYCLE_MS = PATIENCE_MS + (PAUSE_ANNOUNCED_FOR + PAUSE_KEPT_FOR) * PERIOD_MS
 
 
-def wait(
-    stall: StallDetector, since: int, until: int, members: int = ENOUGH, *, voting_paused: bool = False
-) -> list[int]:
-    """Let members repeat that they wait; return when one might have signed."""
-    signed = []
-    for now in range(since, until, PERIOD_MS):
-        for member in range(members):
-            stall.on_no_progress(member, now, voting_paused=voting_paused)
-        if stall.update(now, ENOUGH, PATIENCE_MS):
-            signed.append(now)
-    return signed
+class Group:
+    """The live members of a group of four, each with a timer of its own."""
+
+    def __init__(self, live: int, seed: int = 0) -> None:
+        self.random, self.now = Random(seed), 0
+        self.stalls = [StallDetector(4, PERIOD_MS) for _ in range(live)]
+        self.signed, self.voted = set[int](), set[int]()
+        self.in_flight: list[tuple[int, int, int, NoProgress]] = []
+
+    def run(self, periods: int, *, late: float = 0.0, voting: float = 0.0) -> None:
+        """Delay a fraction of the messages, and let running engines vote with some probability."""
+        for own, stall in periods * list(enumerate(self.stalls)):
+            self.now += PERIOD_MS // len(self.stalls)
+            if own not in self.signed | self.voted:
+                if stall.update(self.now, ENOUGH, ENOUGH, TIMEOUT_MS):
+                    self.signed.add(own)
+                elif not stall.voting_paused and self.signed and self.random.random() < voting:
+                    self.voted.add(own)
+            for to in () if own in self.voted else range(len(self.stalls)):
+                self.send(own, to, stall.report, late)
+            while self.in_flight and self.in_flight[0][0] <= self.now:
+                _, sender, to, message = self.in_flight.pop(0)
+                if answer := self.stalls[to].on_no_progress(sender, self.now, message, has_signed=to in self.signed):
+                    self.send(to, sender, answer, late)
+
+    def send(self, sender: int, to: int, message: NoProgress, late: float) -> None:
+        is_late = sender != to and self.random.random() < late
+        self.in_flight.append((self.now + is_late * self.random.randrange(30 * PERIOD_MS), sender, to, message))
+        self.in_flight.sort(key=lambda each: each[0])
 
 
-def test_no_member_signs_before_a_quorum_has_waited_and_paused():
-    stall = StallDetector(4, PERIOD_MS)
-    assert wait(stall, 0, PATIENCE_MS) == []
-    assert not stall.voting_paused
-    assert wait(stall, PATIENCE_MS, PATIENCE_MS + 300) == []
-    assert stall.voting_paused
-    assert stall.pause_is_announced(PATIENCE_MS + 300)
-    assert wait(stall, PATIENCE_MS + 300, PATIENCE_MS + 400, voting_paused=True) == [PATIENCE_MS + 300]
+def test_members_sign_after_they_have_waited_and_paused():
+    group = Group(ENOUGH)
+    group.run(TIMEOUT_MS // PERIOD_MS)
+    assert not any(stall.voting_paused for stall in group.stalls)
+    group.run(6)
+    assert len(group.signed) == ENOUGH
 
 
 def test_too_few_stalled_members_are_no_reason_to_pause():
-    stall = StallDetector(4, PERIOD_MS)
-    wait(stall, 0, 5 * PATIENCE_MS, ENOUGH - 1)
-    assert not stall.voting_paused
+    group = Group(ENOUGH - 1)
+    group.run(20)
+    assert not any(stall.voting_paused for stall in group.stalls)
 
 
 def test_a_report_of_no_progress_expires():
-    stall = StallDetector(4, PERIOD_MS)
-    wait(stall, 0, PATIENCE_MS)
-    assert not stall.update(PATIENCE_MS + STALL_VALID_FOR * PERIOD_MS + 1, ENOUGH, PATIENCE_MS)
-    assert not stall.voting_paused, "the time begins anew"
+    group = Group(ENOUGH)
+    group.run(3)
+    group.stalls[0].update(group.now + STALL_VALID_FOR * PERIOD_MS, ENOUGH, ENOUGH, TIMEOUT_MS)
+    assert not group.stalls[0].voting_paused
 
 
-def test_a_report_of_a_pause_expires():
-    stall = StallDetector(4, PERIOD_MS)
-    wait(stall, 0, PATIENCE_MS + PERIOD_MS)
-    wait(stall, PATIENCE_MS + PERIOD_MS, PATIENCE_MS + 2 * PERIOD_MS, ENOUGH - 1, voting_paused=True)
-    stall.on_no_progress(ENOUGH, PATIENCE_MS + PERIOD_MS, voting_paused=True)
-    later = PATIENCE_MS + PERIOD_MS + PAUSE_VALID_FOR * PERIOD_MS
-    assert stall.update(later, ENOUGH, PATIENCE_MS)
-    assert not stall.update(later + 1, ENOUGH, PATIENCE_MS)
+def test_a_member_that_paused_alone_resumes():
+    group = Group(ENOUGH)
+    group.voted = {1, 2}
+    group.stalls[0].begin(StallPhase.PAUSED, 0)
+    group.run(12)
+    assert (group.signed, group.stalls[0].voting_paused) == (set(), False)
 
 
-def test_a_member_that_paused_alone_announces_the_end_of_its_pause_before_it_resumes():
-    stall = StallDetector(4, PERIOD_MS)
-    wait(stall, 0, PATIENCE_MS + PERIOD_MS)
-    silent_from = PATIENCE_MS + PAUSE_ANNOUNCED_FOR * PERIOD_MS
-    assert wait(stall, PATIENCE_MS + PERIOD_MS, silent_from + PERIOD_MS) == []
-    assert stall.voting_paused
-    assert not stall.pause_is_announced(silent_from)
-    assert wait(stall, silent_from + PERIOD_MS, silent_from + 2 * PERIOD_MS, voting_paused=True) == [], "too late"
-    wait(stall, silent_from + 2 * PERIOD_MS, silent_from + PAUSE_KEPT_FOR * PERIOD_MS + PERIOD_MS)
-    assert not stall.voting_paused
+def test_members_that_pause_at_different_times_come_to_pause_together():
+    for seed in range(50):
+        group = Group(ENOUGH, seed)
+        group.run(group.random.randrange(40), late=0.8)
+        group.run(90)
+        assert len(group.signed) == ENOUGH, seed
 
 
-class Waiter:
-    """A member that repeats its word every period, at moments of its own; it holds still since a given time."""
-
-    def __init__(self, own: int, offset: int, holds_since: int | None) -> None:
-        self.own, self.offset, self.signed_at = own, offset, None
-        self.stall = StallDetector(4, PERIOD_MS)
-        self.stall._own_pause_since = holds_since
-
-    def turn(self, now: int, waiters: list[Waiter]) -> None:
-        word = self.stall.announcement(now) if self.signed_at is None else True
-        for waiter in waiters:
-            if word is not None:
-                waiter.stall.on_no_progress(self.own, now, voting_paused=word)
-        if self.signed_at is None and self.stall.update(now, ENOUGH, PATIENCE_MS):
-            self.signed_at = now
-
-
-@pytest.mark.full
-@given(
-    st.lists(
-        st.tuples(st.integers(0, PERIOD_MS - 1), st.none() | st.integers(-CYCLE_MS, 0)),
-        min_size=ENOUGH,
-        max_size=ENOUGH,
-    ),
-    st.booleans(),
-)
-def test_members_that_pause_at_different_times_come_to_pause_together(starts, a_liar_helps):
-    waiters = [Waiter(own, *start) for own, start in enumerate(starts)]
-    for now in range(4 * CYCLE_MS):
-        for waiter in waiters:
-            if now % PERIOD_MS == waiter.offset:
-                waiter.turn(now, waiters)
-        if a_liar_helps and now < CYCLE_MS:
-            waiters[0].stall.on_no_progress(3, now, voting_paused=False)
-    assert all(waiter.signed_at is not None for waiter in waiters)
+def test_no_delay_leaves_both_the_signers_and_the_voters_without_a_quorum():
+    for seed in range(60):
+        group = Group(4, seed)
+        group.run(50, late=0.8, voting=0.7)
+        assert min(len(group.signed), len(group.voted)) <= 4 - ENOUGH, seed

@@ -43,7 +43,7 @@ def test_a_member_cannot_suppress_a_command_with_a_batch_that_is_never_ordered()
     host, command = net[0], prepare(net.genesis, change_of(net.genesis), [OPERATOR])
     after_gap = net.genesis.config.limits.open_batches + 1
     host.step(Received(host.now, 3, make_batch(0, 3, [encode_control(command)], 1, control=True, number=after_gap)))
-    assert (len(host.replica.tracks.undecided), len(host.replica.tracks.pending)) == (1, 0)
+    assert (len(host.replica.tracks.undecided), host.replica.tracks.pending) == (1, 0)
     host.step(OrderControlCommand(host.now, command))
     assert [ref.origin for ref in host.replica.tracks.undecided] == [3, 0]
 

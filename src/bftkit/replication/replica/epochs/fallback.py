@@ -12,15 +12,16 @@ Liveness needs care. If the engine starts to work while members sign, some have 
 side has a quorum. So the members act in three steps, timed by `StallDetector`:
 
 1. Members without progress broadcast `NoProgress`, until a quorum has done so together for the agreed time.
-2. Each pauses its engine for a while, so that it casts no vote, and broadcasts that voting is paused.
-3. A member that sees a quorum of paused members signs the end of the epoch (`fall_back`).
+2. Each pauses its engine, so that it casts no vote, and broadcasts that voting is paused.
+3. A member that sees a quorum of paused members signs the end of the epoch (`fall_back`). Otherwise it resumes, once
+   enough members have confirmed that they have not signed.
 """
 
 from dataclasses import dataclass
 
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import ReplicaIndex
-from bftkit.core.outputs import Broadcast
+from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.votes import VoteTally
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition, fallback_request, fallen_back_genesis, thresholds
 from bftkit.replication.replica.batching.tracks import Tracks
@@ -28,7 +29,7 @@ from bftkit.replication.replica.context import ReplicaContext
 from bftkit.replication.replica.engine_io import EngineHost
 from bftkit.replication.replica.epochs.epoch_timer import arm_epoch_timer
 from bftkit.replication.replica.epochs.stall_detector import StallDetector
-from bftkit.replication.replica.messages import NoProgress, TransitionVote
+from bftkit.replication.replica.messages import NoProgress, StallPhase, TransitionVote
 from bftkit.replication.replica.reports import (
     ChangeReport,
 )
@@ -79,36 +80,40 @@ class EpochFallback:
         if self.has_signed:
             self._host.broadcast_signed(TransitionVote(genesis.digest()))
             # This replica will not vote again in this epoch, so it counts as permanently paused.
-            self._context.emit(Broadcast(NoProgress(voting_paused=True)))
+            self._context.emit(Broadcast(NoProgress(StallPhase.PAUSED)))
             return
         stall, now = self._stall, self._context.now
         # An epoch without commits is only stuck if a batch waits. Otherwise it is idle.
-        if not self._tracks.pending or not self._may_sign():
+        if not (self._tracks.pending or stall.voting_paused) or not self._may_sign():
             stall.reset()
             return
-        voting_paused = stall.announcement(now)
-        if voting_paused is not None:
-            self._context.emit(Broadcast(NoProgress(voting_paused)))
-        if stall.update(now, thresholds(config, genesis.config).predecessors, config.fallback.after_ms):
+        enough, to_resume = thresholds(config, genesis.config).predecessors, len(config.members) - config.quorum.faults
+        if stall.update(now, enough, to_resume, config.fallback.after_ms):
             self._sign(genesis)
+        else:
+            self._context.emit(Broadcast(stall.report))
 
     def _may_sign(self) -> bool:
         """Return whether this member may abandon the epoch, which requires that it has cast no deciding vote."""
         return not self._host.guard.epoch_closed and not self._host.engine.status().has_voted
 
     def on_no_progress(self, sender: ReplicaIndex, message: NoProgress) -> None:
-        """Record a member's stall report, including whether it has paused its engine."""
-        self._stall.on_no_progress(sender, self._context.now, voting_paused=message.voting_paused)
+        """Record a member's stall report, and answer it if this replica can confirm it."""
+        if self._host.is_pending or not self._context.settings.has_vote:
+            return
+        if answer := self._stall.on_no_progress(sender, self._context.now, message, has_signed=self.has_signed):
+            self._context.emit(Send(sender, answer))
 
     def join(self, votes: VoteTally) -> None:
-        """Vote to abandon the epoch immediately if at least one honest member is known to have done so.
+        """Vote to abandon the epoch immediately if more than f members have done so.
 
-        That member will not vote in this epoch again, so waiting for the engine is pointless.
+        They will not vote in this epoch again, so waiting for the engine is pointless. Joining fewer could take the
+        quorum from members that have resumed.
         """
-        genesis, weak = self.genesis(), self._context.settings.membership.quorum.weak
+        genesis, faults = self.genesis(), self._context.settings.membership.quorum.faults
         if genesis is None or self.has_signed:
             return
-        if len(votes.signatures(genesis.digest())) >= weak and self._may_sign():
+        if len(votes.signatures(genesis.digest())) > faults and self._may_sign():
             self._sign(genesis)
 
     def _sign(self, genesis: Genesis) -> None:
@@ -126,6 +131,11 @@ class EpochFallback:
         self._host.close_epoch()
         self._host.broadcast_signed(TransitionVote(genesis.digest()))
         arm_epoch_timer(self._context)
+
+    def recover(self) -> None:
+        """Pause voting after a restart, because the previous run may have promised a pause."""
+        if self.genesis() is not None and self._context.settings.has_vote and self._may_sign():
+            self._stall.begin(StallPhase.RESUMING, self._context.now)
 
     def resume(self) -> None:
         """Start monitoring the epoch for progress, or resume a fallback that was signed before a restart."""

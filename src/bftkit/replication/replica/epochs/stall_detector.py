@@ -1,17 +1,22 @@
 """Detect that an epoch makes no progress, and time the pause before members abandon it (see `fallback.py`).
 
-It counts which members report no progress, and which of them have paused voting. It affects liveness only.
+It affects liveness only. A member signs only after enough members have confirmed *during its pause* that they have
+paused too. It resumes voting only after n - f members have confirmed *since its pause* that they have not signed and
+are not pausing to sign.
+
+Thus no delay can leave both the signers and the voters without a quorum. Suppose that more than f members sign, and
+consider the signer whose pause began last. No signer lets a member resume after that, so all members that confirmed
+this pause stay paused, and can still sign. A Byzantine member can break its promise (see decision 0024).
 """
 
 from bftkit.core.ids import ReplicaIndex
+from bftkit.replication.replica.messages import NoProgress, StallPhase
 
 # All of these are counted in periods: `period_ms` is how often a member repeats `NoProgress`.
 STALL_VALID_FOR = 6
 """Number of periods after which a member's stall report expires."""
 PAUSE_ANNOUNCED_FOR = 8
 """Number of periods for which a member announces its voting pause, so that others may sign the end of the epoch."""
-PAUSE_KEPT_FOR = 8
-"""Number of periods for which a member stays paused after its last announcement, which may still be in flight."""
 PAUSE_VALID_FOR = 3
 """Number of periods after which a member's pause announcement expires."""
 
@@ -24,8 +29,6 @@ class StallDetector:
     A quorum must pause at the same time. So the common wait starts only when enough members are not paused: members
     that resume after an unsuccessful pause wait for those that paused later, and all pause together next time.
     """
-
-    __slots__ = ("_own_pause_since", "_paused_at", "_paused_since", "_period_ms", "_stalled_at", "_stalled_since")
 
     def __init__(self, members: int, period_ms: int) -> None:
         self._period_ms = period_ms
@@ -41,59 +44,65 @@ class StallDetector:
         """Start of each member's current pause."""
         self._stalled_since: int | None = None
         """Time since which a quorum has reported no progress without interruption."""
-        self._own_pause_since: int | None = None
+        self.reset()
 
-    @property
-    def voting_paused(self) -> bool:
-        """Return whether engine inputs must be withheld to prevent the engine from voting."""
-        return self._own_pause_since is not None
+    def reset(self) -> None:
+        """Resume voting and restart the timeout."""
+        self.begin(StallPhase.STALLED, 0)
 
-    def pause_is_announced(self, now: int) -> bool:
-        """Return whether this replica's voting pause still entitles other members to abandon the epoch."""
-        since = self._own_pause_since
-        return since is not None and now - since < PAUSE_ANNOUNCED_FOR * self._period_ms
+    def begin(self, phase: StallPhase, now: int) -> None:
+        """Enter a phase, and discard the confirmations of the previous one."""
+        self.report: NoProgress = NoProgress(phase, now)
+        """The message that announces this replica's phase."""
+        self.voting_paused: bool = phase is not StallPhase.STALLED
+        """Whether engine inputs must be withheld to prevent the engine from voting."""
+        self._confirmed: set[ReplicaIndex] = set()
+        self._stalled_since = None
 
-    def announcement(self, now: int) -> bool | None:
-        """Return the `voting_paused` value to broadcast, or None during the silent final phase of a pause."""
-        return None if self.voting_paused and not self.pause_is_announced(now) else self.voting_paused
-
-    def on_no_progress(self, member: ReplicaIndex, now: int, *, voting_paused: bool) -> None:
-        """Record a member's stall report."""
+    def on_no_progress(
+        self, member: ReplicaIndex, now: int, message: NoProgress, *, has_signed: bool
+    ) -> NoProgress | None:
+        """Record a member's report or answer, and return the answer to send, if any."""
+        if message.phase is StallPhase.CONFIRMED:
+            if message.since == self.report.since:
+                self._confirmed.add(member)
+            return None
+        is_pause = message.phase is StallPhase.PAUSED
         self._stalled_at[member] = now
         # Members repeat this report during a pause. Only a report after a gap begins a new one.
-        if voting_paused and not self._is_recent(self._paused_at[member], now, PAUSE_VALID_FOR):
+        if is_pause and not self._is_recent(self._paused_at[member], now, PAUSE_VALID_FOR):
             self._paused_since[member] = now
-        self._paused_at[member] = now if voting_paused else None
+        self._paused_at[member] = now if is_pause else None
+        shared = StallPhase.PAUSED if has_signed or self.report.phase is StallPhase.PAUSED else StallPhase.RESUMING
+        return NoProgress(StallPhase.CONFIRMED, message.since) if message.phase is shared else None
 
-    def update(self, now: int, enough: int, timeout_ms: int) -> bool:
+    def update(self, now: int, enough: int, to_resume: int, timeout_ms: int) -> bool:
         """Start or end this replica's voting pause as required.
 
         Args:
             now: The monotonic time in milliseconds.
-            enough: Number of members that must agree.
-            timeout_ms: How long those members must report a stall before they pause.
+            enough: Number of members that must agree to abandon the epoch.
+            to_resume: Number of members that must agree before this replica votes again.
+            timeout_ms: How long `enough` members must report a stall before they pause.
 
         Returns:
             Whether this replica may now vote to abandon the epoch.
         """
-        if self._own_pause_since is not None:
-            # The pause failed: too few members paused at the same time.
-            if now - self._own_pause_since >= (PAUSE_ANNOUNCED_FOR + PAUSE_KEPT_FOR) * self._period_ms:
-                self.reset()
-                return False
-            return self.pause_is_announced(now) and self._count(self._paused_at, now, PAUSE_VALID_FOR) >= enough
-        if self._count(self._stalled_at, now, STALL_VALID_FOR) < enough:
+        if self.report.phase is StallPhase.PAUSED:
+            if len(self._confirmed) >= enough:
+                return True
+            if now - self.report.since >= PAUSE_ANNOUNCED_FOR * self._period_ms:
+                self.begin(StallPhase.RESUMING, now)
+        elif self.report.phase is StallPhase.RESUMING and len(self._confirmed) >= to_resume:
+            self.reset()
+        elif self._count(self._stalled_at, now, STALL_VALID_FOR) < enough:
             self._stalled_since = None
         elif self._stalled_since is None:
             if self._count_ready_to_pause(now) >= enough:
                 self._stalled_since = now
         elif now - self._stalled_since >= timeout_ms:
-            self._own_pause_since = now
+            self.begin(StallPhase.PAUSED, now)
         return False
-
-    def reset(self) -> None:
-        """Resume voting and restart the timeout, because the epoch made progress or too few members paused."""
-        self._stalled_since = self._own_pause_since = None
 
     def _count_ready_to_pause(self, now: int) -> int:
         """Count the stalled members that are either not paused or have already voted to abandon the epoch."""
