@@ -18,7 +18,7 @@ from bftkit.protocol.reconfig.commands import CommitChange, ProposeChange, encod
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, Thresholds, verify_epoch_chain
 from bftkit.replication.replica.inputs import EngineLoaded
 from bftkit.replication.replica.message_validation import validate_message
-from bftkit.replication.replica.messages import Commits, NoProgress, StallPhase
+from bftkit.replication.replica.messages import Commits, NoProgress, ReadyVote, StallPhase, TransitionVote
 from bftkit.replication.replica.outputs import LoadEngine
 from bftkit.testing.byzantine.members import tolerated_byzantine
 from bftkit.testing.engine_specs import default_options, spec_of
@@ -422,14 +422,24 @@ MUTANTS = (
         "One member can veto a key rotation.",
         "bftkit.protocol.reconfig.commands:ready_voters",
         rewriting("if change.allow_missing", "if False"),
-        fails(test_vetoes.test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent),
+        fails(
+            test_vetoes.test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent,
+            test_vetoes.EDITS[0],
+            3,
+            ReadyVote,
+        ),
     ),
     Mutant(
         "change: no learner step",
         "A member stops the group by withholding its handoff signature.",
         "bftkit.admin.request_file:RequestFile.signed",
         rewriting("if unknown and", "if False and"),
-        fails(test_vetoes.test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent),
+        fails(
+            test_vetoes.test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent,
+            test_vetoes.EDITS[2],
+            3,
+            TransitionVote,
+        ),
     ),
     Mutant(
         "change: what was cancelled comes back",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import Phase, given, settings, strategies as st
+import pytest
 from msgspec.structs import replace
 
 from bftkit.admin.member_changes import with_key, with_member, with_member_for, without_member
@@ -59,8 +59,9 @@ EDITS = (
 )
 
 
-@settings(max_examples=24, deadline=None, phases=[Phase.generate])
-@given(st.sampled_from(EDITS), st.sampled_from([3, 4]), st.sampled_from([ReadyVote, TransitionVote]))
+@pytest.mark.parametrize("first_withheld", [ReadyVote, TransitionVote])
+@pytest.mark.parametrize("silent", [3, 4])
+@pytest.mark.parametrize("edit", EDITS)
 def test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent(edit, silent, first_withheld):
     net = Journey(5, learners=1)
     config, withheld = edit(net.genesis.config), (first_withheld, TransitionVote, EpochTransitions)
@@ -72,7 +73,7 @@ def test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_sile
     net.lose = lambda sender, to, message: sender == silent and isinstance(bare(message), withheld)
     net.ask(range(5), config=config, allow_missing=True)
     net.tick(3)
-    seals = [ref for ref in net[0].replica.tracks.undecided if ref.control]
+    seals = [ref for ref in net[0].replica.tracks.undecided if ref.control and ref.origin != silent]
     assert seals
     net.decide(seals[0], by=range(5))
     net.tick(3)
