@@ -382,3 +382,13 @@ async def test_a_member_that_was_down_while_all_others_were_replaced_returns_wit
             assert (node.runtime.settings.epoch, node.runtime.settings.membership.index("n0")) == (4, None)
             await client.submit(add(b"n", 1))
             await net.stop("n2")
+
+
+@pytest.mark.slow
+async def test_a_key_is_rotated_while_another_member_is_down(tmp_path):
+    async with loopback_net(tmp_path) as net:
+        await net.stop("n3")
+        async with Operator.open(net.directory) as operator, Client.open(net.directory) as client:
+            conditions = ChangeConditions(allow_missing=True)
+            assert (await rotate(operator, ClusterDirectory(net.directory), "n0", b"", conditions, 60)).live
+            await client.submit(add(b"n", 1))

@@ -146,9 +146,7 @@ class Replica:
             context, host, commits, bodies, self.tracks, self.mempool, self.serving, budget, self.readings
         )
         self.alarm: Alarm = Alarm(context, commits, self.peers, self.readings, self.dissemination)
-        self.readiness: Readiness = Readiness(
-            context, host, commits, changes, bodies, self.dissemination, self.readings
-        )
+        self.readiness: Readiness = Readiness(context, host, changes, bodies, self.dissemination, self.readings)
         self.governing: Governing = Governing(context, host, commits, changes, bodies, self.dissemination)
         self.epoch_end: EpochEnd = EpochEnd(context, host, commits, bodies, changes, self.readiness, self.serving)
         pending, roots, batches = self.pending_snapshots, self.requested_roots, self.dissemination
@@ -326,7 +324,7 @@ class Replica:
             TransferLeadership: self.host.queue,
             SuspectLeader: self.host.queue,
             inputs.SetAway: self.peers.set_away,
-            inputs.OrderControlCommand: self.readiness.on_control_command,
+            inputs.OrderControlCommand: lambda event: self.readiness.on_control_command(event, self.commits.height),
             inputs.RootWanted: lambda event: self.root_signing.on_wanted(self.checkpoints.stable.position),
             inputs.TimeWanted: self.alarm.on_time_wanted,
             inputs.SnapshotWanted: lambda event: self.commits.want_snapshot(event.height),

@@ -39,7 +39,6 @@ from bftkit.replication.replica.reports import (
     UnreadyReport,
 )
 from bftkit.replication.replica.settings import ReplicaSettings
-from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.time.readings import ClockReadings
 
 
@@ -49,7 +48,6 @@ class Readiness:
 
     _context: ReplicaContext
     _host: EngineHost
-    _commits: CommitLog
     _changes: ChangeStateMachine
     _bodies: BodyIndex
     _dissemination: Dissemination
@@ -77,13 +75,13 @@ class Readiness:
         self._end_command = b""
         """Digest of the batch in which this replica proposed the end of the epoch."""
 
-    def on_control_command(self, event: OrderControlCommand) -> None:
+    def on_control_command(self, event: OrderControlCommand, height: int) -> None:
         """Submit an operator's command for ordering, unless it is a repetition or this replica is a learner.
 
         Any client can replay signed commands, and must not be able to fill the slots for control batches with them.
         """
         command, bodies = event.command, self._bodies
-        if not self._context.settings.has_vote or self._changes.is_redundant(self._commits.height, command):
+        if not self._context.settings.has_vote or self._changes.is_redundant(height, command):
             return
         # Other members' batches do not count, because a batch after a gap in its track is never ordered.
         self._submitted = {subject: batch for subject, batch in self._submitted.items() if bodies.is_undecided(batch)}
