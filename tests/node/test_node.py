@@ -50,6 +50,7 @@ STATUS_KEYS = {
     "versions", "unconnected", "awaits_confirmation", "disk_full", "different_states", "address", "client_address",
     "peer_addresses", "stall", "stalled_command", "silent_peers", "fault_model", "view_for_each_position",
     "decided_batches", "deciding_ms", "signer", "signer_problem", "signer_refusals", "generation", "time_ahead_ms",
+    "evidence",
 }  # fmt: skip
 
 

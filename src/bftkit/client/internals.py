@@ -3,13 +3,15 @@
 This module is not part of the public API.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.client import Client
 from bftkit.client.following.feed import Feed
 from bftkit.client.schema_check import SchemaCheck
+from bftkit.client.status.evidence import Equivocation, verified_equivocations
+from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.authority import Grant
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.statement import PrivateKey
@@ -38,6 +40,13 @@ class ClientInternals:
     def config(self) -> EpochConfig | None:
         """The configuration of the newest verified epoch, or None if the client does not follow epochs."""
         return self._client._runtime.config
+
+    def equivocations(self, statuses: Iterable[NodeStatus | SilentNode]) -> list[Equivocation]:
+        """Return the equivocations that `statuses` prove, verified against the client's own epoch chain."""
+        if (config := self.config) is None:
+            return []
+        reports = {status.id: status.evidence for status in statuses if isinstance(status, NodeStatus)}
+        return verified_equivocations(reports, self._client._runtime.genesis_of, config.epoch)
 
     def feed(self) -> Feed:
         """Return the source of blocks and change notifications.

@@ -46,7 +46,7 @@ from bftkit.client.sender import Transmit
 from bftkit.client.session_pool import SessionPool
 from bftkit.core.authority import Grant
 from bftkit.core.bounds import MAX_NAME
-from bftkit.core.epoch import EpochConfig, Limits
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
@@ -579,6 +579,16 @@ class ClientRuntime:
     def config(self) -> EpochConfig | None:
         """The configuration of the newest verified epoch, or None if the client does not follow epochs."""
         return self._epochs.config
+
+    def genesis_of(self, epoch: int) -> Genesis:
+        """Return the genesis of a verified epoch.
+
+        Raises:
+            LookupError: The client has not verified that epoch.
+        """
+        if self._epochs.genesis is None:
+            raise LookupError("this client does not follow epochs")
+        return self._epochs.links[epoch - 1].genesis() if epoch else self._epochs.genesis
 
     @property
     def has_ready_observer(self) -> bool:

@@ -68,6 +68,7 @@ from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.recovery import open_state, recover_replica
 from bftkit.node.safety.data_dir import damage_found
 from bftkit.node.safety.disk_space import measure_disk
+from bftkit.node.safety.evidence import EvidenceStore
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.safety.freeze import Freezer, refuse_rolled_back
 from bftkit.node.signature_workers import SignatureWorkers
@@ -465,6 +466,7 @@ class NodeRuntime(NodeTasks):
             workers=self.workers,
             changes=self.changes,
             audit=self.audit,
+            evidence=EvidenceStore(self.replica.settings),
             freezer=self.freezer,
             certificate=self._parts.certificate,
             health=HealthMonitor(self._parts, self.driver, self.apply_loop, self.slow_code, self._events),
@@ -663,6 +665,7 @@ class NodeRuntime(NodeTasks):
         settings = output.settings
         self.workers.settings = settings
         self.audit.entered(settings.epoch)
+        self._view.evidence.enter(settings)
         self.changes.enter(output)
         if self._parts.port is not None:
             self._parts.port.close_untrusted()
@@ -693,6 +696,7 @@ class NodeRuntime(NodeTasks):
             self._events.publish(event)
         if isinstance(report, reports.AccusedReport):
             self.audit.accused(report.evidence)
+            self._view.evidence.add(report.evidence)
         elif isinstance(report, reports.LeftReport):
             self._reason, self.is_removed = report.detail, True
             self.stop()

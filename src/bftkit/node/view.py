@@ -21,6 +21,7 @@ from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.watches import Watches
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
+from bftkit.node.safety.evidence import EvidenceStore
 from bftkit.node.safety.freeze import Freezer
 from bftkit.node.signature_workers import SignatureWorkers
 from bftkit.replication.member.member import MemberMachine
@@ -43,6 +44,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     workers: SignatureWorkers
     changes: Changes
     audit: AuditRecorder
+    evidence: EvidenceStore
     freezer: Freezer
     certificate: CertificateWatch | None
     health: HealthMonitor

@@ -8,6 +8,7 @@ from bftkit.core.quorum import FaultModel
 from bftkit.errors import Activity, ActivityCode
 from bftkit.web.page.overview import MARKS_KEPT, MAX_TEXT_LENGTH, POINTS_KEPT, TimelineRecorder
 from tests.cli.node_statuses import replica, silent
+from tests.client.status.test_evidence import signed, verified
 
 NAMES = ("n0", "n1", "n2", "n3")
 
@@ -119,3 +120,11 @@ def test_the_past_and_the_words_of_members_are_bounded():
         MARKS_KEPT,
         MAX_TEXT_LENGTH,
     )
+
+
+def test_an_equivocation_gets_one_mark_even_if_its_holders_miss_a_poll():
+    recorder, found = TimelineRecorder(), verified(n0=[signed(3)])
+    overview = [recorder.add(time, survey(), (), each) for time, each in enumerate(([], found, [], found))][-1]
+    assert [(mark.time, mark.title) for mark in overview.marks] == [(1, "n3 equivocated")]
+    assert overview.equivocations == found
+    assert "Equivocation by n3" in overview.detail

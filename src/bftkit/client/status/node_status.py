@@ -6,9 +6,11 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from bftkit.core.bounds import Integer, LongText, Name, Text
+from bftkit.core.bounds import Integer, LongText, Name, Number, Text
+from bftkit.core.ids import MAX_MEMBERS
 from bftkit.core.membership import Names
 from bftkit.core.quorum import FaultModel
+from bftkit.core.votes import Evidence
 from bftkit.errors import Activity
 from bftkit.protocol.reconfig.tolerance import Tolerance
 
@@ -135,6 +137,13 @@ class MissingLink(msgspec.Struct, frozen=True):
     """Whether either side refused the last connection attempt."""
 
 
+class HeldEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Evidence of equivocation, and the epoch whose keys signed it."""
+
+    epoch: Number
+    evidence: Evidence
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a node's progress, connections and health."""
 
@@ -238,6 +247,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Milliseconds by which the agreed time is ahead of the node's clock, or 0 if it is not ahead."""
     backfill: LongText | None = None
     """The old blocks that the node is fetching or cannot fetch, or None if its history is complete."""
+    evidence: Annotated[tuple[HeldEvidence, ...], Meta(max_length=MAX_MEMBERS)] = ()
+    """The first evidence of equivocation since startup against each current member.
+
+    A Byzantine node can forge these entries, so verify the signatures before acting on them.
+    """
 
 
 class Silence(StrEnum):

@@ -262,8 +262,7 @@ async def status_of(node: NodeView) -> NodeStatus:
     """Collect the status of a node."""
     height, state_root, sessions_root = await _roots_unless_stalled(node)
     # Read everything else after this await: another epoch may have begun meanwhile.
-    replica, settings = node.replica, node.replica.settings
-    names = settings.membership
+    replica, settings, names = node.replica, node.replica.settings, node.replica.settings.membership
     status, divergence = replica.status(), replica.checkpoints.divergence
     waiting_for = f"an operator: {divergence}" if divergence else status.waiting_for or None
     working = NodeStatus(
@@ -322,6 +321,7 @@ async def status_of(node: NodeView) -> NodeStatus:
         deciding_ms=node.driver.finality_delays_ms.total,
         generation=generation_of(settings.genesis.start.height),
         time_ahead_ms=node.health.time_ahead_ms(),
+        evidence=node.evidence.report(),
     )
     if node.member.signing is not None:
         signer = node.member.signing.status()

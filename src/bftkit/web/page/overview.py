@@ -12,6 +12,7 @@ from typing import Literal
 import msgspec
 
 from bftkit.client.status.causes import CATCHING_UP, Diagnosis, Survey, diagnose, tolerance_in
+from bftkit.client.status.evidence import Equivocation
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ActivityCode
@@ -29,7 +30,7 @@ MAX_TEXT_LENGTH = 600
 _JOINING = CATCHING_UP | {ActivityCode.LEARNING}
 
 MemberRole = Literal["leader", "follower", "joining", "busy", "stalled", "frozen", "down"]
-MarkKind = Literal["down", "back", "view", "engine", "epoch", "quorum_lost", "quorum_back"]
+MarkKind = Literal["down", "back", "view", "engine", "epoch", "quorum_lost", "quorum_back", "equivocation"]
 
 
 class MemberRow(msgspec.Struct, frozen=True):
@@ -91,6 +92,8 @@ class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
     trust_pending: bool
     """Whether fault tolerance is reduced until an earlier epoch's leases expire."""
     members: list[MemberRow]
+    equivocations: list[Equivocation]
+    """The evidence that the responding members hold, as verified by the gateway."""
     timeline: list[TimelinePoint]
     marks: list[TimelineMark]
 
@@ -114,11 +117,19 @@ class TimelineRecorder:
         The count is the view number minus the log position.
         """
         self._failed_at = -math.inf
+        self._accused: set[str] = set()
+        """The members whose equivocation already has a timeline marker."""
 
-    def add(self, time: float, statuses: Sequence[NodeStatus | SilentNode], killed: Collection[str]) -> ClusterOverview:
+    def add(
+        self,
+        time: float,
+        statuses: Sequence[NodeStatus | SilentNode],
+        killed: Collection[str],
+        equivocations: Sequence[Equivocation] = (),
+    ) -> ClusterOverview:
         """Record a status survey and return the updated overview.
 
-        `killed` lists the members that were stopped on purpose.
+        `killed` lists the members that were stopped on purpose. `equivocations` must have been verified.
         """
         statuses = [
             SilentNode(each.id, "killed") if isinstance(each, SilentNode) and each.id in killed else each
@@ -132,6 +143,8 @@ class TimelineRecorder:
         members = list(self._rows(survey, diagnosis, height, killed))
         self._follow_leader(survey, members)
         health, headline, detail = _health(survey, diagnosis)
+        if accused := ", ".join(each.member for each in equivocations):
+            detail = f"{detail.removesuffix('.')}. Equivocation by {accused} is not counted as a failure here."
         tolerance = tolerance_in(statuses)
         now = ClusterOverview(
             time=time,
@@ -151,6 +164,7 @@ class TimelineRecorder:
             trust=[_cut(line) for line in tolerance.sentences()] if tolerance else [],
             trust_pending=bool(tolerance and tolerance.remaining_ms),
             members=members,
+            equivocations=list(equivocations),
             timeline=[],
             marks=[],
         )
@@ -158,6 +172,7 @@ class TimelineRecorder:
             self._points.append(self._point(time, time - last.time, survey.answering))
             self._marks += _member_marks(last, now, killed, lead_before[2] if lead_before else "")
             self._marks += _cluster_marks(last, now, lead_before, self._lead)
+        self._note_equivocations(now)
         if now.leaders_rotate:
             self._note_failed_views(now, survey)
         self._last, self._answers = now, {status.id: status for status in survey.answering}
@@ -180,6 +195,13 @@ class TimelineRecorder:
         for (epoch, view, leader), count in leads.most_common(1):
             if count >= survey.quorum and leader is not None and leader in present:
                 self._lead = epoch, view, leader
+
+    def _note_equivocations(self, now: ClusterOverview) -> None:
+        self._accused &= {member.id for member in now.members}
+        for name in (each.member for each in now.equivocations if each.member not in self._accused):
+            self._accused.add(name)
+            text = "It signed two conflicting statements."
+            self._marks.append(TimelineMark(now.time, "equivocation", f"{name} equivocated", text))
 
     def _note_failed_views(self, now: ClusterOverview, survey: Survey) -> None:
         counts = [status.view - status.position for status in survey.answering if status.epoch == now.epoch]

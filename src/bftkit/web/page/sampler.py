@@ -8,6 +8,7 @@ import anyio
 from anyio.abc import TaskStatus
 
 from bftkit.client.client import Client
+from bftkit.client.internals import ClientInternals
 from bftkit.client.status.group_overview import GroupRow, group_row
 from bftkit.errors import NotReady
 from bftkit.host.embedding.background import BackgroundTask
@@ -118,7 +119,8 @@ class ClusterSampler:
         began = time.monotonic()
         statuses = await self._client.admin.status()
         now = time.monotonic()
-        self.overview = self._chronicle.add(round(now + self._wall_offset, 3), statuses, self._killed())
+        equivocations = ClientInternals(self._client).equivocations(statuses)
+        self.overview = self._chronicle.add(round(now + self._wall_offset, 3), statuses, self._killed(), equivocations)
         if (group := self._client.group_number) is not None:
             self.row = group_row(group, statuses)
         sampled.set()

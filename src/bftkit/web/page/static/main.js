@@ -4,7 +4,7 @@ import { Refusal, forgetToken, readCluster, setToken, takeToken } from "./api.js
 import { Charts } from "./charts.js";
 import { askAboutEngine } from "./dialog.js";
 import { byId, clock, setText } from "./dom.js";
-import { showBlocks, showGroups, showHealth, showMarks, showMembers, showTour } from "./panels.js";
+import { showBlocks, showEvidence, showGroups, showHealth, showMarks, showMembers, showTour } from "./panels.js";
 
 const POLL_MS = 500;
 const RETRY_MS = 2000;
@@ -43,7 +43,7 @@ function show() {
   showLink("live", "good");
   byId("login").hidden = true;
   byId("live").hidden = false;
-  for (const showPart of [showHealth, showTour, showMembers, showMarks]) showPart(cluster);
+  for (const showPart of [showHealth, showTour, showMembers, showEvidence, showMarks]) showPart(cluster);
   if (!holdsBlocks) showBlocks(cluster);
   charts.show(cluster);
 }

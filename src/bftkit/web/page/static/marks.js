@@ -8,4 +8,5 @@ export const MARKS = {
   epoch: { sign: "⇄", tone: "engine" },
   quorum_lost: { sign: "!", tone: "bad" },
   quorum_back: { sign: "✓", tone: "good" },
+  equivocation: { sign: "≠", tone: "bad" },
 };

@@ -1,4 +1,4 @@
-// Health, tour, members, marks and blocks: each function shows one part of the `/api/v1/cluster` response.
+// Health, tour, members, evidence, marks and blocks: each function shows one part of the `/api/v1/cluster` response.
 
 import { askAboutMember, otherEngines } from "./dialog.js";
 import { byId, clock, counted, element, number, setList, setText } from "./dom.js";
@@ -13,6 +13,7 @@ const ROLE_TONES = { leader: "accent", follower: "soft", joining: "warn", busy: 
 
 /** With more groups than this, each shows only its number and its health. */
 const MANY_GROUPS = 24;
+const HEX_DIGITS = 12;
 
 const sentence = (text) => (/[.!?]$/.test(text) ? text : `${text}.`);
 
@@ -82,6 +83,7 @@ export function showMembers(cluster) {
     card.dataset.tone = ROLE_TONES[member.role];
     set("h3", member.id);
     set(".role", member.role);
+    card.querySelector(".accused").hidden = !cluster.equivocations.some((each) => each.member === member.id);
     set(".view", number(member.view));
     set(".height", number(member.height));
     set(".lag", member.lag === null ? "–" : counted(member.lag, "block"));
@@ -94,6 +96,29 @@ export function showMembers(cluster) {
   });
   const leaders = cluster.leaders_rotate ? "Leadership rotates" : "One member leads until it fails";
   setText(byId("members-note"), cluster.engine ? `${leaders} · epoch ${cluster.epoch}` : "");
+}
+
+export function showEvidence({ equivocations }) {
+  byId("evidence").hidden = equivocations.length === 0;
+  const hex = (className, text) => Object.assign(element("code", className, `${text.slice(0, HEX_DIGITS)}…`), { title: text });
+  setList(byId("evidence"), equivocations, ({ member, epoch, kind, view, position, contents, signatures, holders }) => {
+    const card = byId("equivocation").content.firstElementChild.cloneNode(true);
+    const slot = `epoch ${epoch}, view ${number(view)}${position ? `, position ${number(position)}` : ""}`;
+    const names = new Intl.ListFormat("en-GB").format(holders);
+    setText(card.querySelector("h2"), `${member} signed two conflicting statements`);
+    setText(card.querySelector(".holders"), `${names} ${holders.length === 1 ? "holds" : "hold"} evidence that ${member} is Byzantine.`);
+    const statements = contents.map((content, index) =>
+      element(
+        "li",
+        "",
+        element("p", "", element("b", "", kind.toUpperCase()), " for ", hex("content", content)),
+        element("p", "soft", slot),
+        element("p", "soft", `✓ signed by ${member}: `, hex("", signatures[index])),
+      ),
+    );
+    card.querySelector(".statements").append(...statements);
+    return card;
+  });
 }
 
 export function showMarks({ marks }) {
