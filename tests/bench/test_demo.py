@@ -1,6 +1,7 @@
 """The verdict of the demonstration and the lines that it prints, without any process."""
 
 import pytest
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from bftkit.bench import demo as module
@@ -13,9 +14,12 @@ from bftkit.bench.demo import (
     what_is_missing,
 )
 from bftkit.bench.results import LeaderKill
+from bftkit.testing.byzantine.process import TRIGGER_FILE
 from tests.bench.experiment.test_injector import fake_cluster
+from tests.client.status.test_evidence import signed, verified
 
 SAFE = {"lost": 0, "duplicated": 0, "unknown": 0, "equal_state": True}
+(EVIDENCE,) = verified(n0=[signed(3)])
 KILL = LeaderKill(
     leader="n0",
     committed_after=50_000,
@@ -38,6 +42,7 @@ def test_a_missing_part_is_incomplete_and_no_violation() -> None:
     assert verdict_word(SAFE, []) == "ok"
     assert verdict_word(SAFE, ["n0 did not catch up"]) == "incomplete"
     assert verdict_word({**SAFE, "unknown": 100}, []) == "ok"
+    assert verdict_word(SAFE, [], wrongly_accused=["n1"]) == "violated"
     for wrong in ({"lost": 1}, {"duplicated": 1}, {"equal_state": False}):
         assert verdict_word({**SAFE, **wrong}, ["anything"]) == "violated"
 
@@ -61,18 +66,26 @@ def test_the_next_engine_can_be_chosen_or_disabled() -> None:
     assert (name, bool(reason)) == ("", True)
 
 
+def cluster_in(directory, monkeypatch):
+    cluster = fake_cluster(monkeypatch)
+    cluster.directory = directory
+    (directory / "n3").mkdir()
+    return cluster
+
+
 @pytest.fixture
-def after_the_kill(monkeypatch):
+def after_the_kill(tmp_path, monkeypatch):
     """A cluster whose leader n0 was killed at height 10, and a function that returns the output for an event."""
     monkeypatch.setattr(module, "process_age_s", lambda: 0.0)
-    cluster, lines = fake_cluster(monkeypatch), []
+    cluster, lines = cluster_in(tmp_path, monkeypatch), []
     demo = Demo(DemoPlan(), cluster, lambda at, line: lines.append(line), lambda *_: None)
 
-    def output(at, event, view=1, heights=(), **fields):
+    def output(at, event, view=1, heights=(), holders=(), **fields):
         common = {"epoch": 0, "view": view, "leader": f"n{view}"}
+        common["equivocations"] = [to_builtins(replace(EVIDENCE, holders=[name])) for name in holders]
         status = [{"id": f"n{index}", "applied": height, **common} for index, height in enumerate(heights) if height]
         cluster.clock, before = at, len(lines)
-        demo.on_event({"event": event, "at": at, "asked_at": at, "status": status, **fields})
+        demo.on_event({"event": event, "at": at, "asked_at": at, "status": status, "acknowledged": 0, **fields})
         demo.advance()
         return "\n".join(lines[before:])
 
@@ -90,16 +103,30 @@ def test_each_step_waits_for_the_previous_one(after_the_kill):
     assert output(8, "replicas", 1, (0, 20)) == f"{resumed}\n+ started n0 again"
     assert not output(9, "replicas", 1, (20, 1000)) + output(9, "replicas", 1, (5, 5))
     swapped = "> swap pbft -> hotstuff proposed … live at height 641 · pause 31 ms"
-    assert output(10, "replicas", 1, (1010, 1010)) == f"+ n0 back, caught up 1,000 batches\n{swapped}"
+    trigger = cluster.directory / "n3" / TRIGGER_FILE
+    assert not trigger.exists()
+    assert output(10, "replicas", 1, (1010, 1010)).startswith(
+        "+ n0 back, caught up 1,000 batches\nx n3 turns Byzantine"
+    )
+    assert not output(10, "replicas", 1, (1010, 1010), acknowledged=10_000)  # no evidence
+    assert not output(10, "replicas", 1, (1010, 1010), ("n0", "n1", "n2"), acknowledged=20_000)  # no commits since
+    assert trigger.exists()
+    lines = output(10, "replicas", 1, (1010, 1010), acknowledged=30_000).splitlines()
+    assert lines[:2] == [
+        "# n3 caught: signed evidence from n0, n1, n2",
+        "    n3 signed PREPARE in view 1 at position 7 twice:",
+    ]
+    assert lines[4:] == ["+ n3 stops lying · 10,000 commands committed despite it", swapped]
+    assert not trigger.exists()
     assert not output(11, "replicas", 1, (1020, 1020)) + output(11, "resumed", after_ms=200)
-    assert output(12, "resumed", after_ms=400) == "~ commits again · no commit for 400 ms"
+    assert output(12, "resumed", after_ms=1400) == "~ commits again · no commit for 1400 ms"
     assert [request.allow_missing for request in cluster.requests] == [False]
 
 
-def test_crashed_and_lagging_replicas_do_not_stop_the_demo(after_the_kill):
+def test_no_member_equivocates_while_another_is_faulty(after_the_kill):
     cluster, output = after_the_kill
+    assert output(12, "replicas") == "+ started n0 again"
+    assert not output(60, "replicas", 1, (20, 500))
     cluster.nodes["n2"].is_running = False
-    assert output(5, "replicas") == "x n2 crashed"
-    assert output(12, "replicas").startswith("+ started n0 again\n> swap")
-    assert [request.allow_missing for request in cluster.requests] == [True]
-    assert output(13, "done", 1, (500, 500)) == "+ n0 back, caught up 490 batches after the load had ended"
+    assert output(61, "replicas") == "x n2 crashed"
+    assert "Byzantine" not in output(62, "replicas", 1, (500, 500))

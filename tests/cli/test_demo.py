@@ -41,13 +41,19 @@ def test_plain_lines():
     screen.log(0.0, "head")
     screen.log(3.04, "x killed leader n0")
     screen.show(4.0, STATUS, 5.0)
-    assert stream.getvalue() == "head\n t=3.0s  x killed leader n0\n"
+    assert stream.getvalue() == "head\n t= 3.0s  x killed leader n0\n"
 
 
 def test_the_verdict_names_everything_that_is_wrong():
     assert demo_lines(FIGURES)[0] == (
-        "verdict violated: 1,234,567 commands committed, 2 lost, 0 duplicated, 100 unknown, 3/4 equal state root"
+        "verdict violated: 1,234,567 commands committed, 2 lost, 0 duplicated, 100 unknown, 3/4 equal states"
     )
+
+
+def test_evidence_against_a_correct_member_is_unsafe():
+    figures = replace(FIGURES, lost=0, equal_state=True, wrongly_accused=["n1"])
+    assert not figures.is_safe
+    assert "! evidence against n1, which is a correct member" in demo_lines(figures)
 
 
 def test_only_violated_safety_has_the_code_of_violated_safety():

@@ -222,6 +222,8 @@ def test_the_demo_ends_in_a_verdict(tmp_path, engine, following):
     assert (figures["agreeing"], figures["missing"]) == (4, [])
     assert (figures["engine"], figures["swapped_to"]) == (engine, following)
     assert figures["swap"]["commit_gap_ms"] > 0
+    evidence = figures["equivocation"]
+    assert (evidence["member"], evidence["epoch"], figures["wrongly_accused"]) == ("n3", int(engine == "raft"), [])
     assert (figures["replicas"], figures["processes"], figures["tls"]) == (4, 4, True)
     assert figures["fsync"] is syncs_to_disk(tmp_path)
     lines = done.stderr.splitlines()
@@ -230,6 +232,8 @@ def test_the_demo_ends_in_a_verdict(tmp_path, engine, following):
         "~ commits again, view ",
         f"+ started {leader} again",
         f"+ {leader} back, caught up ",
+        "x n3 turns Byzantine",
+        "# n3 caught: signed evidence from n0, n1, n2",
         "verdict ok",
     )
     places = [next(place for place, line in enumerate(lines) if words in line) for words in told]
@@ -245,9 +249,10 @@ def test_the_demo_explains_why_no_leader_is_killed(tmp_path):
     )
     assert done.returncode == 0, done.stderr
     assert "- no kill: a cluster of 1 on solo tolerates no fault" in done.stdout
+    assert "- no equivocation: a cluster of 1 on solo tolerates no Byzantine member" in done.stdout
     assert "- no swap: no other engine" in done.stdout
     assert "verdict ok" in done.stdout
-    assert "1/1 equal state root" in done.stdout
+    assert "1/1 equal states" in done.stdout
 
 
 def test_ctrl_c_leaves_no_process_and_no_file(tmp_path):

@@ -82,11 +82,16 @@ def demo(*verb):
 
 async def watch_the_tour(page, directory):
     await see(page, "#headline", "Healthy: tolerates one more failure")
-    await see(page, "#blocks .commands", re.compile(r'pay\(payer="\w+", to="\w+", amount=\d+\) → \d+'))
+    assert await page.locator("#evidence").is_hidden()
+    await see(page, "#blocks .commands", re.compile(r'pay\(payer="\w+", to="\w+", amount=\d+\) → .*left\W+\d+'))
     await see(page, "#blocks .events", "Credited(account=")
     await see(page, "#marks li", re.compile(r"Leader n\d killed"))
     await see(page, "#marks li", re.compile(r"n\d leads"))
     await see(page, "#marks li", re.compile(r"n\d is back"))
+    await see(page, "#marks li", "n3 equivocated")
+    await see(page, "#evidence", "n0, n1 and n2 hold evidence that n3 is Byzantine")
+    assert len(set(await page.locator("#evidence .content").all_text_contents())) == 2
+    assert await page.locator(".member:has(.accused:visible) h3").all_text_contents() == ["n3"]
     await see(page, "#marks li", "from pbft to hotstuff")
     await see(page, "#engine", "hotstuff")
     await see(page, "#flags span", "⇄")
@@ -125,9 +130,9 @@ async def play(page):
 
 
 @pytest.mark.processes
-async def test_the_demo_shows_a_death_a_return_and_a_new_engine_and_then_obeys_the_keyboard(tmp_path):
+async def test_the_demo_shows_a_death_a_return_evidence_and_a_new_engine_and_then_obeys_the_keyboard(tmp_path):
     with demo() as (process, address):
-        async with browsing(viewport={"width": 1200, "height": 836}) as (page, complaints):
+        async with browsing(viewport={"width": 1200, "height": 948}) as (page, complaints):
             origin, requested = address.partition("#")[0], []
             page.on("request", lambda request: requested.append(request.url))
             await page.goto(address)
@@ -138,7 +143,9 @@ async def test_the_demo_shows_a_death_a_return_and_a_new_engine_and_then_obeys_t
             assert all(url.startswith(origin) for url in requested)
             process.send_signal(signal.SIGINT)
             await see(page, "#offline", "The gateway is not responding")
-        assert re.search(r"verdict ok: [\d,]{3,} commands committed, 0 lost, 0 duplicated", process.stdout.read())
+        verdict, evidence = process.stdout.read().splitlines()[-2:]
+        assert re.fullmatch(r"verdict ok: [\d,]{3,} commands committed, 0 lost, 0 duplicated, 0 overdrawn", verdict)
+        assert evidence == "evidence against n3, and against no correct member"
         assert process.wait() == 0
 
 

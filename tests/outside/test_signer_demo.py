@@ -32,12 +32,11 @@ def test_a_cluster_with_a_member_on_softhsm_passes_the_checks_of_the_demo(monkey
     seen = []
     monkeypatch.setattr("bftkit.admin.processes.cluster.write_testnet", write_with_signer)
     monkeypatch.setattr(demo, "process_age_s", float)
-    monkeypatch.setattr(demo, "LATE_S", 120.0)
-    monkeypatch.setattr(demo, "HOLD_S", 122.0)
     with short_dir() as directory, ExitStack() as opened:
         plan = demo.DemoPlan(seconds=8, outstanding=64)
         result = demo.run_demo(plan, print, lambda at, statuses, rate: seen.extend(statuses))
     assert (result.verdict, result.missing, result.agreeing) == ("ok", [], 4)
+    assert (result.equivocation.member, result.equivocation.holders) == ("n3", ["n0", "n1", "n2"])
     own = [status for status in seen if status.get("signer")]
     assert any(status["signer"] == "ready" and status["applied"] for status in own)
     assert not any(status["signer_refusals"] for status in own)

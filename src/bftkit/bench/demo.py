@@ -1,4 +1,7 @@
-"""Run the demo, which kills and restarts the leader of a cluster under load and then hot-swaps the engine."""
+"""Run the demo, in which a cluster under load survives a killed leader, a Byzantine member and a hot swap.
+
+Each step waits until the previous step is complete, so at most one member is faulty at any time.
+"""
 
 import tempfile
 from collections.abc import Callable, Sequence
@@ -9,6 +12,7 @@ import msgspec
 
 from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, temporary_testnet
 from bftkit.bench.engine_swaps import AFTER_SWAP_S, commit_gap_ms, longest_pause_ms, successor_of, swap_figures
+from bftkit.bench.equivocator import Equivocator, cluster_with_equivocator, evidence_lines
 from bftkit.bench.experiment.faults import parse_fault
 from bftkit.bench.experiment.runner import ProcessFaults, run_load
 from bftkit.bench.experiment.swapper import Swap
@@ -17,7 +21,8 @@ from bftkit.bench.load.generator import LoadConfig
 from bftkit.bench.load.tally import APPLICATION
 from bftkit.bench.report.summary import acknowledged_after, all_synced, all_use_tls, observed
 from bftkit.bench.results import DemoResult, LeaderKill, MemberReturn, RunEvent
-from bftkit.core.quorum import Quorum
+from bftkit.client.status.evidence import Equivocation
+from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import BftkitError
 from bftkit.host.platform import process_age_s
 from bftkit.plugins import load_engine
@@ -30,20 +35,13 @@ RESTART_AT_S = 6.0
 DOWN_AT_LEAST_S = 2.0
 """Minimum downtime of the killed leader."""
 DOWN_AT_MOST_S = 8.0
-SWAP_AT_S = 4.0
-"""Earliest time for the hot swap, which also waits for the killed replica to catch up."""
-SWAP_WITHOUT_VICTIM_AT_S = 10.0
-"""The time at which the hot swap stops waiting for the killed replica to catch up.
-
-If the demo's planned end is later, the swap waits until then.
-"""
-LATE_S = 30.0
+LATE_S = 120.0
 """Maximum time by which the demo may overrun its planned duration to complete its steps."""
-HOLD_S = 32.0
+HOLD_S = LATE_S + 2
 """Maximum time for which the load generator keeps running after its measurement."""
 BEFORE_AND_AFTER_S = 2.5
 """Estimated total time for startup, draining the last replies and checking the state."""
-MIN_LOGGED_PAUSE_MS = 300
+MIN_LOGGED_PAUSE_MS = 1_000
 """The shortest commit pause that is logged after the failover."""
 CAUGHT_UP_WITHIN = 64
 """The maximum lag, in blocks, at which a replica counts as caught up.
@@ -52,7 +50,7 @@ A tolerance is needed because replicas always lag slightly under load.
 """
 
 Log = Callable[[float, str], None]
-"""A callback that receives the elapsed seconds and a line of narration."""
+"""A callback that receives the elapsed seconds and one or more lines of narration."""
 Show = Callable[[float, Sequence[dict[str, Any]], float], None]
 """A callback that receives the elapsed seconds, the replica statuses, and the throughput in commands per second."""
 
@@ -71,13 +69,14 @@ class DemoPlan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Demo(ProcessFaults):
-    """Schedules and narrates the demo's leader kill, restart and hot swap."""
+    """Schedules and narrates the demo's leader kill, restart, equivocation and hot swap."""
 
     def __init__(self, plan: DemoPlan, cluster: LocalCluster, log: Log, show: Show) -> None:
         self._plan, self._log, self._show = plan, log, show
         self._origin = self._now() - process_age_s()
         no_kill, (self._successor, no_swap) = no_kill_reason(plan), chosen_successor(plan)
-        for step, reason in (("kill", no_kill), ("swap", no_swap)):
+        self._attacked, no_equivocation = attacked_engine(plan)
+        for step, reason in (("kill", no_kill), ("equivocation", no_equivocation), ("swap", no_swap)):
             if reason:
                 self._say(f"- no {step}: {reason}")
         faults = [] if no_kill else ["kill:leader@0", "restart:leader@0"]
@@ -96,14 +95,44 @@ class Demo(ProcessFaults):
         self._others_commit = self._caught_up_under_load = False
         self._caught_up: int | None = None
         """The number of batches that the restarted replica caught up on, or None until it has caught up."""
+        self._equivocator = Equivocator(cluster)
+        self._equivocated_at = 0.0
+        self._acknowledged_at_evidence: int | None = None
 
     def advance(self) -> bool:
-        """Inject the next fault if it is due, and return whether the demo is complete or out of time."""
+        """Inject the next fault if it is due, and return whether the demo is complete or cannot be completed."""
         is_complete = super().advance() and self._is_back() and self._since_swap_s() >= AFTER_SWAP_S
-        return is_complete or self._now() - self._origin >= self._plan.seconds + LATE_S
+        is_complete = is_complete and not self._owes_equivocation()
+        return is_complete or bool(self._crashed) or self._now() - self._origin >= self._plan.seconds + LATE_S
 
     def _is_back(self) -> bool:
         return self._caught_up is not None or not self._must_kill
+
+    def _owes_equivocation(self) -> bool:
+        """Return whether the equivocation step belongs to the current engine and is not complete."""
+        engine = self._successor if self.swaps else self._plan.engine
+        return engine == self._attacked and (self._equivocator.is_active or not self._equivocator.has_started)
+
+    def _advance_equivocation(self, acknowledged: int) -> None:
+        """Start the equivocation once all members vote, and stop it once the others hold evidence and still commit."""
+        equivocator = self._equivocator
+        if not self._owes_equivocation():
+            return
+        if not equivocator.has_started:
+            abstains = any(status.get("awaits_confirmation") for status in self._status)
+            if self._rate is not None and self._is_back() and not abstains and self._since_swap_s() >= AFTER_SWAP_S:
+                equivocator.start()
+                self._equivocated_at = self._now()
+                self._say(f"x {equivocator.name} turns Byzantine: it signs conflicting votes (equivocation)")
+        elif equivocator.evidence is not None:
+            if self._acknowledged_at_evidence is None:
+                self._acknowledged_at_evidence = acknowledged
+            # More replies than can be in flight prove that new commands were committed during the attack.
+            committed = acknowledged - self._acknowledged_at_evidence
+            if equivocator.is_exposed and committed > self._plan.outstanding:
+                equivocator.stop()
+                self._say("\n".join(evidence_lines(equivocator.evidence)))
+                self._say(f"+ {equivocator.name} stops lying · {committed:,} commands committed despite it")
 
     def _is_due(self, at_s: float, number: int) -> bool:
         kind, age_s, down_s = self._faults[number].kind, self._now() - self._origin, self._now() - self._killed_at
@@ -113,11 +142,7 @@ class Demo(ProcessFaults):
             return age_s >= KILL_AT_S and newest_view(self._status)[1] is not None
         if kind == "restart":
             return down_s >= (DOWN_AT_LEAST_S if self._others_commit and age_s >= RESTART_AT_S else DOWN_AT_MOST_S)
-        return age_s >= (SWAP_AT_S if self._is_back() else max(SWAP_WITHOUT_VICTIM_AT_S, self._plan.seconds))
-
-    def _swap_options(self, engine: str) -> dict[str, Any]:
-        # By default a swap needs all replicas, but the killed replica may never catch up.
-        return {"allow_missing": not self._is_back()}
+        return self._is_back() and not self._owes_equivocation()
 
     # -- narration --------------------------------------------------------------------------------
 
@@ -150,6 +175,8 @@ class Demo(ProcessFaults):
         """Narrate a load generator event and refresh the status display."""
         super().on_event(event)
         self._status = event.get("status") or self._status
+        for status in event.get("status") or ():
+            self._equivocator.note(msgspec.convert(status.get("equivocations", []), list[Equivocation]))
         match event["event"]:
             case "first_commit":
                 self._say("first commit", event["at"])
@@ -163,6 +190,8 @@ class Demo(ProcessFaults):
             case "replicas":
                 self._check_new_leader(event["asked_at"])
                 self._check_caught_up(event["at"])
+                if not self._crashed:
+                    self._advance_equivocation(event["acknowledged"])
             case "done":
                 self._caught_up_under_load = self._caught_up is not None
                 self._check_caught_up(event["at"], " after the load had ended")
@@ -208,14 +237,18 @@ class Demo(ProcessFaults):
         """Return the verdict and the measurements, given the events that `run_load` returned."""
         done, replies_ms, leader_kill = events["done"], events["done"]["replies_ms"], self._leader_kill(events["done"])
         missing = what_is_missing(leader_kill, self._plan.outstanding) if self._must_kill else []
+        missing += self._equivocator.missing() if self._attacked else []
+        if self._equivocator.is_active and self._equivocator.evidence:
+            missing.append(f"the load ended while {self._equivocator.name} was still equivocating")
         missing += self._crashed.values()
         if self._successor and not self.swaps:
             missing.append(f"the engine was not swapped: {self._swap_problem}")
         marks = [(self._killed_at, "kill", self._victim), (self._returned_at, "return", self._victim)]
         marks += [(swap.live_at, "swap", self._successor) for swap in self.swaps]
+        marks += [(self._equivocated_at, "equivocate", self._equivocator.name)]
         gaps = {kind: commit_gap_ms(replies_ms, int(at * 1000)) for at, kind, _ in marks}
         return DemoResult(
-            verdict=verdict_word(done["verdict"], missing),
+            verdict=verdict_word(done["verdict"], missing, self._equivocator.wrongly_accused),
             missing=missing,
             engine=self._plan.engine,
             swapped_to=self._successor if self.swaps else None,
@@ -228,6 +261,8 @@ class Demo(ProcessFaults):
             leader_kill=leader_kill,
             member_return=MemberReturn(self._victim, gaps["return"]) if self._caught_up_under_load else None,
             swap=swap_figures(self.swaps[0], replies_ms) if self.swaps else None,
+            equivocation=self._equivocator.evidence,
+            wrongly_accused=self._equivocator.wrongly_accused,
             tls=all_use_tls(done["status"]),
             fsync=on_disk and all_synced(events["measured"]["before"], done["status"]),
             processes=len(self._nodes),
@@ -242,7 +277,7 @@ def run_demo(plan: DemoPlan, log: Log, show: Show) -> DemoResult:
         NotReady: The cluster does not start.
     """
     testnet = temporary_testnet("demo", replicas=plan.replicas, engine=plan.engine, application=APPLICATION)
-    with testnet as net, LocalCluster(net) as cluster:
+    with testnet as net, cluster_with_equivocator(net) as cluster:
         config = LoadConfig(
             client=str(net),
             payload_bytes=plan.payload_bytes,
@@ -273,6 +308,15 @@ def chosen_successor(plan: DemoPlan) -> tuple[str, str | None]:
     return (engine, None) if engine else ("", f"no other engine tolerates a fault in a cluster of {plan.replicas}")
 
 
+def attacked_engine(plan: DemoPlan) -> tuple[str, str | None]:
+    """Return `(engine, None)` with the demo's first engine that tolerates equivocation, or else `("", reason)`."""
+    for engine in filter(None, (plan.engine, chosen_successor(plan)[0])):
+        model = load_engine(engine).fault_model
+        if model is FaultModel.BYZANTINE and Quorum.of(model, plan.replicas).faults:
+            return engine, None
+    return "", f"a cluster of {plan.replicas} on {plan.engine} tolerates no Byzantine member"
+
+
 def newest_view(status: Sequence[dict[str, Any]]) -> tuple[int, str | None]:
     """Return the highest reported view and that view's leader, or `(0, None)` if no replica reports a leader."""
     views = [(replica["view"], replica["leader"]) for replica in status if replica.get("leader")]
@@ -295,8 +339,8 @@ def what_is_missing(leader_kill: LeaderKill | None, outstanding: int) -> list[st
     return missing
 
 
-def verdict_word(verdict: dict[str, Any], missing: Sequence[str]) -> str:
+def verdict_word(verdict: dict[str, Any], missing: Sequence[str], wrongly_accused: Sequence[str] = ()) -> str:
     """Return "violated" after a safety violation, "incomplete" if a step is missing, and "ok" otherwise."""
-    if verdict["lost"] or verdict["duplicated"] or not verdict["equal_state"]:
+    if verdict["lost"] or verdict["duplicated"] or not verdict["equal_state"] or wrongly_accused:
         return "violated"
     return "incomplete" if missing else "ok"

@@ -11,6 +11,7 @@ import msgspec
 
 from bftkit.bench.experiment.network import Topology
 from bftkit.bench.percentiles import Latency
+from bftkit.client.status.evidence import Equivocation
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ConfigurationError
 
@@ -336,10 +337,19 @@ class DemoResult(Observed, frozen=True, kw_only=True, tag_field="kind", tag="dem
     leader_kill: LeaderKill | None
     member_return: MemberReturn | None
     swap: SwapFigures | None
+    equivocation: Equivocation | None = None
+    """The verified evidence against the Byzantine member."""
+    wrongly_accused: list[str] = []
+    """The correct members against which there is valid evidence."""
     processes: int
     seconds: float
     environment: dict[str, Any] = {}
     command: str = ""
+
+    @property
+    def is_safe(self) -> bool:
+        """Whether the check found no safety violation, which includes evidence against a correct member."""
+        return super().is_safe and not self.wrongly_accused
 
 
 Result = Runs | Saturation | Swaps | DemoResult

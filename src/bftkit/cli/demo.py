@@ -1,4 +1,4 @@
-"""`bftkit demo`: demonstrate a leader failover and an engine hot swap under load."""
+"""`bftkit demo`: demonstrate a leader failover, a Byzantine member and an engine hot swap under load."""
 
 import sys
 from collections.abc import Sequence
@@ -38,7 +38,7 @@ ROOT_DIGITS = 12
 def demo(
     *, engine: str, swap: str, replicas: int, seconds: float, no_kill: bool, web: bool, port: int, output: Output
 ) -> int:
-    """Start a cluster under load, kill and restart its leader, swap its engine, and check that nothing was lost."""
+    """Run a cluster through a leader crash, a Byzantine member and an engine swap, and check that nothing was lost."""
     from bftkit.bench.demo import DemoPlan, run_demo
     from bftkit.bench.report.layout import demo_lines
     from bftkit.plugins import load_engine
@@ -58,8 +58,7 @@ def demo(
     with ends_on_signals(), screen:
         screen.log(0.0, f"bftkit demo · {replicas} replicas · engine {engine} · real processes")
         figures = run_demo(plan, screen.log, screen.show)
-        for line in demo_lines(figures):
-            screen.log(figures.seconds, line)
+        screen.log(0.0, "\n".join(["", *demo_lines(figures)]))
     output.show(figures, "next: bftkit demo --web · bftkit testnet new ./net · bftkit bench run · README")
     return CODES[figures.verdict]
 
@@ -76,9 +75,15 @@ def _in_a_browser(plan: "DemoPlan", port: int) -> int:
         shown = WebDemo(plan, cluster, screen.log)
         with suppress(KeyboardInterrupt):
             run_until_signal(partial(shown.run, port, announce))
-    verdict = "violated" if shown.load.lost or shown.load.duplicated else "ok"
-    screen.log(0.0, f"verdict {verdict}: {shown.load}")
+    verdict, lines = shown.verdict()
+    screen.log(0.0, "\n".join(lines))
     return CODES[verdict]
+
+
+def _timed(at: float, text: str) -> str:
+    """Put the elapsed time, if any, before the first line of `text`, and align the other lines."""
+    prefix = f" t={at:4.1f}s  " if at else ""
+    return prefix + text.replace("\n", "\n" + " " * len(prefix))
 
 
 class PlainScreen:
@@ -95,7 +100,7 @@ class PlainScreen:
 
     def log(self, at: float, text: str) -> None:
         """Print a line of narration with the elapsed time in seconds."""
-        click.echo(f" t={at:.1f}s  {text}" if at else text, file=self._stream)
+        click.echo(_timed(at, text), file=self._stream)
         self._stream.flush()
 
     def show(self, at: float, status: Sequence[dict[str, Any]], rate: float) -> None:
@@ -120,7 +125,7 @@ class LiveScreen:
 
     def log(self, at: float, text: str) -> None:
         """Print a line of narration above the status table."""
-        self._live.console.print(Text(f" t={at:4.1f}s  {text}" if at else text))
+        self._live.console.print(Text(_timed(at, text)))
 
     def show(self, at: float, status: Sequence[dict[str, Any]], rate: float) -> None:
         """Redraw the status table with the latest replica statuses and throughput."""

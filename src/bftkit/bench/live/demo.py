@@ -8,12 +8,15 @@ import anyio
 import msgspec
 
 from bftkit.admin.processes.cluster import LocalCluster, temporary_testnet
-from bftkit.bench.demo import DemoPlan, chosen_successor, newest_view, no_kill_reason
+from bftkit.bench.demo import DemoPlan, attacked_engine, chosen_successor, newest_view, no_kill_reason
+from bftkit.bench.equivocator import Equivocator, cluster_with_equivocator, evidence_lines
 from bftkit.bench.live.owner import ProcessOwner, serving_page
 from bftkit.bench.live.payments import APPLICATION, PAYERS, PAYMENTS_PER_CALL, RATE, PaymentLoad
+from bftkit.bench.report.layout import evidence_verdict
 from bftkit.client.client import Client
+from bftkit.client.internals import ClientInternals
 from bftkit.client.status.causes import diagnose
-from bftkit.errors import BftkitError
+from bftkit.errors import BftkitError, NotReady
 from bftkit.host.platform import process_age_s
 from bftkit.web import Tour
 
@@ -22,8 +25,12 @@ READ_S = 5.0
 POLL_S = 0.25
 OPEN_S = 90.0
 """Timeout for the members to start, in seconds."""
+EVIDENCE_S = 90.0
+"""Timeout for the members to report evidence against the Byzantine member, in seconds."""
+EVIDENCE_POLL_S = 1.0
 
 LOAD, KILL, RETURN, SWAP, PLAY = "Under load", "The leader dies", "It returns", "New engine", "Your turn"
+EQUIVOCATE = "A member lies"
 INVITATION = "Stop members until the quorum is lost, start them again, or change the engine."
 
 
@@ -34,7 +41,7 @@ def demo_cluster(plan: DemoPlan) -> Iterator[LocalCluster]:
     Enter this context outside an event loop, because the nodes are forked.
     """
     testnet = temporary_testnet("demo", replicas=plan.replicas, engine=plan.engine, application=APPLICATION)
-    with testnet as net, LocalCluster(net) as cluster:
+    with testnet as net, cluster_with_equivocator(net) as cluster:
         yield cluster
 
 
@@ -56,7 +63,12 @@ class WebDemo(ProcessOwner):
         self._began = time.monotonic() - process_age_s()
         self._successor = chosen_successor(plan)[0]
         kills = (KILL, RETURN) if no_kill_reason(plan) is None else ()
-        self._steps = (LOAD, *kills, *((SWAP,) if self._successor else ()), PLAY)
+        later = [SWAP] if self._successor else []
+        if attacked := attacked_engine(plan)[0]:
+            later.insert(0 if attacked == plan.engine else 1, EQUIVOCATE)
+        self._steps = (LOAD, *kills, *later, PLAY)
+        self.equivocator: Equivocator = Equivocator(cluster)
+        self._is_attack_interrupted = False
         self._step = LOAD
         self._caption = (
             f"Each member is a real process. A client sends {RATE} payments a second, and checks each result."
@@ -74,10 +86,23 @@ class WebDemo(ProcessOwner):
                 await _wait_until_healthy(client)
             async with serving_page(self._cluster, self, port) as address, anyio.create_task_group() as tasks:
                 tasks.start_soon(self.load.run, client)
+                tasks.start_soon(self._collect_evidence, client)
                 with anyio.CancelScope() as self._tour:
                     announce(address)
                     await self._lead_tour(client)
                 self._tour = None
+
+    def verdict(self) -> tuple[str, list[str]]:
+        """Return "ok", "incomplete" or "violated", and the demo's closing lines.
+
+        Evidence is required once the member has started to equivocate, unless the viewer took over during that step.
+        """
+        load, equivocator = self.load, self.equivocator
+        missing = equivocator.missing() if equivocator.has_started and not self._is_attack_interrupted else []
+        is_violated = load.lost or load.duplicated or load.overdrawn or equivocator.wrongly_accused
+        word = "violated" if is_violated else "incomplete" if missing else "ok"
+        evidence = evidence_verdict(equivocator.evidence, equivocator.wrongly_accused)
+        return word, [*(f"! {each}" for each in missing), f"verdict {word}: {load}", *evidence]
 
     def on_view(self) -> Tour:
         """Start the tour if necessary, and return its progress."""
@@ -102,6 +127,8 @@ class WebDemo(ProcessOwner):
     def _hand_over(self) -> None:
         if self._tour is not None and not self._tour.cancel_called:
             self._tour.cancel()
+            self._is_attack_interrupted = self.equivocator.is_active
+            self.equivocator.stop()
             self._steps = (*self._steps[: self._steps.index(self._step) + 1], PLAY)
             self._say(PLAY, f"You have taken over. {INVITATION}")
 
@@ -115,10 +142,13 @@ class WebDemo(ProcessOwner):
         await self._new_commits()
         await anyio.sleep(READ_S)
         try:
-            if KILL in self._steps:
-                await self._kill_and_restart(client)
-            if SWAP in self._steps:
-                await self._swap(self._plan.engine, self._successor)
+            for step in self._steps:
+                if step == KILL:
+                    await self._kill_and_restart(client)
+                elif step == EQUIVOCATE:
+                    await self._equivocate(client)
+                elif step == SWAP:
+                    await self._swap(self._plan.engine, self._successor)
         except BftkitError as error:
             self._say(PLAY, f"The tour failed: {error}")
         else:
@@ -139,6 +169,30 @@ class WebDemo(ProcessOwner):
         await _wait_until_healthy(client)
         self._say(RETURN, f"{leader} is back: it has caught up and is voting again.")
         await anyio.sleep(READ_S)
+
+    async def _equivocate(self, client: Client) -> None:
+        equivocator, name = self.equivocator, self.equivocator.name
+        await _wait_until_healthy(client)  # the Byzantine member must be the only fault
+        self._say(EQUIVOCATE, f"{name} turns Byzantine: it equivocates, which means that it signs conflicting votes.")
+        equivocator.start()
+        try:
+            await anyio.sleep(READ_S)
+            with anyio.move_on_after(EVIDENCE_S):
+                while not equivocator.is_exposed:
+                    await anyio.sleep(POLL_S)
+            if equivocator.evidence is None:
+                raise NotReady(equivocator.missing()[0])
+            self._log(time.monotonic() - self._began, "\n".join(evidence_lines(equivocator.evidence)))
+            await self._new_commits()
+        finally:
+            equivocator.stop()
+        self._say(EQUIVOCATE, f"The others kept committing, and can prove that {name} lied. It now stops lying.")
+        await anyio.sleep(READ_S)
+
+    async def _collect_evidence(self, client: Client) -> None:
+        while True:
+            self.equivocator.note(ClientInternals(client).equivocations(await client.admin.status()))
+            await anyio.sleep(EVIDENCE_POLL_S)
 
     async def _swap(self, old: str, new: str) -> None:
         self._say(SWAP, f"The engine changes from {old} to {new}, under load.")

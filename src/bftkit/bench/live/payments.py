@@ -1,4 +1,4 @@
-"""The application behind `bftkit demo --web`, and a steady load that detects lost or duplicated commands."""
+"""The application behind `bftkit demo --web`, and a steady load that checks the result of every payment."""
 
 from random import Random
 
@@ -16,6 +16,8 @@ from bftkit.errors import OutcomeUnknown, Overloaded
 
 APPLICATION = "bftkit.bench.live.payments:Payments"
 PAYERS = ("ada", "bo", "cy", "dee")
+OPENING_BALANCE = 50_000
+"""The initial balance of each payer. Other accounts start at 0."""
 PAYMENTS_PER_CALL = 25
 """Number of payments that a payer submits in one request."""
 EVERY_S = 0.2
@@ -36,34 +38,55 @@ class Credited(msgspec.Struct, frozen=True):
     balance: int
 
 
-class Payments(Replicated, events=[Credited]):
-    """A demo ledger whose accounts may be overdrawn."""
+class Declined(msgspec.Struct, frozen=True):
+    """The event emitted when a payment is not positive or exceeds the payer's balance."""
+
+    account: str
+    amount: int
+
+
+class Slip(msgspec.Struct, frozen=True):
+    """The result of a payment."""
+
+    number: int
+    """The number of payments that this client has submitted for the payer, including declined payments."""
+    left: int
+    """The payer's remaining balance."""
+
+
+class Payments(Replicated, events=[Credited, Declined]):
+    """A demo ledger that declines overdrafts."""
 
     balances: Table[str, int]
     made: Table[tuple[bytes, str], int]
 
     @command
-    def pay(self, payer: str, to: str, amount: int) -> int:
-        """Transfer an amount, and return the number of payments that this client has made for the payer."""
-        self.balances[payer] = self.balances.get(payer, 0) - amount
-        self.balances[to] = balance = self.balances.get(to, 0) + amount
-        emit(Credited(to, balance))
+    def pay(self, payer: str, to: str, amount: int) -> Slip:
+        """Transfer an amount if the payer's balance covers it."""
+        if 0 < amount <= (funds := self.balance(payer)):
+            self.balances[payer] = funds - amount
+            self.balances[to] = balance = self.balance(to) + amount
+            emit(Credited(to, balance))
+        else:
+            emit(Declined(payer, amount))
         self.made[caller(), payer] = made = self.made.get((caller(), payer), 0) + 1
-        return made
+        return Slip(made, self.balance(payer))
 
     @query
     def balance(self, account: str) -> int:
         """Return the balance of an account."""
-        return self.balances.get(account, 0)
+        return self.balances.get(account, OPENING_BALANCE if account in PAYERS else 0)
 
 
 class PaymentLoad:
-    """Submits payments continuously and checks that each payer's counter increases by exactly one each time."""
+    """Submits payments continuously and checks that each is executed exactly once and overdraws no account."""
 
     def __init__(self) -> None:
         self.committed: int = 0
         self.lost: int = 0
         self.duplicated: int = 0
+        self.overdrawn: int = 0
+        """The number of payments that left a negative balance. Only the payer's balance can decrease."""
         self._made: dict[str, int] = dict.fromkeys(PAYERS, 0)
         """The payment counter most recently returned for each payer.
 
@@ -71,12 +94,14 @@ class PaymentLoad:
         """
 
     def __str__(self) -> str:
-        return f"{self.committed:,} commands committed, {self.lost:,} lost, {self.duplicated:,} duplicated"
+        violations = f"{self.lost:,} lost, {self.duplicated:,} duplicated, {self.overdrawn:,} overdrawn"
+        return f"{self.committed:,} commands committed, {violations}"
 
-    def note(self, payer: str, made: int) -> None:
-        """Record the counter that a payment returned, and count any lost or duplicated payments."""
-        surplus = made - self._made.get(payer, made - 1) - 1
-        self._made[payer] = made
+    def note(self, payer: str, slip: Slip) -> None:
+        """Record the result of a payment, and count any lost or duplicated payments and negative balances."""
+        surplus = slip.number - self._made.get(payer, slip.number - 1) - 1
+        self._made[payer] = slip.number
+        self.overdrawn += slip.left < 0
         self.committed += 1
         self.lost += max(0, -surplus)
         self.duplicated += max(0, surplus)

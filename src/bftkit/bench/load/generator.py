@@ -35,6 +35,7 @@ from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Stream, make_streams
 from bftkit.bench.load.ycsb import YcsbLoad
 from bftkit.bench.percentiles import percentiles
 from bftkit.client.client import Client
+from bftkit.client.internals import ClientInternals
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.errors import BftkitError, ClientError, NotReady
 from bftkit.host.platform import cpu_seconds, die_with_parent
@@ -467,12 +468,15 @@ async def _await_links(clients: Sequence[Client], status_s: float) -> None:
 async def _status(clients: Sequence[Client], timeout: float) -> list[dict[str, Any]]:
     """Return the status of every member in every group.
 
-    Each status has an extra `client` key, which holds the index of the group's client.
+    Each status has an extra `client` key, which holds the index of the group's client, and an `equivocations` key,
+    which holds the part of the member's evidence that the client has verified.
     """
     found: list[list[dict[str, Any]]] = [[] for _ in clients]
 
     async def ask(index: int) -> None:
-        found[index] = msgspec.to_builtins(await clients[index].admin.status(timeout=timeout))
+        for status in await clients[index].admin.status(timeout=timeout):
+            verified = ClientInternals(clients[index]).equivocations([status])
+            found[index].append(msgspec.to_builtins(status) | {"equivocations": msgspec.to_builtins(verified)})
 
     async with anyio.create_task_group() as tasks:
         for index in range(len(clients)):

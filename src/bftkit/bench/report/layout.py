@@ -31,6 +31,7 @@ from bftkit.bench.report.figures import (
 from bftkit.bench.report.settings import common_settings, describe_settings, settings_of
 from bftkit.bench.report.statistics import meaning_of
 from bftkit.bench.results import DemoResult, Result, Run, RunEvent, Runs, Sample, Saturation, SwapFigures, Swaps
+from bftkit.client.status.evidence import Equivocation
 
 
 class ReportTable(NamedTuple):
@@ -419,6 +420,13 @@ def _swaps_layout(result: Swaps) -> list[Block]:
 # --- `demo` ---------------------------------------------------------------------------------------------------------
 
 
+def evidence_verdict(equivocation: Equivocation | None, wrongly_accused: Sequence[str]) -> list[str]:
+    """Return the lines of the demo's verdict that say against which members there is evidence."""
+    if wrongly_accused:
+        return [f"! evidence against {name}, which is a correct member" for name in wrongly_accused]
+    return [f"evidence against {equivocation.member}, and against no correct member"] if equivocation else []
+
+
 def demo_lines(result: DemoResult) -> list[str]:
     """Return the demo's closing lines, which list any missing steps, the verdict and the measurements."""
     unknown = f", {result.unknown:,} unknown" if result.unknown else ""
@@ -427,7 +435,8 @@ def demo_lines(result: DemoResult) -> list[str]:
         *warnings_of([result]),
         *(f"! {missing}" for missing in result.missing),
         f"verdict {result.verdict}: {result.committed:,} commands committed, {result.lost:,} lost, "
-        f"{result.duplicated:,} duplicated{unknown}, {result.agreeing}/{result.replicas} equal state root",
+        f"{result.duplicated:,} duplicated{unknown}, {result.agreeing}/{result.replicas} equal states",
+        *evidence_verdict(result.equivocation, result.wrongly_accused),
         f"{result.throughput_tx_s:,.0f} commands per second · {result.processes} processes · {tls} · {fsync}",
         "this rate is for bulk commands that only increment counters in memory",
         "a typed table is slower: see `bftkit bench run --workload ycsb-a`",

@@ -110,6 +110,8 @@ def result_page(result: Result, plots: Sequence[Plot]) -> str:
 
 def _verdict(result: Result) -> str:
     runs = result.runs if isinstance(result, Runs) else []
+    if isinstance(result, DemoResult) and result.wrongly_accused:
+        return _tag("p", f"There is evidence against correct members: {', '.join(result.wrongly_accused)}.", "bad")
     if not result.is_safe:
         wrong = "; ".join(describe_settings(run) for run in runs if not run.is_safe)
         text = "Commands were lost or executed twice, or states or answers were wrong, so these figures mean nothing"
