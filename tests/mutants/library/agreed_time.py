@@ -84,8 +84,15 @@ MUTANTS = (
         "time: any change of the timers begins the wait anew",
         "A Byzantine first member keeps the others from ordering a batch for a due timer.",
         _ALARM_CHECK,
-        rewriting(" and overdue.time_ms <= readings.agreed_ms", ""),
+        rewriting("max(overdue.since, now + left_ms)", "now"),
         (GroupTest(alarm.test_changing_the_timers_without_a_time_does_not_keep_the_next_member_waiting),),
+    ),
+    Mutant(
+        "time: a late timer awaits every decision",
+        "A Byzantine first member delays timers without bound by keeping a decision in flight.",
+        _ALARM_CHECK,
+        rewriting("now <= overdue.since + wait_ms + readings.period", "True"),
+        fails(lambda: alarm.delay_by_old_readings(100, 1)),
     ),
     Mutant(
         "time: no batch for a timer",

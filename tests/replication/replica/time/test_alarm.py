@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+from hypothesis import given, settings, strategies as st
+
 from bftkit.core.quorum import FaultModel
-from bftkit.replication.replica.inputs import TimeWanted
+from bftkit.replication.replica.inputs import Executed, TimeWanted
 from tests.replication.replica.time.clocks import NOON_MS, PERIOD, WEEK_MS, Clocks
 
 
@@ -88,3 +92,37 @@ def test_a_wanted_time_gets_one_batch_without_any_timer():
     assert net[2].replica.alarm.has_passed(NOON_MS + WEEK_MS)
     net.wait(8 * PERIOD)
     assert not net.undecided()
+
+
+def delay_by_old_readings(pause_ms: int, backlog: int) -> None:
+    """Let a Byzantine first member fire one timer after each pause, while `backlog` decisions await execution."""
+    net, old = Clocks(timers=tuple(range(NOON_MS + 10, NOON_MS + 210, 10))), []
+    byzantine = net[0].replica
+    byzantine.alarm._dissemination = Mock(order_empty=lambda: None)
+    for _ in range(20):
+        net.wait(10)
+        byzantine.readings._ask()
+        net[0].do()
+        net.run()
+        old.append(byzantine.readings.highest)
+    executions, on_executed = list[Executed](), net[1].replica._handlers[Executed]
+
+    def execute_late(event: Executed) -> None:
+        executions.append(event)
+        if len(executions) > backlog:
+            on_executed(executions.pop(0))
+
+    net[1].replica._handlers[Executed] = execute_late
+    for step, byzantine.readings.highest in enumerate(old[: 4 * PERIOD // pause_ms + 3 * backlog]):
+        byzantine.dissemination.order_empty()
+        net[0].do()
+        if any(ref.origin == 1 for ref in net.decide()):
+            return
+        net.wait(pause_ms if step >= backlog else 0)
+    raise AssertionError("the second member has not advanced the time")
+
+
+@settings(max_examples=10)
+@given(pause_ms=st.integers(6, 30).map(lambda steps: 10 * steps), backlog=st.integers(0, 1))
+def test_slow_progress_with_old_readings_does_not_keep_the_next_member_waiting(pause_ms, backlog):
+    delay_by_old_readings(pause_ms, backlog)

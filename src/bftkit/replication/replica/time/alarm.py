@@ -26,7 +26,7 @@ CLOCK_POLL_MS = 500
 
 
 class _Overdue(NamedTuple):
-    """An expired due time, together with the monotonic time at which the expiry was detected."""
+    """An expired due time, together with the monotonic time from which this member waits for its turn."""
 
     time_ms: int
     since: int
@@ -111,11 +111,17 @@ class Alarm:
             self._schedule_check(min(left_ms, CLOCK_POLL_MS))
             return
         overdue = self._overdue
-        # Only progress restarts the wait. A Byzantine origin can change the timers without advancing the time.
-        if overdue is None or (overdue.time_ms != awaited_ms and overdue.time_ms <= readings.agreed_ms):
-            overdue = self._overdue = _Overdue(awaited_ms, now)
-            self._position = self._commits.position
-        turn_at = overdue.since + readings.period * sum(self._peers.connected[: self._context.settings.own])
+        wait_ms = readings.period * sum(self._peers.connected[: self._context.settings.own])
+        if overdue is None:
+            overdue, self._position = _Overdue(awaited_ms, now), self._commits.position
+        elif overdue.time_ms != awaited_ms:
+            # Count from when this timer became due, and not from now. A Byzantine origin can change the timers without
+            # advancing the time, or fire them one at a time with old readings.
+            overdue = _Overdue(awaited_ms, max(overdue.since, now + left_ms))
+            # Await the decisions in flight only briefly, because such an origin can always have one more.
+            if now <= overdue.since + wait_ms + readings.period:
+                self._position = self._commits.position
+        self._overdue, turn_at = overdue, overdue.since + wait_ms
         if now < turn_at:
             self._schedule_check(turn_at - now)
             return
