@@ -201,3 +201,16 @@ def test_the_command_line_can_join_a_queue():
     locks = LockTurns().timed
     locks.block(to_command(locks.machine, ["acquire", "a", "eve", "60", "0", "30"]))
     assert to_text(locks.machine, locks.read(to_query(locks.machine, ["awaits_lock", "a", "eve"]))) == "true"
+
+
+@pytest.mark.parametrize("dead", [1, 3])
+def test_waiters_that_were_called_before_a_reset_of_the_time_do_not_block_a_lock(dead):
+    turns = LockTurns()
+    for client in range(1 + dead):
+        turns.attempt(str(client))
+    turns.supply()
+    turns.timed.run_until(CLAIM_S)
+    turns.timed.reset_time(-TTL_S)
+    assert not turns.attempt("ann", claim=0)
+    turns.timed.run_until(-TTL_S + dead * CLAIM_S)
+    assert turns.attempt("ann", claim=0)

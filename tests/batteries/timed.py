@@ -51,6 +51,10 @@ class Timed:
             raise Rejected(str(result))
         return procedure.decode_result(result)
 
+    def reset_time(self, seconds: float) -> None:
+        """Set the agreed time back, as a restore can."""
+        self.seconds, self._last = seconds, BlockHeader(self._last.height, milliseconds_of(at(seconds)))
+
     def idle_until(self, seconds: float) -> None:
         """Make the blocks that an idle cluster makes for its timers."""
         self.seconds = seconds

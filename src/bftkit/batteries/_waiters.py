@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from bftkit import Index, Rejected, Table
 from bftkit.batteries._expiry import Expiry
+from bftkit.batteries.ttl import end_of
 
 MAX_WAITERS = 65_536
 """Maximum number of waiters in a group, for locks and for jobs separately.
@@ -91,6 +92,12 @@ class Waiters:
         heads = (self._table.filter(name=self._name, state=state).first() for state in states)
         return min(filter(None, heads), key=lambda waiter: waiter.arrival, default=None)
 
+    def confirm_offer(self) -> Waiter | None:
+        """Return the earliest waiter with an offer, after ensuring that the offer expires within its claim time."""
+        if (waiter := self.first("offered")) is not None:
+            self._call(waiter, "offered")
+        return waiter
+
     def offer(self) -> Waiter | None:
         """Call the earliest waiter without an offer to take its turn, and return that waiter."""
         if (waiter := self.first("waiting", "probed")) is not None:
@@ -133,8 +140,12 @@ class Waiters:
         return True
 
     def _call(self, waiter: Waiter, state: Literal["probed", "offered"]) -> None:
-        # The grace keeps a live waiter's place if this block has an old time, as is common after an outage.
-        expiry = waiter.expiry or Expiry.after(waiter.claim, grace=waiter.claim).start(
-            self._on_timer, self._name, waiter.client
-        )
-        self._table[self._name, waiter.client] = replace(waiter, state=state, expiry=expiry)
+        expiry = waiter.expiry
+        if expiry is not None and expiry.until > end_of(waiter.claim):  # a restore has reset the agreed time
+            expiry.cancel()
+            expiry = None
+        if expiry is None:
+            # The grace keeps a live waiter's place if this block has an old time, as is common after an outage.
+            expiry = Expiry.after(waiter.claim, grace=waiter.claim).start(self._on_timer, self._name, waiter.client)
+        if (state, expiry) != (waiter.state, waiter.expiry):
+            self._table[self._name, waiter.client] = replace(waiter, state=state, expiry=expiry)

@@ -208,7 +208,7 @@ class Locks(Replicated):
     def _offer_lock(self, name: str) -> str | None:
         """Reserve a lock for its first waiter if the lock is free, and return that waiter."""
         waiters = self._lock_waiters(name)
-        first = None if name in self.leases else waiters.first("offered") or waiters.offer()
+        first = None if name in self.leases else waiters.confirm_offer() or waiters.offer()
         return None if first is None else first.client
 
     def _lock_waiters(self, name: str) -> Waiters:

@@ -168,6 +168,8 @@ async def test_a_file_with_tiny_chunks_is_refused_before_they_fill_the_memory(tm
 async def test_a_cluster_with_lower_limits_is_refused_and_one_with_higher_ones_continues(tmp_path, origin):
     with pytest.raises(ConfigurationError, match=r"max_row_bytes = 8388608, but the cluster in .* has 1000"):
         restored_net(origin.file, tmp_path / "low", limits=LimitsSection(max_row_bytes=1_000))
+    with pytest.raises(ConfigurationError, match="may contain timers"):
+        restored_net(origin.file, tmp_path / "timeless", limits=LimitsSection(clock_ms=0))
     net = restored_net(origin.file, tmp_path / "high", limits=LimitsSection(max_command_bytes=100_000))
     async with running(net), Client.open(net.directory, open_timeout_s=60) as client:
         await client.submit(add(bytes(70_000), 1), timeout=60)

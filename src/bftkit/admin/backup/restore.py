@@ -283,6 +283,11 @@ def _require_new_keys(backup: BackupFile, genesis: GenesisConfig, directory: Pat
 def _require_limits(backup: BackupFile, genesis: GenesisConfig, directory: Path) -> None:
     """Reject limits that are too low to read or rewrite the backed-up state."""
     old = backup.manifest.genesis.config.limits
+    if old.clock_ms and not genesis.limits.clock_ms:
+        raise ConfigurationError(
+            f"agreed time is disabled in {directory}, but {backup.path} may contain timers; set a positive clock_ms "
+            f"under [limits] in every copy of {GENESIS_FILE}"
+        )
     for name in ("max_key_bytes", "max_row_bytes", "max_result_bytes", "max_answer_bytes", "session_reply_bytes"):
         if getattr(genesis.limits, name) < getattr(old, name):
             raise ConfigurationError(
