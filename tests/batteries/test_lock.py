@@ -9,6 +9,7 @@ from typing import Any
 
 import anyio
 import pytest
+from hypothesis import given, settings, strategies as st
 
 from bftkit import Cluster, NotReady, Rejected, TypedCalls
 from bftkit.app.execution.requests import CommandFailure
@@ -177,6 +178,34 @@ async def test_a_block_whose_lease_was_taken_away_is_cancelled_at_the_next_renew
             machine.locks.call(Locks.release, "leader", lease.token)
             await anyio.sleep_forever()
     assert anyio.current_time() < 4
+
+
+@in_virtual_time
+async def disturb_a_block(*steps: str) -> None:
+    """Check that a block keeps its lease, or learns of the loss at its next long `await` or at its end."""
+    machine, is_lost = Machine(Timed(Locks)), False
+    with anyio.CancelScope() as outer, suppress(LockLost):
+        async with machine.lock(ttl=4):
+            for step in steps:
+                if step == "cancel":
+                    outer.cancel()
+                elif step == "suspend":  # only the monotonic clock stops
+                    machine.behind = machine.time_age = machine.behind - 60
+                    is_lost = True
+                elif step == "await":
+                    await anyio.sleep(0.2)
+                    assert not is_lost
+                else:
+                    with anyio.CancelScope(shield=True):  # as in `to_thread.run_sync`
+                        await anyio.sleep(5)
+                        assert is_lost or await machine.call(Locks.acquire, "leader", "other", 1) is None
+        assert not is_lost
+
+
+@settings(max_examples=40)
+@given(steps=st.lists(st.sampled_from(["cancel", "suspend", "await", "thread"]), max_size=3))
+def test_a_block_does_not_outlive_its_lease_unnoticed(steps):
+    disturb_a_block(*steps)
 
 
 @pytest.mark.full

@@ -135,3 +135,37 @@ async def test_slow_workers_do_not_keep_missing_their_turns(ttl):
         await anyio.sleep(60)
         tasks.cancel_scope.cancel()
     assert [job.deliveries for job in jobs] == [1]
+
+
+class LateReplies(Machine):
+    """A client whose commands are executed immediately, but answered after `delay` seconds."""
+
+    delay = 12.0
+
+    async def submit(self, command: bytes, *, timeout: float = 10.0) -> Any:
+        receipt = await super().submit(command)
+        await anyio.sleep(min(timeout, self.delay))
+        if timeout < self.delay:
+            raise OutcomeUnknown((b"", self.commands))
+        return receipt
+
+
+@in_virtual_time
+async def test_replies_may_take_longer_than_the_default_timeout():
+    machine = LateReplies(Timed(Store))
+    machine.locks.call(Queue.push, "a", "")
+    assert (await pop(machine, "a", ttl=90)).deliveries == 1
+    async with machine.lock(ttl=90):
+        await anyio.sleep(200)
+
+
+@in_virtual_time
+async def test_a_client_that_gets_no_replies_does_not_renew_its_lease_forever():
+    deaf = LateReplies(Timed(Locks))
+    deaf.delay = float("inf")
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(deaf.lock(ttl=30).__aenter__)
+        await anyio.sleep(1)
+        async with Machine(deaf.locks).lock():
+            assert 30 < anyio.current_time() < 120
+        tasks.cancel_scope.cancel()

@@ -17,9 +17,31 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.02, 0.5
 """Initial and maximum backoff between attempts, in seconds."""
 CLEANUP_S = 2.0
 """Timeout for giving up a lease or a place in a queue, in seconds."""
+CALL_TIMEOUT_S = 10.0
+"""The default timeout of a command, in seconds."""
 
 TRANSIENT_ERRORS = (NotReady, OutcomeUnknown, Overloaded)
 _log = logging.getLogger("bftkit")
+
+
+class RepeatedCalls:
+    """Submits the attempts of an idempotent command, and doubles the timeout whenever it expires.
+
+    With a fixed timeout, a client whose replies are slow would renew a lease or job forever without learning of it.
+    """
+
+    def __init__(self, client: TypedCalls) -> None:
+        self._client = self._view = client
+
+    async def call(self, method: Callable[..., T], *arguments: object) -> T:
+        """Make one attempt, with the result and errors of `TypedCalls.call`."""
+        sent = anyio.current_time()
+        try:
+            return await self._view.call(method, *arguments)
+        except OutcomeUnknown:
+            if (timeout := 2 * (anyio.current_time() - sent)) > CALL_TIMEOUT_S:
+                self._view = self._client.within(timeout)
+            raise
 
 
 async def wait_for_turn(

@@ -4,24 +4,43 @@ import logging
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
 
 import anyio
 
 from bftkit import BftkitError, Clock, SystemClock, TypedCalls
-from bftkit.batteries._waiting import FIRST_PAUSE_S, LONGEST_PAUSE_S, TRANSIENT_ERRORS, give_up, wait_for_turn
+from bftkit.batteries._waiting import (
+    FIRST_PAUSE_S,
+    LONGEST_PAUSE_S,
+    TRANSIENT_ERRORS,
+    RepeatedCalls,
+    give_up,
+    wait_for_turn,
+)
 from bftkit.batteries.locks import Lease, Locks
 from bftkit.batteries.ttl import MAX_TTL_S
 
 MAX_EXPIRY_WAIT_S = 8.0
 """Maximum time to wait for an unusably short lease to expire before releasing it, in seconds."""
+CLOCK_POLL_S = 0.1
+"""Interval for comparing a lease with the wall clock, in seconds."""
 
 _log = logging.getLogger("bftkit")
 
 
 class LockLost(BftkitError):
     """The lease of a `Lock` was lost before the protected block finished."""
+
+
+@dataclass
+class _HeldLease:
+    """The latest renewal of a lease, and the scopes of the tasks that depend on it."""
+
+    lease: Lease
+    block: anyio.CancelScope
+    renewals: anyio.CancelScope
 
 
 class Lock:
@@ -39,7 +58,7 @@ class Lock:
     lease, and `LockLost` is raised.
 
     No two blocks overlap if this machine's clock is less than `margin` behind the members' clocks, and the block ends
-    when it is cancelled. A suspended process cannot notice that its lease has expired, so pass `lease.token` to the
+    when it is cancelled. A suspended process notices too late that its lease has expired, so pass `lease.token` to the
     protected resource as a fencing token.
     """
 
@@ -100,17 +119,24 @@ class Lock:
     async def _hold(self) -> AsyncIterator[Lease]:
         lease, deadline = await self._acquire()
         block, failure, is_lost = anyio.CancelScope(deadline=deadline), None, False
+        # A block that is cancelled from outside needs its lease until its threads and shielded cleanup have ended.
+        held = _HeldLease(lease, block, renewals=anyio.CancelScope(shield=True))
         try:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._renew, lease.token, block)
-                with block:
-                    yield lease
-                is_lost = block.cancel_called or anyio.current_time() >= block.deadline
+                tasks.start_soon(self._watch_clock, held)
+                tasks.start_soon(self._renew, held)
+                try:
+                    with block:
+                        yield lease
+                finally:
+                    held.renewals.cancel()
+                is_lost = block.cancel_called or anyio.current_time() >= block.deadline or self._is_due(held.lease)
                 tasks.cancel_scope.cancel()
         except BaseExceptionGroup as group:
-            if len(group.exceptions) > 1:
+            errors = [each for each in group.exceptions if not isinstance(each, anyio.get_cancelled_exc_class())]
+            if len(errors) > 1:
                 raise
-            failure = group.exceptions[0]  # unwrap: the caller does not expect an exception group
+            failure = (errors or group.exceptions)[0]  # unwrap: the caller does not expect an exception group
         finally:
             await give_up(self._client, Locks.release, self._name, lease.token)
         if failure is not None:
@@ -125,7 +151,7 @@ class Lock:
             # A new holder gets a new token, so a release that is still in flight cannot end its lease.
             holder = secrets.token_hex(16)
             # A grace would not help: the block must stop on time, because an outage looks like a partition from here.
-            attempt = partial(client.call, Locks.acquire, name, holder, self._ttl, 0.0)
+            attempt = partial(RepeatedCalls(client).call, Locks.acquire, name, holder, self._ttl, 0.0)
             take_turn = partial(wait_for_turn, client, attempt, Locks.awaits_lock, name, holder, self._ttl)
             try:
                 lease, sent = await take_turn()
@@ -157,25 +183,40 @@ class Lock:
         await give_up(self._client, Locks.release, self._name, lease.token)
         await anyio.sleep(timeout)
 
-    async def _renew(self, token: int, block: anyio.CancelScope) -> None:
-        """Keep renewing the lease, and cancel `block` if the lease is lost.
+    async def _renew(self, held: _HeldLease) -> None:
+        """Keep renewing the lease, and cancel the block if the lease is lost.
 
         Each renewal starts after a third of the remaining lease time has passed.
         """
-        while True:
-            await anyio.sleep(max(FIRST_PAUSE_S, (block.deadline - anyio.current_time()) / 3))
-            if block.cancel_called:
-                return
-            sent = anyio.current_time()
-            try:
-                lease = await self._client.call(Locks.renew, self._name, token, self._ttl)
-            except TRANSIENT_ERRORS as error:
-                _log.debug("could not renew the lock %r, retrying: %s", self._name, error)
-                continue
-            if lease is None:
-                block.cancel()
-            else:
-                block.deadline = self._deadline(lease, sent)
+        block, calls = held.block, RepeatedCalls(self._client)
+        with held.renewals:
+            while True:
+                await anyio.sleep(max(FIRST_PAUSE_S, (block.deadline - anyio.current_time()) / 3))
+                if block.cancel_called:
+                    return
+                sent = anyio.current_time()
+                try:
+                    lease = await calls.call(Locks.renew, self._name, held.lease.token, self._ttl)
+                except TRANSIENT_ERRORS as error:
+                    _log.debug("could not renew the lock %r, retrying: %s", self._name, error)
+                    continue
+                if lease is None:
+                    block.cancel()
+                else:
+                    held.lease, block.deadline = lease, self._deadline(lease, sent)
+
+    async def _watch_clock(self, held: _HeldLease) -> None:
+        """Cancel the block when the wall clock reaches the end of the lease.
+
+        The block's deadline is not enough: the event loop's clock misses a machine's sleep and steps of the wall clock.
+        """
+        while not held.block.cancel_called:
+            await anyio.sleep(CLOCK_POLL_S)
+            if self._is_due(held.lease):
+                held.block.cancel()
+
+    def _is_due(self, lease: Lease) -> bool:
+        return (lease.until - self._clock.wall_time()).total_seconds() <= self._margin
 
     def _deadline(self, lease: Lease, sent: float) -> float:
         """Return the event loop time until which a lease is safe to use.

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from bftkit import Index, Rejected, Replicated, Table, TypedCalls, command, next_number, now, query, shard
 from bftkit.batteries._expiry import Expiry
 from bftkit.batteries._waiters import Waiters, WaiterTable, require_claim
-from bftkit.batteries._waiting import give_up, wait_for_turn
+from bftkit.batteries._waiting import RepeatedCalls, give_up, wait_for_turn
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -275,14 +275,14 @@ async def pop(client: TypedCalls, queue: str, *, ttl: float, grace: float = 0.0)
         grace: Extra seconds to acknowledge the job if the cluster has an outage before the timeout.
 
     Returns:
-        The job. Acknowledge it with `Queue.ack`.
+        The job. Acknowledge it with `Queue.ack` before `job.due`, which may be less than `ttl` away.
 
     Raises:
         NotReady: The client is closed.
         Rejected: `ttl` or `grace` is out of range.
     """
     worker = secrets.token_hex(16)
-    attempt = partial(client.call, Queue.take, queue, ttl, grace, worker)
+    attempt = partial(RepeatedCalls(client).call, Queue.take, queue, ttl, grace, worker)
     try:
         job, _ = await wait_for_turn(client, attempt, Queue.awaits_job, queue, worker, ttl)
     except (Exception, anyio.get_cancelled_exc_class()):
