@@ -13,7 +13,7 @@ from tests.batteries.schedules.run import run_seed
 @pytest.mark.quick("raft")
 def test_no_bodies_overlap_tokens_rise_and_no_job_or_event_is_lost(engine):
     total = Counter[str]()
-    for seed in (3, 4, 5):
+    for seed in (1, 3, 5):
         problem, counts = run_seed(engine, seed)
         assert problem is None, seed
         total.update(counts)
