@@ -20,6 +20,7 @@ import rich_click as click
 from benchmarks.variants import CHANGES, ChangedSetup
 from bftkit.bench.load.environment import environment
 from bftkit.bench.load.multi_node import process_count
+from bftkit.bench.report.caveats import Alert, warnings_of
 from bftkit.bench.report.figures import THROUGHPUT, Figure
 from bftkit.bench.report.layout import ReportTable, number
 from bftkit.bench.report.pages import page
@@ -121,6 +122,7 @@ def compared(defaults: Sequence[Run], changed: Sequence[tuple[str, Run]]) -> Lin
             **{name: getattr(defaults[0], name) for name in ("tls", "fsync", "signature_scheme")},
         },
         "noise": noise,
+        "warnings": warnings_of([*defaults, *(run for _, run in changed)]),
         "changes": [_change(name, found, known_noise) for name, found in runs.items()],
     }
 
@@ -185,7 +187,7 @@ def _latency_and_safety(line: dict[str, Any], default_latency: str) -> tuple[str
 
 def ablation_notes(figures: dict[str, Any]) -> list[str]:
     """Return the legend for the table's symbols."""
-    changes, notes = figures["changes"], []
+    changes, notes = figures["changes"], [*figures["warnings"]]
     if any(change["too_short"] for change in changes):
         notes.append("! replies took longer than the run: use more --seconds or fewer --outstanding")
     if any(change["beyond_noise"] is None for change in changes):
@@ -207,7 +209,11 @@ def ablation_page(document: Mapping[str, Any]) -> str:
     plot = Plot(
         "changes", "; ".join(f"{line['name']}: {line['what']}" for line in lines), bars([THROUGHPUT, LOW_LOAD], rows)
     )
-    return page(f"What each feature costs {document['engine']}", [summary, plot], document["environment"])
+    return page(
+        f"What each feature costs {document['engine']}",
+        [summary, *map(Alert, document["warnings"]), plot],
+        document["environment"],
+    )
 
 
 @click.command("ablation")

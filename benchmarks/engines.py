@@ -1,6 +1,6 @@
 """Run the benchmarks for the engine and throughput documentation, and regenerate its tables.
 
-`python -m benchmarks.engines real` needs an idle machine for about five minutes. It calibrates CPU costs, measures real
+`python -m benchmarks.engines real` needs an idle machine for about ten minutes. It calibrates CPU costs, measures real
 clusters and compares them with the simulator. `simulated` uses the saved CPU costs and is unaffected by other load. You
 can also name individual series, or `cpu_costs`. The exit code is 1 if the simulator's error exceeds the documented
 tolerance.
@@ -17,6 +17,8 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from benchmarks.groups import measured
+from bftkit.bench.report.caveats import warnings_of
+from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import Run, Runs
 from bftkit.bench.simulated.costs import CpuCosts, measure_cpu_costs, parse_cpu_costs
 
@@ -37,10 +39,12 @@ REAL = {
     "distant": f"run {ALL} --replicas 4,7 {SPARSE} --seconds 8",
     "modelled": f"simulate {ALL} --replicas 4,7 {SPARSE} --seconds 8",
     "steady": f"run {ALL} --link-ms 50 --callers 1 --seconds 30",
-    "loaded": f"run {ALL} --seconds 3 --repeat 3",
+    "loaded": f"run {ALL} --seconds 3",
     "alone": f"run {ALL} --callers 1 --seconds 2",
     "envelopes": f"run {ALL} --envelope 1 --outstanding 640 --seconds 2",
 }
+ROUNDS = {"loaded": 5, "alone": 5}
+"""How often the CPU-bound series run. The engines alternate, so a drift of the machine affects all of them."""
 SIMULATED = {
     "delays": f"simulate {ALL} --link-ms 50 --callers 1 --seconds 20",
     "regions": f"simulate {ALL} --replicas 7 --network five-regions --rate 200 --envelope 10 --fault kill:leader@3",
@@ -61,14 +65,15 @@ def saved() -> Saved:
     return msgspec.json.decode(SAVED.read_bytes(), type=Saved) if SAVED.exists() else Saved()
 
 
-def measure(arguments: str, cpu_costs: str) -> Runs:
-    """Run a `bftkit bench` subcommand and return its result without timelines."""
+def measure(arguments: str, cpu_costs: str, rounds: int) -> Runs:
+    """Run a `bftkit bench` subcommand `rounds` times, and return the medians without timelines."""
     words = [*arguments.split(), "--json"]
     if words[0] == "simulate" and "--cpu-costs" not in words:
         words += ["--cpu-costs", cpu_costs]
-    printed = subprocess.check_output([sys.executable, "-m", "bftkit", "bench", *words])
-    result = msgspec.json.decode(printed, type=Runs)
-    return replace(result, runs=[replace(run, timeline=[], spread=None) for run in result.runs])
+    command = [sys.executable, "-m", "bftkit", "bench", *words]
+    results = [msgspec.json.decode(subprocess.check_output(command), type=Runs) for _ in range(rounds)]
+    runs = map(median_run, zip(*(each.runs for each in results), strict=True))
+    return replace(results[0], runs=[replace(run, timeline=[], spread=None) for run in runs])
 
 
 def errors(found: Saved) -> dict[tuple[str, int], list[float]]:
@@ -104,15 +109,19 @@ def tables(found: Saved) -> dict[str, str]:
     def rows(series: str, label: str, figure: Callable[[Run], float]) -> list[list[str]]:
         by_size: dict[int, list[str]] = {}
         for run in found.runs(series):
-            by_size.setdefault(run.replicas, [label.format(run.replicas)]).append(f"{float(f'{figure(run):.3g}'):,g}")
+            by_size.setdefault(run.replicas, [label.format(run.replicas, run.repeats)]).append(
+                f"{float(f'{figure(run):.3g}'):,g}"
+            )
         return list(by_size.values())
 
-    busy = max((found.series[name].environment.get("load_average", 0) for name in REAL if found.runs(name)), default=0)
+    def title(words: str, *series: str) -> str:
+        return "; ".join([words, *warnings_of([run for name in series for run in found.runs(name)])])
+
     cpu_costs = asdict(parse_cpu_costs(found.cpu_costs))
     return {
         "real": _table(
-            f"real, begun at a load average of up to {busy:.0f}",
-            rows("loaded", "commands a second, with 6,400 in flight: median of three runs", _throughput),
+            title("real", "loaded", "alone", "steady", "distant"),
+            rows("loaded", "commands a second, with 6,400 in flight: median of {1} runs", _throughput),
             rows("loaded", "the slowest run", lambda run: measured(run.throughput_spread_tx_s)[0]),
             rows("loaded", "the fastest run", lambda run: measured(run.throughput_spread_tx_s)[1]),
             rows("loaded", "median latency under that load, ms", _median_ms),
@@ -132,7 +141,7 @@ def tables(found: Saved) -> dict[str, str]:
             rows("regions", "longest time without a reply, ms", lambda run: measured(run.events[0].commit_gap_ms)),
         ),
         "batching": _table(
-            "real, CPU time of four nodes for one command, µs",
+            title("real, CPU time of four nodes for one command, µs", "alone", "envelopes", "loaded"),
             rows("alone", "one command in flight", _cpu_us),
             rows("envelopes", "640 in flight, each signed separately", _cpu_us),
             rows("loaded", "6,400 in flight, 100 signed together", _cpu_us),
@@ -157,7 +166,7 @@ def tables(found: Saved) -> dict[str, str]:
             ),
         ),
         "errors": _table(
-            f"error against real runs, begun at a load average of up to {busy:.0f}",
+            title("error against real runs", "distant"),
             ([f"{name}, {size} members", *map("{:+.0%}".format, row)] for (name, size), row in errors(found).items()),
         ),
     }
@@ -178,7 +187,7 @@ def main() -> int:
         if name == "cpu_costs":
             found.cpu_costs = str(measure_cpu_costs())
         else:
-            found.series[name] = measure(series[name], found.cpu_costs)
+            found.series[name] = measure(series[name], found.cpu_costs, ROUNDS.get(name, 1))
         SAVED.write_bytes(msgspec.json.encode(found) + b"\n")
     for page in PAGES:
         page.write_text(filled(page, found), encoding="utf-8")

@@ -31,6 +31,7 @@ import psutil
 
 from bftkit import Client, ClientError, Replicated, command, emit
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench.percentiles import percentiles_of
 from bftkit.host.platform import raise_open_file_limit
 from bftkit.web import Right, Tokens
 
@@ -100,10 +101,6 @@ def processor_s(pids: list[int]) -> float:
 
 def resident_mib(pid: int) -> float:
     return psutil.Process(pid).memory_info().rss / 2**20
-
-
-def percentile_ms(seconds: list[float], share: float) -> float:
-    return 1_000 * sorted(seconds)[int(share * (len(seconds) - 1))] if seconds else float("nan")
 
 
 def post(token: str, body: str) -> bytes:
@@ -196,10 +193,11 @@ async def follow(running: Processes, count: int, rate: float, seconds: float) ->
             times[number].append(moment)
     delays = [moment - start for start, moments in zip(sent, times, strict=True) for moment in moments]
     spreads = [moment - first for moments in filter(None, times) for first in [min(moments)] for moment in moments]
+    # The deliveries of one event to all readers are one sample.
     print(
-        f"{count} readers: {len(delays)} of {count * len(sent)} events; from the request p50 "
-        f"{percentile_ms(delays, 0.5):.1f} ms, p99 {percentile_ms(delays, 0.99):.1f} ms; from the first reader p99 "
-        f"{percentile_ms(spreads, 0.99):.1f} ms; CPU: members {members_s:.2f} s, gateway {gateway_s:.2f} s; "
+        f"{count} readers: {len(delays)} of {count * len(sent)} events; from the request "
+        f"{percentiles_of(delays, count)}; from the first reader {percentiles_of(spreads, count)}; "
+        f"CPU: members {members_s:.2f} s, gateway {gateway_s:.2f} s; "
         f"gateway {memory:.0f} MiB"
     )
 
@@ -265,7 +263,7 @@ async def overload(running: Processes, options: argparse.Namespace) -> None:
     print(f"served {capacity:.0f} commands/s; then sent {await flooding / options.seconds:.0f} requests/s")
     print(f"statuses: {dict(sorted(statuses.items()))}")
     print(f"gateway MiB over time: {' '.join(fifths)} {memory[-1]:.0f}; at most {max(memory):.0f}")
-    print(f"another client: {len(delays)} calls, {failures} failed, p99 {percentile_ms(delays, 0.99):.1f} ms")
+    print(f"another client: {len(delays)} calls, {failures} failed, {percentiles_of(delays)}")
     print(f"afterwards it serves {await served_per_second(running, min(5, options.seconds)):.0f} commands/s")
 
 

@@ -21,6 +21,7 @@ from benchmarks.variants import Variant
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench import run as bench
 from bftkit.bench.load.tally import Tally
+from bftkit.bench.report.caveats import warnings_of
 from bftkit.bench.results import Run
 from bftkit.bench.run import ClusterSetup, RunPlan, run_once
 
@@ -35,7 +36,8 @@ COMMAND_S = 0.001
 COLUMNS = {
     "commands/s": lambda run: run.throughput_tx_s,
     "CPU µs/cmd": lambda run: 1000 * run.cpu_s_per_1000_tx,
-    "p50 ms": lambda run: run.latency_ms.p50,
+    "p50 ms": lambda run: measured(run.latency_ms.p50),
+    "samples": lambda run: run.latency_ms.samples,
     "cmds/block": lambda run: run.commands_per_block,
     "msgs/1000": lambda run: 1000 * run.messages_per_block / run.commands_per_block,
     "syncs/1000": lambda run: 1000 * run.fsyncs_per_block / run.commands_per_block,
@@ -71,9 +73,11 @@ def measured(figure: T | None) -> T:
 
 
 def checked(run: Run) -> Run:
-    """Return the run, or exit if it violated safety or committed nothing."""
+    """Print the run's warnings and return the run, or exit if it violated safety or committed nothing."""
     if not run.is_safe or not run.throughput_tx_s:
         raise SystemExit(f"a run violated safety or committed nothing: {run}")
+    for line in warnings_of([run]):
+        print(line)
     return run
 
 

@@ -29,6 +29,7 @@ from bftkit import Client, Replicated, Table, command, encode_call, query
 from bftkit.admin import Operator, SwapRequest
 from bftkit.admin.processes.cluster import LocalCluster, NodeProcess, node_dirs
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.bench.percentiles import percentiles_of
 from bftkit.client.status.node_status import NodeStatus
 from bftkit.host.platform import cpu_seconds
 from bftkit.node import process
@@ -209,7 +210,7 @@ async def compare(engine: str, small: Net, large: Net) -> None:
 def report_pauses(net: Net) -> None:
     """Print how long checkpoints, snapshots and the upkeep between them have taken."""
     for name, pauses in sorted(net.take_pauses_ms().items()):
-        print(f"  {TIMED[name]}: {len(pauses)}, median {median(pauses):.1f} ms, longest {max(pauses):.1f} ms")
+        print(f"  {TIMED[name]}: {percentiles_of(ms / 1000 for ms in pauses)}")
 
 
 async def restart(net: Net) -> float:

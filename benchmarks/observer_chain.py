@@ -8,7 +8,6 @@ has executed that height. The exit code is 1 if the members miss the rate by 5%,
 import argparse
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -25,6 +24,7 @@ from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.app.typed.procedures import procedure_of
 from bftkit.batteries.counter import Counter
+from bftkit.bench.percentiles import percentiles_of
 
 STEP_S = 0.02
 """Interval for sending commands and for polling the last observer."""
@@ -91,7 +91,8 @@ async def _load(directory: Path, address: str, pids: dict[str, int], rate: int, 
         "commands": total,
         "executed_by_last_observer": executed,
         "rate": round(total / (ended - began)),
-        "median_lag_ms": round(1_000 * statistics.median(lags_s)),
+        "median_lag_ms": percentiles_of(lags_s).p50,
+        "lag_samples": len(lags_s),
         "longest_lag_ms": round(1_000 * max(lags_s)),
         "cpu_us_per_command": {name: round((_cpu_s(pid) - before[name]) * 1e6 / total) for name, pid in pids.items()},
     }

@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 
+from bftkit.bench.percentiles import samples_needed
 from bftkit.host.platform import sync_file
 
 SEGMENT_BYTES = 32 * 1024 * 1024
@@ -51,7 +52,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=sys.argv[1] if len(sys.argv) > 1 else None) as directory:
         for length in RECORD_BYTES:
             for name, times in compare(directory, length).items():
-                shown = ", ".join(f"p{share * 100:g} {times[int(len(times) * share)]:.0f}" for share in QUANTILES)
+                known = [share for share in QUANTILES if len(times) >= samples_needed(share)]
+                shown = ", ".join(f"p{share * 100:g} {times[int(len(times) * share)]:.0f}" for share in known)
                 print(f"{length:>6} bytes, {name}: {shown} us, {len(times)} syncs", flush=True)
 
 

@@ -10,11 +10,11 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from statistics import quantiles
 
 import anyio
 
 from bftkit import Client
+from bftkit.bench.percentiles import percentiles_of
 from tests.integration.signer_cluster import SignerCluster
 from tests.machines import add
 
@@ -22,28 +22,28 @@ VARIANTS = ("none", "socket", "tls", "softhsm")
 WARM_UP = 50
 
 
-async def latencies_ms(net: Path, commands: int) -> list[float]:
+async def latencies_s(net: Path, commands: int) -> list[float]:
     """Return the time from each call to its receipt."""
     times = []
     async with Client.open(net, open_timeout_s=120) as client:
         for _ in range(WARM_UP + commands):
             began = time.perf_counter()
             await client.submit(add(b"count", 1), timeout=120)
-            times.append(1_000 * (time.perf_counter() - began))
+            times.append(time.perf_counter() - began)
     return times[WARM_UP:]
 
 
 def main(commands: str = "500", *variants: str) -> None:
     """Print a line for each variant."""
-    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\nsigner    p50 ms  p99 ms")
+    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
     for variant in variants or VARIANTS:
         with tempfile.TemporaryDirectory() as directory:
             cluster = SignerCluster(Path(directory))
             for name in cluster.names[: 0 if variant == "none" else None]:
                 cluster.add_signer(name, variant)
             with cluster:
-                cuts = quantiles(anyio.run(latencies_ms, cluster.directory, int(commands)), n=100)
-        print(f"{variant:8}{cuts[49]:8.1f}{cuts[98]:8.1f}", flush=True)
+                latency = percentiles_of(anyio.run(latencies_s, cluster.directory, int(commands)))
+        print(f"{variant:8}{latency}", flush=True)
 
 
 if __name__ == "__main__":

@@ -16,8 +16,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 import rich_click as click
+from msgspec.structs import asdict
 
 from bftkit.bench.load.environment import environment, syncs_to_disk
+from bftkit.bench.percentiles import percentiles_of
 from bftkit.bench.report.figures import Figure
 from bftkit.bench.report.layout import ReportTable, number
 from bftkit.bench.report.pages import page
@@ -91,8 +93,7 @@ class _Meter:
             opened = time.perf_counter()
             replayed = sum(1 for _ in log.records())
             replay_s = time.perf_counter() - opened
-        latencies = sorted(self._latencies_ms)
-        syncs = len(latencies)
+        syncs = len(self._latencies_ms)
         return {
             "load": self.load,
             "syncs": syncs,
@@ -100,10 +101,7 @@ class _Meter:
             "replayed": replayed,
             "payload_bytes": self._bytes,
             "bytes_on_disk": on_disk,
-            "latency_ms": {
-                name: latencies[round(share * (syncs - 1))]
-                for name, share in (("p50", 0.5), ("p99", 0.99), ("max", 1.0))
-            },
+            "latency_ms": asdict(percentiles_of(each / 1000 for each in self._latencies_ms)),
             "syncs_s": syncs / self.seconds,
             "throughput_bytes_s": self._bytes / self.seconds,
             "cpu_ms_per_sync": self.cpu_s / syncs * 1000,
@@ -129,13 +127,14 @@ def measure_storage(seconds: float, directory: Path | None, log: Callable[[str],
 
 def storage_table(figures: Sequence[dict[str, Any]]) -> ReportTable:
     """Return one row per load."""
-    columns = ("syncs/s", "p50 ms", "p99 ms", "MB/s", "cpu ms", "open ms", "replay MB/s", "disk per payload")
+    columns = ("syncs/s", "p50 ms", "p99 ms", "syncs", "MB/s", "cpu ms", "open ms", "replay MB/s", "disk per payload")
     rows = [
         (
             each["load"],
             number(each["syncs_s"], 0),
             number(each["latency_ms"]["p50"], 2),
             number(each["latency_ms"]["p99"], 2),
+            number(each["syncs"], 0),
             number(each["throughput_bytes_s"] / 1e6),
             number(each["cpu_ms_per_sync"], 2),
             number(each["open_ms"]),
