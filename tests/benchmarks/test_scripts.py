@@ -2,17 +2,19 @@
 
 import json
 import shutil
+from collections import defaultdict
 
 import pytest
 from msgspec.structs import replace
 
-from benchmarks import ablation, engines, gateway, groups, loop_pauses, scaling, storage
+from benchmarks import ablation, comparison, engines, gateway, groups, loop_pauses, scaling, storage
 from benchmarks.variants import CHANGES
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench import run as bench
 from bftkit.cli.main import FINE
 from bftkit.node.from_files import node_parts
 from bftkit.plugins import load_engine
+from tests.bench.report.measured import made_up
 
 SMALL = ["--engine", "raft", "--replicas", "1", "--seconds", "1"]
 
@@ -27,6 +29,14 @@ def test_the_engine_tables_match_the_saved_results(page):
 def test_the_scaling_tables_match_the_saved_costs():
     shown = scaling.TABLE.findall(scaling.PAGE.read_text(encoding="utf-8"))
     assert shown == scaling.tables(scaling.saved_costs(), scaling.Hardware())
+
+
+def test_the_comparison_generates_the_rows_of_its_page():
+    def labels(tables):
+        return [[row.split("|")[1] for row in table.splitlines()[2:]] for table in tables]
+
+    shown = comparison.TABLE.findall(comparison.PAGE.read_text(encoding="utf-8"))
+    assert labels(shown) == labels(comparison.tables(defaultdict(made_up)))
 
 
 def test_storage(capsys):
