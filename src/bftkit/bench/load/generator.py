@@ -383,10 +383,9 @@ class LoadGenerator:
     async def _drive(self, clients: Sequence[Client], sender: int) -> None:
         """Submit envelopes one at a time, on schedule, until the load ends."""
         for stream in cycle(self.streams[sender :: self._senders]):
-            if self._ending:
-                return  # leave the remaining send times in the schedule, where the window finds them
             due = time.monotonic()
-            if self._due_times is not None:
+            # Send times that remain at the end stay in the schedule, where the window finds them.
+            if self._due_times is not None and not self._ending:
                 due = self._due_times.take(due)
                 await sleep_until(due)
             if self._ending:

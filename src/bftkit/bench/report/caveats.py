@@ -8,7 +8,7 @@ from bftkit.bench.results import Caveat, Observed, Run
 MAX_NAMED = 3
 """The maximum number of affected runs that a warning names."""
 SENTENCES = {
-    Caveat.BUSY_MACHINE: "the machine was busy: other work took up to {:.0%} of its CPU time",
+    Caveat.BUSY_MACHINE: "busy machine: other work took up to {:.0%} of the CPU time",
     Caveat.SATURATED_GENERATOR: "the load generator saturated its core, so the cluster may be faster",
     Caveat.UNANSWERED: "requests were still waiting at the end, so latencies are lower bounds",
 }
