@@ -20,8 +20,8 @@ from bftkit.errors import BftkitError, NotReady
 from bftkit.host.platform import process_age_s
 from bftkit.web import Tour
 
-READ_S = 5.0
-"""Time that the viewer gets to read the outcome of each step."""
+READ_S = 2.5
+"""Pause after each step, in seconds. The page's timeline keeps the outcomes, so the whole tour can fit into 25 s."""
 POLL_S = 0.25
 OPEN_S = 90.0
 """Timeout for the members to start, in seconds."""
