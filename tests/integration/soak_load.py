@@ -102,6 +102,11 @@ class Books:
         self.stalls_s[who] = max(self.stalls_s.get(who, 0.0), round(now - self._news_at.get(who, now), 1))
         self._news_at[who] = now
 
+    def silent_for(self, seconds: float) -> dict[str, float]:
+        """Return the length of each current stall that exceeds `seconds`, by writer or watcher."""
+        now = time.monotonic()
+        return {who: round(now - at, 1) for who, at in self._news_at.items() if now - at > seconds}
+
     async def write(self, who: str, client: Client, count: int) -> None:
         """Send some writes together."""
         numbers = range(self.sent, self.sent + count)

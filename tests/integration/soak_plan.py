@@ -37,7 +37,7 @@ CALLERS = 8
 ROWS_PER_COMMAND = 2_000
 SAMPLE_S = 2.0
 PROGRESS_S = 30.0
-LEVEL_MINUTES = 60
+LEVEL_MINUTES = 30
 MIB = 1 << 20
 HISTORY_BYTES = 16 * MIB
 SLACK_SHARE, SLACK = 0.05, 8
@@ -65,7 +65,7 @@ class SoakPlan(Plan, frozen=True, kw_only=True):
     * no client except that of o2 stalls for more than --stall-s seconds;
     * the run includes kills and all engines, and reaches a quarter of --rate;
     * memory, open files and disk usage level off (see samples.jsonl). Caches take minutes to fill, so a run of less
-      than an hour only reports growth.
+      than 30 minutes only reports growth.
     """
 
     minutes: float = 60.0
@@ -73,7 +73,7 @@ class SoakPlan(Plan, frozen=True, kw_only=True):
     rate: int = 64
     kill_s: float = 20.0
     swap_s: float = 45.0
-    stall_s: float = 30.0
+    stall_s: float = 5.0
     seed: int = 1
 
     def execute(self, run: Run) -> None:
@@ -224,6 +224,7 @@ class Soak:
             await anyio.sleep(self.plan.kill_s * self.chance.uniform(0.5, 1.5))
             name, engine = next(victims), killer.engine
             away_s = self.chance.uniform(0, self.plan.kill_s / 4) if killer.total else 60 * self.plan.minutes / 10
+            self.run.log(f"killing {name}")
             await killer.kill(name, away_s)
             started = time.monotonic()
             await self._until_back(name, clients)
@@ -236,6 +237,7 @@ class Soak:
             await anyio.sleep(self.plan.swap_s)
             with anyio.fail_after(PATIENCE_S):
                 await self.killer.next_engine()
+            self.run.log(f"swapped to {self.killer.engine}")
 
     async def _sample(self) -> None:
         cluster, said = self.cluster, time.monotonic()
@@ -244,6 +246,8 @@ class Soak:
             nodes = {name: measure(cluster, name) for name in cluster.names if cluster.pid(name)}
             with (self.run.directory / "samples.jsonl").open("a") as file:
                 file.write(json.dumps({"s": round(time.monotonic() - self.began), **nodes}) + "\n")
+            if silent := self.books.silent_for(self.plan.stall_s / 2):
+                self.run.log(f"seconds without progress: {silent}")
             third = min(2, int(3 * self.share))
             for name, figures in nodes.items():
                 for kind, value in figures.items():
