@@ -1,7 +1,8 @@
 """What observers verify, and how they and their sources choose each other, broken on purpose (decision 0083)."""
 
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
-from tests.replication.observer import test_attacks, test_chain, test_gossip, test_relay, test_server
+from tests.replication.member import test_relay_queue
+from tests.replication.observer import test_attacks, test_chain, test_gossip, test_relay, test_server, test_starvation
 
 _EPOCHS = "bftkit.replication.observer.evidence:KnownEpochs."
 _CHAIN = "bftkit.replication.observer.chain:ObservedChain."
@@ -104,7 +105,7 @@ MUTANTS = (
         "observers: a request always takes one way",
         "A repeated request avoids the neighbour that may have dropped it.",
         "bftkit.replication.observer.relay:RelayedRequests.pass_on",
-        rewriting(" in tried", " in ()"),
+        rewriting("dict.fromkeys(filter(None, map(self._routes.get, digests)))", "()"),
         (GroupTest(test_relay.test_a_repeated_request_gets_around_observers_that_drop_it),),
     ),
     Mutant(
@@ -113,6 +114,27 @@ MUTANTS = (
         "bftkit.replication.observer.sources:Sources.identity",
         rewriting("connection.holder", "connection.public_key"),
         (GroupTest(test_attacks.test_new_keys_give_one_certificate_neither_more_places_nor_a_pardon),),
+    ),
+    Mutant(
+        "observers: paths share one queue",
+        "A flood that a correct observer forwards does not displace its other requests.",
+        "bftkit.replication.member.gossip.relay_queue:RelayQueue.extend",
+        rewriting("_keys(path)", "_keys((path := path[:1] * len(path)))"),
+        fails(test_starvation.test_a_burst_does_not_fill_the_queue_of_a_correct_observer_at_a_member),
+    ),
+    Mutant(
+        "observers: a path keeps its turn",
+        "The senders at each hop take turns.",
+        "bftkit.replication.member.gossip.relay_queue:RelayQueue.popleft",
+        rewriting("child.served >= self._turn_bytes", "False"),
+        fails(test_relay_queue.test_a_flood_at_each_hop_at_most_halves_the_share_of_a_path),
+    ),
+    Mutant(
+        "observers: a new source restarts the turn",
+        "Faulty sources cannot keep a snapshot download between them.",
+        "bftkit.replication.observer.fetching:Fetcher._begin",
+        rewriting("old.turn_began_at", "now"),
+        fails(test_starvation.test_sources_that_hand_a_download_to_each_other_cannot_keep_it),
     ),
 )
 """All of them."""

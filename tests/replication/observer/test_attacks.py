@@ -1,16 +1,11 @@
 """Neighbours that forge nothing, and still try to stop an observer."""
 
-from itertools import count
-
 import pytest
 from msgspec.structs import replace
 
-from bftkit.app.execution.requests import OpenSession
 from bftkit.core.ids import canonical
 from bftkit.core.log import CommitEntry, CommitProof
-from bftkit.replication.member.gossip.messages import CommitRun, Have, PassOn, Reached, SlotState, Supply
-from bftkit.replication.member.gossip.server import ITEM_BYTES
-from bftkit.replication.observer.relay import SHARE_BYTES
+from bftkit.replication.member.gossip.messages import CommitRun, Have, Reached, SlotState, Supply
 from bftkit.replication.replica.epochs.commit_gate import NO_LEASE
 from bftkit.replication.replica.sync.serving import MAX_COMMITS_BYTES
 from tests.replication.member.parts import Line
@@ -88,21 +83,6 @@ def test_new_keys_give_one_certificate_neither_more_places_nor_a_pardon():
     for line in (lines[2], namesake):
         sources.connect(line, "there")
     assert list(sources.neighbours) == [namesake]
-
-
-def test_a_flood_of_one_observer_leaves_room_for_the_requests_of_another():
-    observer = started("raft", clients=0).add("nowhere")
-    machine, numbers = observer.machine, count()
-    announces(observer, Scripted(holder=b"source"))
-
-    def is_passed(name: bytes) -> bool:
-        machine.context.effects.clear()
-        request = canonical(OpenSession(bytes(32), next(numbers).to_bytes(16), b""))
-        machine.requests.on_passed(Line(holder=name), PassOn((request,)))
-        return bool(machine.context.effects)
-
-    assert not all(is_passed(b"flood") for _ in range(SHARE_BYTES // ITEM_BYTES))
-    assert is_passed(b"correct")
 
 
 def test_a_run_that_would_be_too_long_to_pass_on_is_refused():

@@ -63,7 +63,7 @@ def test_a_member_orders_nothing_that_an_observer_has_forged():
     run(overlay, 1_500)
     request = opening(overlay)
     unendorsed = replace(request, endorsement=replace(request.endorsement, signature=bytes(64)))
-    observer.machine.requests.pass_on([canonical(replace(request, signature=bytes(64))), canonical(unendorsed)])
+    observer.machine.requests.pass_on([canonical(replace(request, signature=bytes(64))), canonical(unendorsed)], ())
     run(overlay, 1_000)
     assert (overlay.world.nodes[0].member.requests.refusals.total(), overlay.blocks) == (2, {})
 

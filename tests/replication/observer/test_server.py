@@ -4,7 +4,8 @@ from bftkit.core.ids import canonical
 from bftkit.replication.member.gossip import server
 from bftkit.replication.member.gossip.effects import CloseGossip, SendGossip
 from bftkit.replication.member.gossip.messages import ClaimSlot, FetchSupply, PassOn, Reached, Supply
-from bftkit.replication.member.requests import MAX_PASSED, PER_TURN
+from bftkit.replication.member.gossip.relay_queue import NAME_BYTES
+from bftkit.replication.member.requests import MAX_PASSED_BYTES, PER_TURN
 from tests.replication.member.parts import Driven, Line, opening
 
 FETCH = FetchSupply(Reached())
@@ -45,7 +46,7 @@ def test_an_observer_waits_for_the_own_work_of_a_member_but_not_for_ever():
 
 def test_floods_and_malformed_messages_end_the_connection():
     driven = Driven()
-    lines = [visitor(driven, "a", "nonsense"), visitor(driven, "b", *[PassOn((b"x",) * MAX_PASSED)] * 100)]
-    assert driven.member.requests.depth == MAX_PASSED
+    lines = [visitor(driven, "a", "nonsense"), visitor(driven, "b", *[PassOn((b"x",) * 512)] * 100)]
+    assert 0 < driven.member.requests.depth <= MAX_PASSED_BYTES // NAME_BYTES
     driven.turn()
     assert [effect.connection for effect in driven.of(CloseGossip)] == lines

@@ -29,7 +29,7 @@ from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, MAX_QUEUED_CHUNKS
 from bftkit.replication.member.egress import Egress
 from bftkit.replication.member.gossip.effects import GossipChunkRead
 from bftkit.replication.member.gossip.member_log import MemberLog
-from bftkit.replication.member.gossip.messages import FetchConfirmations
+from bftkit.replication.member.gossip.relay_queue import RelayPath
 from bftkit.replication.member.gossip.server import MEMBER_SLOTS, GossipServer
 from bftkit.replication.member.handover import Handover
 from bftkit.replication.member.health import Health
@@ -420,9 +420,8 @@ class MemberMachine:
         if result.lost is not None:
             self.context.inputs.append(result.lost)
 
-    def _on_nonce(self, observer: bytes, message: FetchConfirmations) -> None:
-        # An observer's own nonces have a separate quota, which relayed nonces cannot exhaust.
-        self._done.append(ConfirmationsWanted(0, message.nonce, observer, message.sender(observer), True))
+    def _on_nonce(self, path: RelayPath, nonce: bytes) -> None:
+        self._done.append(ConfirmationsWanted(0, nonce, path[0], path[0], True))
 
     def _send_confirmation(self, output: outputs.SendConfirmation) -> None:
         if isinstance(output.requester, bytes):

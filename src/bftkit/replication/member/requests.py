@@ -59,6 +59,7 @@ from bftkit.replication.member.context import MemberContext, TurnContext, Verifi
 from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
 from bftkit.replication.member.effects import BatchAnswers, Connection, Disconnect, PauseClient, Respond
 from bftkit.replication.member.gossip.messages import PassOn
+from bftkit.replication.member.gossip.relay_queue import RelayQueue
 from bftkit.replication.member.signature_pipeline import Item, SignaturePipeline
 from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.replication.replica.outputs import Refuse
@@ -91,12 +92,14 @@ PER_TURN = 128
 The limit is needed because each request costs a signature verification, which delays peer messages.
 """
 
-MAX_PASSED = 512
-MAX_PASSED_BYTES = 2 << 20
-"""Limits on the number and total size of the queued requests from one observer.
+MAX_PASSED_BYTES = 4 << 20
+"""Capacity of a queue of forwarded requests. A member has one such queue for each observer."""
 
-Additional requests are dropped.
-"""
+PASSED_TURN_BYTES = 16 << 10
+"""Size of one path's turn in that queue."""
+
+PASSED_RETRY_MS = 5
+"""Interval at which a node checks whether it has room for queued forwarded requests."""
 
 MAX_OBSERVER_QUEUES = 64
 """Maximum number of observers of one authority that have queued requests."""
@@ -482,7 +485,7 @@ class Requests(ClientRequests):
         self._replica = replica
         self._disk = disk
         self._pipeline = pipeline
-        self._observers: dict[bytes, ConnectedClient] = {}
+        self._observers: dict[bytes, tuple[ConnectedClient, RelayQueue]] = {}
         """The observers with queued requests, by name.
 
         Each observer is scheduled as a single client.
@@ -491,19 +494,39 @@ class Requests(ClientRequests):
     def on_passed(self, connection: Connection, message: PassOn) -> None:
         """Queue the client requests that an observer has forwarded.
 
-        If the observer's queue is full, the requests are dropped and the clients retry them.
+        If the observer's queue is full, its busiest path loses requests, and the clients retry them.
         """
-        self._observers = {name: each for name, each in self._observers.items() if each.requests or each.is_held}
         # Queues outlive their connections, and an authority can connect under a new name each time.
         queues = Usage()
         for name in self._observers:
             queues.add(name)
         if connection.holder not in self._observers and queues.left(connection.holder, MAX_OBSERVER_QUEUES) <= 0:
             return
-        client = self._observers.setdefault(connection.holder, ConnectedClient(connection, is_observer=True))
-        if message.requests and len(client.requests) < MAX_PASSED and sum(map(len, client.requests)) < MAX_PASSED_BYTES:
-            client.requests.extend(message.requests)
-            self.waiting[client] = None
+        if connection.holder not in self._observers:
+            queue = RelayQueue(MAX_PASSED_BYTES, PASSED_TURN_BYTES)
+            self._observers[connection.holder] = ConnectedClient(connection, is_observer=True), queue
+        self._observers[connection.holder][1].extend((connection.holder, *message.via), message.requests)
+        self._context.timers.set(self._take_passed, self._context.now)
+
+    def _take_passed(self) -> None:
+        """Schedule the next forwarded requests that have room, because refusals would hit all paths alike."""
+        for name, (client, queue) in list(self._observers.items()):
+            size = 0
+            for _ in range(0 if client.requests else min(PER_TURN, len(queue))):
+                # A large request may never find room. It is then refused, so that it cannot block the other paths.
+                if self._overload_ms(client, b"", size + min(len(queue.first()), PASSED_TURN_BYTES)):
+                    self._context.call_later(PASSED_RETRY_MS, self._take_passed)
+                    break
+                client.requests.append(queue.popleft()[1])
+                size += len(client.requests[-1])
+                self.waiting[client] = None
+            if not (queue or client.requests or client.is_held):
+                del self._observers[name]
+
+    @property
+    def depth(self) -> int:
+        """Number of queued requests from all clients and observers."""
+        return super().depth + sum(len(queue) for _, queue in self._observers.values())
 
     def take(self) -> None:
         """Validate a bounded number of queued client requests, and submit the valid requests to the replica."""
@@ -512,6 +535,8 @@ class Requests(ClientRequests):
             for client in waiting:
                 client.ticket = client.ticket or pipeline.submit(self._items(client))
         self._take_turns(self._replica.settings.limits)
+        if self._observers:
+            self._take_passed()
 
     def _lacks_state(self) -> bool:
         return self._replica.commits.lacks_state

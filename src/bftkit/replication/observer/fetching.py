@@ -30,6 +30,8 @@ class _Download:
     head: MerkleRoot
     source: Neighbour
     began_at: int
+    turn_began_at: int
+    """The start of the current turn, which a change of source does not restart."""
     stored: int = 0
     nodes: NodeRequests | None = None
     """The outstanding chunks of a typed snapshot, or None for a byte-level snapshot."""
@@ -188,7 +190,6 @@ class Fetcher:
         if download is None or download.source not in offering:
             return None
         if len(offering) > 1 and self._context.now > download.began_at + self._turn_ms:
-            self._turn_ms *= 2
             self._sources.drop(download.source, "the snapshot download timed out", is_fault=True)
             offering.remove(download.source)
             return None
@@ -197,16 +198,21 @@ class Fetcher:
     def _begin(self, offering: list[Neighbour]) -> _Download:
         """Choose a snapshot offer and start downloading it.
 
-        A partly downloaded snapshot is preferred, then a member's snapshot, then the newest snapshot.
+        A partly downloaded snapshot is preferred, then a member's snapshot, then the newest snapshot. Faulty
+        sources can pass a download between them, so after a whole turn it goes to the longest-connected source.
         """
-        old = self._download
+        old, now = self._download, self._context.now
+        turn_began_at = now if old is None else old.turn_began_at
+        if now > turn_began_at + self._turn_ms:
+            self._turn_ms *= 2
+            offering, turn_began_at = offering[:1], now
         begun = None if old is None else (old.certificate.checkpoint, old.head)
         offers = [(source, *source.offer) for source in offering if source.offer is not None]
         source, certificate, head = max(
             offers,
             key=lambda one: ((one[1].checkpoint, one[2]) == begun, self._sources.is_member(one[0]), one[1].position),
         )
-        self._download = _Download(certificate, head, source, self._context.now)
+        self._download = _Download(certificate, head, source, now, turn_began_at)
         if old is not None and (certificate.checkpoint, head) == begun:
             self._download.stored, self._download.nodes = old.stored, old.nodes
         elif self._chain.settings.is_typed:

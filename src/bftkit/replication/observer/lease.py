@@ -11,6 +11,7 @@ from bftkit.core.merkle import MerkleRoot
 from bftkit.protocol.reconfig.lease import ConfirmationRelay, EpochLease
 from bftkit.replication.member.context import MemberContext
 from bftkit.replication.member.gossip.messages import MAX_HOPS, FetchConfirmations
+from bftkit.replication.member.gossip.relay_queue import RelayPath
 from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.observer.evidence import FORGED
 from bftkit.replication.observer.sources import VISIT_MS, Neighbour, ObserverEnvironment, Sources
@@ -109,11 +110,10 @@ class ObserverLease:
         for neighbour in receivers:
             self._sources.request_confirmations(neighbour, FetchConfirmations(self._lease.nonce(now)))
 
-    def relay(self, name: bytes, message: FetchConfirmations) -> None:
+    def relay(self, path: RelayPath, nonce: bytes) -> None:
         """Forward another observer's lease request towards the members."""
-        routes = [each for each in self._sources.neighbours.values() if each.connection.holder != name]
-        share = message.sender(name)
-        if routes and message.hops < MAX_HOPS and self._relay.admit(message.nonce, share, name, self._context.now):
+        routes = [each for each in self._sources.neighbours.values() if each.connection.holder != path[0]]
+        if routes and len(path) <= MAX_HOPS and self._relay.admit(nonce, path[0], path[0], self._context.now):
             # Not always the nearest: it may misreport its distance, or drop requests.
             route = min(routes, key=self._sources.distance) if self._draw(4) else routes[self._draw(len(routes))]
-            self._sources.request_confirmations(route, FetchConfirmations(message.nonce, message.hops + 1))
+            self._sources.request_confirmations(route, FetchConfirmations(nonce, path))

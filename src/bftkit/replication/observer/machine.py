@@ -157,7 +157,7 @@ class ObserverMachine:
                 if callable(timer):
                     timer()
         while context.inputs:
-            self.requests.pass_on([submission.data for submission in context.inputs.popleft().submissions])
+            self.requests.submit(context.inputs.popleft().submissions)
         if not self._is_busy:
             self._fetcher.ask()
 

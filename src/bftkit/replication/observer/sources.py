@@ -72,6 +72,9 @@ MAX_BACKOFF_MS = 64_000
 The delay starts at `BACKOFF_MS` and doubles with each fault.
 """
 
+MAX_UNSOLICITED = 4_096
+"""Maximum burst of unsolicited messages from a neighbour, which may also send one per millisecond."""
+
 MAX_REFERRERS = 16
 """Number of neighbours whose latest referrals are kept.
 
@@ -151,8 +154,8 @@ class Neighbour:
     useful_at: int = 0
     needed_until: int = 0
     """Time until which the connection stays open for requests in flight."""
-    suspected_until: int = 0
-    """Time until which the neighbour is avoided because it may have dropped client requests."""
+    unsolicited: int = 0
+    """Number of recent announcements and surplus confirmations."""
     request: FetchSupply | FetchSnapshot | None = None
     requested_at: int = 0
     announced_epoch: int = 0
@@ -313,7 +316,7 @@ class Sources:
         """Request epoch confirmations through a neighbour, and stay connected for the responses."""
         members = len(self._chain.newest.config.members)
         neighbour.owed_confirmations = min(neighbour.owed_confirmations + members, members * RELAYED_PER_SECOND)
-        if not request.hops:
+        if not request.via:
             neighbour.needed_until = max(neighbour.needed_until, self._context.now + DELIVERY_TIMEOUT_MS)
         self.send(neighbour, request)
 
@@ -347,7 +350,11 @@ class Sources:
                 self.drop(neighbour, f"malformed message: {error}", is_fault=True)
 
     def _take(self, neighbour: Neighbour, message: object) -> None:
+        is_surplus = isinstance(message, EpochConfirmation) and not neighbour.owed_confirmations
+        neighbour.unsolicited += is_surplus or isinstance(message, Have | SignedRoot)
         match message:
+            case _ if neighbour.unsolicited > MAX_UNSOLICITED:
+                self.drop(neighbour, "the neighbour exceeded its rate limit", is_fault=True)
             case Have():
                 self._on_have(neighbour, message)
             case HistoryPage() if neighbour.owed_pages:
@@ -430,6 +437,7 @@ class Sources:
     def _judge(self, neighbour: Neighbour, *, is_busy: bool) -> None:
         now, have, reached = self._context.now, neighbour.have, self._chain.reached
         neighbour.waited_ms = neighbour.waited_ms * 7 // 8
+        neighbour.unsolicited = max(0, neighbour.unsolicited - TICK_MS)
         if neighbour.heard_at is None:
             neighbour.heard_at = now
         is_awaited = neighbour.request is not None and neighbour.answer is None

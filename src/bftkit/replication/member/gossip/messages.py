@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.core.batch import EncodedHeader
-from bftkit.core.bounds import Digest, Number, Payload, RunSignature
+from bftkit.core.bounds import MAX_NAME, Digest, Number, Payload, RunSignature
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import ZERO_DIGEST, ReplicaIndex, digest_of
@@ -38,6 +38,7 @@ MAX_HOPS = 16
 """Maximum number of observers that relay a request on its way to a member."""
 
 _Hops = Annotated[int, Meta(ge=0, le=MAX_HOPS)]
+_Via = Annotated[tuple[Annotated[bytes, Meta(max_length=2 * MAX_NAME + 1)], ...], Meta(max_length=MAX_HOPS)]
 _Request = Annotated[bytes, Meta(max_length=CAPS[FrameType.REQUEST])]
 _Record = Annotated[bytes, Meta(max_length=1_024)]
 
@@ -118,12 +119,8 @@ class FetchConfirmations(GossipMessage, frozen=True, tag="fetch-confirmations"):
     """
 
     nonce: Digest
-    hops: _Hops = 0
-    """Number of observers that have relayed the request."""
-
-    def sender(self, observer: bytes) -> bytes:
-        """Return the name to rate-limit, which separates an observer's own requests from those that it forwards."""
-        return observer + b"/forwarded" if self.hops else observer
+    via: _Via = ()
+    """The names of the earlier senders, nearest first, or an empty tuple for the sender's own request."""
 
 
 class WantRoot(GossipMessage, frozen=True, tag="want-root"):
@@ -140,8 +137,8 @@ class PassOn(GossipMessage, frozen=True, tag="pass-on"):
     """
 
     requests: Annotated[tuple[_Request, ...], Meta(max_length=MAX_LISTED)]
-    hops: _Hops = 0
-    """Number of observers that forwarded the requests before the sender did."""
+    via: _Via = ()
+    """The names of the earlier senders, nearest first and ending with the client."""
 
 
 # -- to the observer ------------------------------------------------------------------------------

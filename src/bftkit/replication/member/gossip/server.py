@@ -37,6 +37,7 @@ from bftkit.replication.member.gossip.messages import (
     Supply,
     WantRoot,
 )
+from bftkit.replication.member.gossip.relay_queue import RelayPath, RelayQueue
 from bftkit.replication.member.history.server import HistoryServer
 from bftkit.replication.replica.messages import (
     MAX_LISTED,
@@ -87,6 +88,12 @@ REFERRED = 8
 RECEIVED_BYTES = 64 << 20
 ITEM_BYTES = 2_048
 """An observer's traffic limit per heartbeat interval, and the overhead charged for each message or request."""
+
+NONCE_MS = 16
+"""Minimum interval between relayed lease requests, which keeps them within every quota of a `ConfirmationRelay`."""
+
+QUEUED_NONCE_BYTES = 1 << 19
+"""Capacity of the queue of lease requests from all observers."""
 
 
 class ServedLog(Protocol):
@@ -147,13 +154,14 @@ class GossipServer:
         log: ServedLog,
         slots: int,
         pass_on: Callable[[Connection, PassOn], None],
-        relay_nonce: Callable[[bytes, FetchConfirmations], None],
+        relay_nonce: Callable[[RelayPath, bytes], None],
         want_root: Callable[[], None],
     ) -> None:
         self.history: HistoryServer = HistoryServer(context)
         """The server for old blocks, which guests may fetch too: a node with a free slot may not retain them."""
         self._want_root = want_root
         self._relay_nonce = relay_nonce
+        self._nonces, self._nonce_at = RelayQueue(QUEUED_NONCE_BYTES), context.now
         self._context = context
         self._log = log
         self._pass_on = pass_on
@@ -230,8 +238,9 @@ class GossipServer:
                 self._claims[visitor] = visitor.announced = None
             case FetchSupply() | FetchSnapshot():
                 visitor.request = message
-            case FetchConfirmations():
-                self._relay_nonce(visitor.connection.holder, message)
+            case FetchConfirmations(nonce, via):
+                self._nonces.extend((visitor.holder, *via), (nonce,))
+                self._relay_next_nonce()
             case FetchHistory():
                 to = visitor.connection
                 self.history.take(
@@ -242,6 +251,14 @@ class GossipServer:
             case PassOn(requests):
                 visitor.received_bytes += ITEM_BYTES * len(requests)
                 self._pass_on(visitor.connection, message)
+
+    def _relay_next_nonce(self) -> None:
+        context = self._context
+        if self._nonces and context.now >= self._nonce_at:
+            self._nonce_at = context.now + NONCE_MS
+            self._relay_nonce(*self._nonces.popleft())
+        if self._nonces:
+            context.timers.set(self._relay_next_nonce, self._nonce_at)
 
     def send_confirmation(self, name: bytes, confirmation: EpochConfirmation) -> None:
         """Send an epoch confirmation to the observer `name`, unless that observer has disconnected."""
