@@ -7,7 +7,8 @@ from msgspec.structs import replace
 from bftkit.testing.faults.profile import Profile
 from tests.admin.lost_volume import bind_a_second_volume, start_on_an_empty_volume
 from tests.mutants.library.schedules import POWER_CUTS
-from tests.mutants.runner import DirectCheck, Mutant, Schedules, rewriting
+from tests.mutants.runner import DirectCheck, Mutant, Schedules, fails, rewriting
+from tests.replication.replica.rollback import test_across_epochs as epochs
 from tests.replication.replica.rollback.new_logs import (
     answer_before_the_disk,
     second_log_replaces_the_first,
@@ -70,6 +71,34 @@ def _waiting_for_all(original: Any) -> Any:
 
 
 MUTANTS = (
+    Mutant(
+        "marks: those from before a return count",
+        "A Byzantine member freezes every machine that returns to a group.",
+        "bftkit.replication.replica.rollback.detector:RollbackDetector.on_peer_status",
+        rewriting("self._context.joined_in", "0"),
+        fails(epochs.check_history, ["leave_and_return"]),
+    ),
+    Mutant(
+        "marks: one with a later key confirms the disk",
+        "A disk that was restored from before a key rotation votes.",
+        "bftkit.replication.replica.message_validation:_without_invalid_marks",
+        rewriting("receiver_mark.epoch > settings.epoch", "False"),
+        fails(epochs.check_history, ["rotate"]),
+    ),
+    Mutant(
+        "marks: a restart restores those of replaced keys",
+        "The member never witnesses its peer's new log.",
+        "bftkit.replication.replica.context:ReplicaContext.present_since",
+        rewriting("range(epoch,", "range(self.settings.epoch,"),
+        fails(epochs.check_history, ["replace_disk_and_key", "catch_up", "restart_witness"]),
+    ),
+    Mutant(
+        "marks: skipped epochs do not count",
+        "A member that misses the absence of a peer never witnesses its new log.",
+        "bftkit.replication.replica.context:ReplicaContext.present_since",
+        rewriting("in later)", "in later[-1:])"),
+        fails(epochs.check_history, ["leave_and_return"]),
+    ),
     Mutant(
         "new log: a quorum of witnesses, with the replica itself",
         "Two sets of witnesses need not share a member in a crash-tolerant group of three or five.",

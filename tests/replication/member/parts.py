@@ -145,7 +145,9 @@ class Driven:
         self.turn()
         self.sync()
         for peer in (1, 2):
-            self.hear(peer, PeerStatus(0, 0, 0, receiver_mark=self.replica.incarnations.mark()))
+            self.hear(
+                peer, PeerStatus(0, 0, 0, receiver_mark=self.replica.incarnations.mark(self.replica.settings.epoch))
+            )
         self.sync()
 
     def turn(self, *results: Any) -> list[Any]:

@@ -8,6 +8,7 @@ from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import canonical
 from bftkit.core.outputs import SetTimer
 from bftkit.core.quorum import FaultModel
+from bftkit.protocol.reconfig.change import keys_of
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.replication.replica.outputs import Append, ReplicaOutput
 from bftkit.replication.replica.records import RecordKind
@@ -78,8 +79,21 @@ class ReplicaContext:
 
     def trusts_members(self, epoch: int) -> bool:
         """Return whether the members of `epoch` trust each other to verify client signatures."""
-        config = self._first if epoch == self._first.epoch else self.transitions[epoch - 1].config
-        return config.fault_model is FaultModel.CRASH
+        return self._config_in(epoch).fault_model is FaultModel.CRASH
+
+    @property
+    def joined_in(self) -> int:
+        """Return the epoch in which this replica's log began."""
+        return self._first.epoch
+
+    def present_since(self, epoch: int) -> frozenset[str]:
+        """Return the names of the replicas that every epoch from `epoch` onwards has listed with the same key."""
+        configs = map(self._config_in, range(epoch, len(self.transitions) + 1))
+        first, *later = (keys_of(config.members + config.learners) for config in configs)
+        return frozenset(name for name, key in first.items() if all(keys.get(name) == key for keys in later))
+
+    def _config_in(self, epoch: int) -> EpochConfig:
+        return self._first if epoch == self._first.epoch else self.transitions[epoch - 1].config
 
     # -- outputs --------------------------------------------------------------------------------------------------
 

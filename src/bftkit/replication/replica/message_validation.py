@@ -147,7 +147,9 @@ def _without_invalid_marks(
     if mark is not None and (mark == NO_MARK or not is_valid(mark, sender)):
         message = msgspec.structs.replace(message, mark=None)
     if receiver_mark is not None and not is_valid(receiver_mark, settings.own):
-        message = msgspec.structs.replace(message, receiver_mark=NO_MARK)
+        # A disk that was restored from before a key rotation cannot verify its later marks yet, and must keep waiting.
+        is_later = receiver_mark.epoch > settings.epoch
+        message = msgspec.structs.replace(message, receiver_mark=None if is_later else NO_MARK)
     return message
 
 

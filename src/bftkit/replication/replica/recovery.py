@@ -109,6 +109,7 @@ def recover(
     # Without a step record the engine needs nothing from the log, so it does not keep the log from being trimmed.
     step_index = history.step_index if history.step_index is not None else next_index
     context = ReplicaContext(settings, history.links, incarnations, next_index, step_index, first)
+    incarnations.keep_marks_of(context.present_since(history.marks_epoch))
     bodies, checkpoints = history.bodies(settings), Checkpoints(settings, stable)
     replica = Replica(
         context, incarnations, engine, guard, history.commits, bodies, checkpoints, ChangeStateMachine(changes)
@@ -162,6 +163,8 @@ class _History:
         self.step_index: int | None = None
         self.continued_at: int | None = None
         """Log index of the first commit, checkpoint or epoch transition that the snapshot does not cover."""
+        self.marks_epoch: int = settings.epoch
+        """The epoch in which the newest `IncarnationsRecord` was written."""
         self.incarnations: tuple[IncarnationsRecord | None, int | None] = (None, None)
         """The newest `IncarnationsRecord` and its index."""
         self.ahead: CheckpointCertificate | None = None
@@ -244,6 +247,7 @@ class _History:
                 self._follow(_handoffs.decode(record.payload), record.index)
             case RecordKind.INCARNATIONS:
                 self.incarnations = (_incarnations.decode(record.payload), record.index)
+                self.marks_epoch = record.epoch
             case _:
                 raise ValueError(f"unknown record kind: {record.kind}; the log may require a newer bftkit version")
 

@@ -133,7 +133,7 @@ class Replica:
         self.requested_roots: RequestedRoots = RequestedRoots(commits)
         self.stall: StallDetector = StallDetector(len(settings.membership), settings.tuning.progress_ms)
         self._places: list[ReplicaIndex | None] = []
-        """Maps each replica index of the previous epoch to its current index, or to None if the replica was removed."""
+        """Maps each replica's index in the previous epoch to its current index, or to None if its key was removed."""
         # Each part uses only parts that are built before it.
         host = EngineHost(context, engine, guard, incarnations, self.stall, commits, self._request_handlers())
         self.host: EngineHost = host
@@ -555,11 +555,12 @@ class Replica:
     def _start_epoch(self, settings: ReplicaSettings, transition: EpochTransition) -> None:
         """Move every component to the next epoch and start the new engine."""
         before, members = self.settings.membership, settings.membership
-        self._places = [members.index(replica.name) for replica in before.replicas]
+        present = self.context.present_since(self.settings.epoch)
+        self._places = [members.index(each.name) if each.name in present else None for each in before.replicas]
         if (before.members, before.replicas) != (members.members, members.replicas):
-            self.peers.renumber(self._places, len(members.replicas))
+            self.peers.renumber([members.index(each.name) for each in before.replicas], len(members.replicas))
             self.catch_up.restart_turns()
-            self.incarnations.enter(before, members)
+        self.incarnations.keep_marks_of(present)
         self.context.enter_epoch(settings)
         self.checkpoints.enter_epoch(settings, CheckpointCertificate(settings.genesis.start, None))
         self.changes.restart(ChangeState.at_start(settings.genesis.config))

@@ -66,7 +66,7 @@ def test_an_intact_disk_covers_all_its_marks_and_they_follow_each_other(steps, d
     for run, (durable, lost) in enumerate(steps):
         lives = life(lives, run, index)
         for lives.last_barrier in range(index, index + durable):
-            known.append(lives.mark())
+            known.append(lives.mark(0))
             if data.draw(st.booleans()):
                 assert witness.store_mark("n1", known[-1])
         assert all(map(lives.covers, known))
@@ -84,7 +84,7 @@ def test_every_mark_signed_after_the_backup_reveals_a_rollback(before, behind, i
         # The life that the copy was made in goes on at first.
         lives = lives if run == 1_000 else life(lives, run, end)
         lives.last_barrier, end = end + durable - 1, end + durable
-        forgotten.append(lives.mark())
+        forgotten.append(lives.mark(0))
     again = life(copied, 2_000, index)
     assert not any(map(again.covers, forgotten))
     # It may run for a while, perhaps through further restarts, before a peer returns such a mark.
@@ -93,7 +93,7 @@ def test_every_mark_signed_after_the_backup_reveals_a_rollback(before, behind, i
     assert not any(lives.covers(forgotten[0]) for lives in (again, later))
     witness = IncarnationTracker()
     assert witness.store_mark("n1", forgotten[-1])
-    assert not witness.store_mark("n1", again.mark())
+    assert not witness.store_mark("n1", again.mark(0))
     assert witness.peer_marks["n1"] == forgotten[-1]
 
 
@@ -112,14 +112,14 @@ def test_two_processes_that_go_on_from_one_disk_convict_each_other():
     first.last_barrier = 9
     one, other = life(first, 2, 10), life(first, 3, 10)
     one.last_barrier = other.last_barrier = 12
-    assert not one.covers(other.mark())
-    assert not other.covers(one.mark())
+    assert not one.covers(other.mark(0))
+    assert not other.covers(one.mark(0))
 
 
 def test_a_process_that_wakes_up_with_an_old_memory_is_convicted_too():
     lives = life(None, 1, 1)
     lives.last_barrier = 9
-    said, lives.last_barrier = lives.mark(), 5
+    said, lives.last_barrier = lives.mark(0), 5
     assert not lives.covers(said)
 
 
@@ -163,7 +163,7 @@ def voted(members: int = 4, **more) -> Host:
     host = Host(settings_of(0, members, **more))
     host.start(name(1))
     for peer in range(1, members):
-        host.hear(peer, shows(host.replica.incarnations.mark() or NO_MARK))
+        host.hear(peer, shows(host.replica.incarnations.mark(0) or NO_MARK))
     host.do(Persist(Mark(1)), Broadcast(Vote(0, 1, A)))
     host.do(Persist(Mark(2)), Broadcast(Vote(0, 2, A)))
     return host
@@ -270,7 +270,7 @@ def test_a_member_that_has_not_returned_its_mark_is_asked_again():
 
 def test_a_replica_that_was_set_back_falls_silent_for_good():
     host = voted()
-    mark = host.replica.incarnations.mark()
+    mark = host.replica.incarnations.mark(0)
     later = again(host, records=3)
     later.hear(1, shows())
     later.hear(2, shows(mark))
@@ -291,7 +291,7 @@ def test_it_falls_silent_too_if_only_the_last_one_knows():
     later.hear(1, shows())
     later.hear(2, shows())
     assert later.messages(Note)
-    later.hear(3, shows(host.replica.incarnations.mark()))
+    later.hear(3, shows(host.replica.incarnations.mark(0)))
     later.sent.clear()
     later.do(Broadcast(Vote(0, 2, b"b" * 32)))
     assert not later.sent

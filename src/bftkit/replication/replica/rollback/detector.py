@@ -14,7 +14,7 @@ from bftkit.replication.replica.messages import PeerStatus
 from bftkit.replication.replica.reports import (
     RollbackReport,
 )
-from bftkit.replication.replica.rollback.incarnation import ProgressMark
+from bftkit.replication.replica.rollback.incarnation import NO_MARK, ProgressMark
 from bftkit.replication.replica.rollback.tracker import IncarnationTracker
 from bftkit.replication.replica.sync.checkpoints import Checkpoints
 from bftkit.replication.replica.sync.peers import Peers
@@ -41,14 +41,16 @@ class RollbackDetector:
             return
         name = settings.membership.name(sender)
         # Look at the marks first: a replica that lost votes must not even answer.
-        if message.receiver_mark is not None:
-            if not incarnations.covers(message.receiver_mark):
+        if (echoed := message.receiver_mark) is not None:
+            if echoed.epoch < self._context.joined_in:
+                echoed = NO_MARK  # signed before this replica left the group and returned with a new log
+            if not incarnations.covers(echoed):
                 # Log why this replica stops: any vote, even after a restart, could contradict a lost one.
-                incarnations.stop_voting(message.receiver_mark)
+                incarnations.stop_voting(echoed)
                 self._context.append_incarnations(barrier=True)
-                self._stop(f"{name} proved", message.receiver_mark)
+                self._stop(f"{name} proved", echoed)
                 return
-            incarnations.confirm(name, message.receiver_mark)
+            incarnations.confirm(name, echoed)
         if message.mark is not None:
             self._store_mark(sender, name, message.mark)
         # Check after every status, because a new epoch may require fewer confirmations.

@@ -48,10 +48,12 @@ class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     signature: RunSignature = b""
     log: Annotated[bytes, Meta(max_length=RUN_BYTES)] = b""
     """The log's identifier, which is the identifier of the incarnation that created the log."""
+    epoch: Number = 0
+    """The replica's epoch when it signed the mark."""
 
     def covered(self, config: EpochConfig) -> bytes:
-        """Return the bytes that the signature covers, which do not depend on the epoch."""
-        fields = (config.cluster, config.group, self.log, self.number, self.run, self.since, self.index)
+        """Return the bytes that the signature covers, which are the same for the `config` of any epoch."""
+        fields = (config.cluster, config.group, self.epoch, self.log, self.number, self.run, self.since, self.index)
         return _PREFIX + canonical(fields)
 
     def precedes(self, later: "ProgressMark") -> bool:

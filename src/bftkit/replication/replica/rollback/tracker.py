@@ -14,13 +14,16 @@ An empty disk does not reveal whether the replica is new or has lost its log. So
 member stores marks of only one log of each peer, and a replica casts its first vote only when more than half of the
 other members have durably stored a mark of its log: its *witnesses*. A second log would need one of the same witnesses
 (decision 0057).
+
+A replica may leave its group and return with the same key and a new log. Marks from before its return prove nothing,
+because its votes were bound to epochs that have ended.
 """
 
+from collections.abc import Container
 from itertools import pairwise
 
 import msgspec
 
-from bftkit.core.membership import Membership
 from bftkit.replication.replica.messages import PeerStatus
 from bftkit.replication.replica.records import IncarnationsRecord
 from bftkit.replication.replica.rollback.incarnation import NO_MARK, Incarnation, ProgressMark
@@ -104,24 +107,24 @@ class IncarnationTracker:
         needed = quorum.quorum - 1 if self.is_witnessed else quorum.witnesses(is_member=settings.has_vote)
         return needed - sum(settings.membership.name(peer) in self._confirmed_by for peer in settings.other_members)
 
-    def with_marks(self, status: PeerStatus, peer: str = "") -> PeerStatus:
+    def with_marks(self, status: PeerStatus, epoch: int, peer: str = "") -> PeerStatus:
         """Return a copy of `status` that includes this replica's progress mark.
 
         If `peer` is given, the copy also echoes the progress mark stored for that peer.
         """
         receiver_mark = self.peer_marks.get(peer, NO_MARK) if peer else None
-        return msgspec.structs.replace(status, mark=self.mark(), receiver_mark=receiver_mark)
+        return msgspec.structs.replace(status, mark=self.mark(epoch), receiver_mark=receiver_mark)
 
     def lacks_mark_from(self, name: str) -> bool:
         """Return whether this replica is still waiting for the member `name` to echo the progress mark."""
         return self.awaits_marks and name not in self._confirmed_by
 
-    def mark(self) -> ProgressMark | None:
+    def mark(self, epoch: int) -> ProgressMark | None:
         """Return this incarnation's unsigned progress mark, or None if the incarnation has signed nothing."""
         run = self.current
         if run is None or not self.last_barrier:
             return None
-        return ProgressMark(run.number, run.run, run.since, self.last_barrier, log=self.log)
+        return ProgressMark(run.number, run.run, run.since, self.last_barrier, log=self.log, epoch=epoch)
 
     def covers(self, mark: ProgressMark) -> bool:
         """Return whether the log still contains everything that was durable when this replica signed `mark`."""
@@ -156,12 +159,11 @@ class IncarnationTracker:
         self.peer_marks[name] = mark
         return True
 
-    def enter(self, before: Membership, after: Membership) -> None:
-        """Delete the progress marks from replicas that have left the group or changed their key.
+    def keep_marks_of(self, kept: Container[str]) -> None:
+        """Delete the progress marks of all other replicas, which have left the group or changed their key.
 
-        The signatures on these marks can no longer be verified.
+        Such a replica may continue with a new log, which its old mark would contradict.
         """
-        kept = {replica.name for replica in after.replicas if _key_of(before, replica.name) == replica.public_key}
         self.peer_marks = {name: mark for name, mark in self.peer_marks.items() if name in kept}
 
     def confirm(self, name: str, mark: ProgressMark) -> None:
@@ -203,8 +205,3 @@ class IncarnationTracker:
     def note_barrier(self, index: int) -> None:
         """Record that the log record at `index` must be durable before later messages are sent."""
         self.last_barrier = index
-
-
-def _key_of(membership: Membership, name: str) -> bytes | None:
-    index = membership.index(name)
-    return None if index is None else membership.public_key(index)

@@ -107,7 +107,7 @@ class Peers:
         status = replace(
             self.own_status(wants_reply=wants_reply), is_away=self.is_away, receiver_is_away=name in self.away
         )
-        self._context.emit(Send(peer, self._incarnations.with_marks(status, name)))
+        self._context.emit(Send(peer, self._incarnations.with_marks(status, self._context.settings.epoch, name)))
 
     def on_peer_up(self, peer: ReplicaIndex) -> None:
         """Send this replica's status to a peer that has connected."""
@@ -173,7 +173,8 @@ class Peers:
         ]
         if own != self._last_broadcast:
             self._last_broadcast = own
-            self._context.emit(Broadcast(self._incarnations.with_marks(replace(own, is_away=self.is_away))))
+            status = self._incarnations.with_marks(replace(own, is_away=self.is_away), settings.epoch)
+            self._context.emit(Broadcast(status))
         else:
             # Their status may have been lost, and they repeat it only when it changes or on request.
             for peer in differing:
