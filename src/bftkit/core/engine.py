@@ -21,7 +21,7 @@ from bftkit.core.log import CommitEntry, CommitProof
 from bftkit.core.membership import Membership
 from bftkit.core.outputs import EngineOutput
 from bftkit.core.quorum import FaultModel
-from bftkit.core.statement import MemberSignature
+from bftkit.core.statement import RESERVED_KINDS, MemberSignature
 
 # The ends of the window are the low and the high water mark of PBFT §4.2. Without an upper limit, a faulty primary
 # could use up all positions by choosing a very large one.
@@ -448,6 +448,9 @@ class EngineSpec(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if unbounded := unbounded_fields(self.messages):
             raise ValueError(f"unbounded message fields in engine {self.name}: {'; '.join(unbounded)}")
+        # The double-signing guard has its own rules for these kinds, and lets some of them conflict.
+        if reserved := [kind for kind in self.signing if kind in RESERVED_KINDS]:
+            raise ValueError(f"reserved statement kind in engine {self.name}: {reserved[0]!r}; choose another name")
         # With these defaults, a replica would accept forged votes and decisions.
         is_byzantine = self.fault_model is FaultModel.BYZANTINE
         if (is_byzantine or self.signing) and self.claims is no_claims:

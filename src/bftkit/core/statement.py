@@ -15,6 +15,19 @@ from bftkit.core.ids import ReplicaIndex, canonical
 # Replicas use the same key in the handshake. The prefix prevents a handshake signature from being replayed as a vote.
 _PREFIX = b"bftkit/statement\x00"
 
+RESERVED_KINDS = (
+    "backup",
+    "cancel",
+    "change",
+    "checkpoint",
+    "clock",
+    "handoff",
+    "ready",
+    "requested",
+    "requested-root",
+)
+"""The statement kinds that replicas and operators sign, and that an engine therefore must not use."""
+
 VerifySignature = Callable[[bytes, bytes, bytes], bool]
 """A function that checks a signature, given the public key, the signed bytes and the signature.
 
@@ -54,7 +67,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     kind: Name
     """The type of vote, such as "prepare" or "checkpoint".
 
-    It must be unique across the engine and the replica.
+    An engine cannot declare a kind that the library uses, such as "ready" or "clock".
     """
     view: Number
     """The term, view or round, or 0 if this kind of statement has none."""

@@ -7,6 +7,13 @@ from tests.testing.faults.test_signer import TROUBLED, TWINS
 
 MUTANTS = (
     Mutant(
+        "signer: an engine may use the library's kinds",
+        "No vote of an engine bypasses the guard.",
+        "bftkit.core.engine:RESERVED_KINDS",
+        lambda original: (),
+        fails(machine.test_no_engine_declares_a_kind_that_the_library_signs),
+    ),
+    Mutant(
         "signer: it relies on the node's guard",
         "Twins get one content signed for a slot.",
         "bftkit.replication.signer.machine:SignerMachine.handle",

@@ -1,18 +1,24 @@
 """What a signer signs for a node that asks for anything."""
 
+from contextlib import suppress
+
 import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
-from bftkit.core.engine import SigningRule
+from bftkit.core.batch import reading_statement
+from bftkit.core.checkpoint import CHECKPOINT_KIND
+from bftkit.core.engine import EngineSpec, SigningRule
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.errors import EngineError
+from bftkit.node.backup.server import BACKUP_KIND
 from bftkit.protocol.reconfig.change import CANCEL_KIND, CHANGE_KIND, current_engine_fallback
 from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
 from bftkit.protocol.reconfig.epoch_chain import (
+    HANDOFF_KIND,
     EpochTransition,
     fallback_request,
     fallen_back_genesis,
@@ -144,6 +150,15 @@ def test_what_no_correct_member_states_is_refused(fields):
 def test_kinds_that_may_have_several_contents_need_no_record(kind):
     signer = Signer()
     assert (signer.signs(kind, 0, 0, A), signer.signs(kind, 0, 0, B), len(signer.log)) == (True, True, 1)
+
+
+def test_no_engine_declares_a_kind_that_the_library_signs():
+    own = (CHECKPOINT_KIND, HANDOFF_KIND, CHANGE_KIND, CANCEL_KIND, BACKUP_KIND, reading_statement(0).kind)
+    accepted = []
+    for kind in (*own, *UNGUARDED_KINDS, "echo"):
+        with suppress(ValueError):
+            accepted += EngineSpec(**asdict(SPECS["other"]) | {"signing": {kind: SigningRule()}}).signing
+    assert accepted == ["echo"]
 
 
 def test_it_takes_over_what_its_node_has_signed():

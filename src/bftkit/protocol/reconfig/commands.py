@@ -14,7 +14,7 @@ from msgspec import Meta
 from bftkit.core.authority import Authorities
 from bftkit.core.bounds import Digest, Number, PublicKey
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
-from bftkit.core.checkpoint import CHECKPOINT_KIND, ROOT_KIND
+from bftkit.core.checkpoint import ROOT_KIND
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import LARGEST_NUMBER, ReplicaIndex, canonical
 from bftkit.core.membership import Names
@@ -173,7 +173,7 @@ def evidence_problem(evidence: Evidence, engine_kinds: Collection[str]) -> str |
     """
     # The signing guard prevents double signing across restarts only for the engine's votes.
     kind = evidence.first.kind
-    if kind not in engine_kinds or kind in (CHECKPOINT_KIND, *UNGUARDED_KINDS):
+    if kind not in engine_kinds:
         return "the evidence does not concern an engine vote"
     if not evidence.proves_equivocation:
         return "the statements in the evidence do not contradict each other"

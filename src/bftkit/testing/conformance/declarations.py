@@ -5,12 +5,10 @@ from typing import Any
 
 import msgspec
 
-from bftkit.core.checkpoint import CHECKPOINT_KIND
 from bftkit.core.engine import EngineContext, SigningRule, widest_window
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel
-from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
 from bftkit.testing.conformance.case import Trial, expect, promise
 from bftkit.testing.conformance.plans import eventful
 from bftkit.testing.engines.instance import membership_of
@@ -51,8 +49,6 @@ def signing_rules(trial: Trial) -> None:
     """
     for kind, rule in trial.spec.signing.items():
         expect(0 < len(kind) <= _LONGEST_KIND, f"{kind!r} is not a valid kind of statement")
-        expect(kind != CHECKPOINT_KIND, "checkpoints are signed by the replica, not by an engine")
-        expect(kind not in UNGUARDED_KINDS, f"{kind!r} is reserved for the replica")
         expect(isinstance(rule, SigningRule), f"{rule!r} is not a SigningRule")
         expect(rule.raises_floor is None or rule.raises_floor >= 0, f"{kind}: raises_floor must not be negative")
     trial.play()

@@ -32,8 +32,8 @@ GENESIS = governing()
 
 
 def problem_of(command: AnyControl, genesis: Genesis = GENESIS) -> str:
-    """Return why a member refuses a batch with a command. Its engine claims the replica's own kinds too."""
-    spec = scripted_spec(vote=SigningRule(), checkpoint=SigningRule(), ready=SigningRule())
+    """Return why a member refuses a batch with a command."""
+    spec = scripted_spec(vote=SigningRule())
     body = make_batch(0, 1, [encode_control(command)], 1, control=True, number=1)
     return _control_problem(ReplicaSettings(0, spec, genesis, Options()), verify, body) or ""
 
