@@ -86,6 +86,11 @@ def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> s
     moves = {
         path: (directory / FIRST_KEY_FILE).with_name(path.name) for path in rotated_key_files(first.parent).values()
     }
+    for path in (first, *moves):
+        if path.is_symlink() or path.stat().st_nlink > 1:
+            raise ConfigurationError(
+                f"{path} is a link, so the key would stay on the node: make it the only copy, in a regular file"
+            )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with ExitStack() as locks:
         groups = range(len(config.genesis.groups)) or [config.genesis.cluster.group]

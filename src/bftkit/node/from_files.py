@@ -52,7 +52,7 @@ from bftkit.host.storage.plain_file import reading_files
 from bftkit.node.backup.start_state import start_file_of
 from bftkit.node.components import AuditParts, NodeComponents
 from bftkit.node.frontend.client_listener import ClientListener
-from bftkit.node.reconfig.rotated_keys import KeyFiles, read_rotated_keys
+from bftkit.node.reconfig.rotated_keys import KeyFiles, read_rotated_keys, rotated_key_files
 from bftkit.node.safety.data_dir import open_data_dir, prepare_data_dir
 from bftkit.node.safety.disk_space import free_bytes_in
 from bftkit.node.safety.first_start import FirstStart
@@ -187,6 +187,11 @@ def own_keys(config: NodeConfig) -> KeyFiles | SignerLink:
         raise ConfigurationError(
             f"local key not allowed with a remote signer: {first}; delete this file if the signer has already run, "
             "otherwise delete the signer's directory and rerun `bftkit signer init`"
+        )
+    if config.signer.address and (rotated := rotated_key_files(first.parent)):
+        raise ConfigurationError(
+            f"local key not allowed with a remote signer: {min(rotated.values())}; check that the signer has this key, "
+            "then delete the file"
         )
     return SignerLink(config) if config.signer.address else KeyFiles(first)
 

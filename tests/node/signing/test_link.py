@@ -21,6 +21,7 @@ from bftkit.client.status.causes import diagnose
 from bftkit.core.statement import Statement
 from bftkit.node.reconfig.rotated_keys import write_rotated_key
 from bftkit.node.signing.channel import SignerHello, dial_signer
+from bftkit.node.signing.link import SignerLink
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.member.signing import SigningQueue
 from bftkit.replication.signer.messages import SignRefusal, SignRequest
@@ -233,6 +234,13 @@ def test_the_key_is_in_one_place(net):
     for address in ("", "host", "0.0.0.0:1", "unix:" + "x" * 200):
         with pytest.raises(ConfigurationError):
             new_signer(net / "s0", net / "n0", address)
+    rotated = net / "n0/keys/consensus-1.key"
+    for link_to in (rotated.symlink_to, rotated.hardlink_to):
+        link_to(target := rotated.rename(net / "elsewhere"))
+        with pytest.raises(ConfigurationError, match="is a link"):
+            new_signer(net / "s0", net / "n0")
+        rotated.unlink()
+        target.rename(rotated)
     new_signer(net / "s0", net / "n0")
     assert file.read_text().startswith("# a remark")
     assert [len(list((net / name).rglob("consensus*"))) for name in ("n0", "s0")] == [0, 2]
@@ -241,6 +249,24 @@ def test_the_key_is_in_one_place(net):
         new_signer(net / "second", net / "n0")
     with pytest.raises(ConfigurationError, match="held by a remote signer"):
         keys_dir(net / "n0")
-    shutil.copy(net / "s0/keys/consensus.key", net / "n0/keys")
-    with pytest.raises(ConfigurationError, match="local key not allowed"):
-        Node.open(net / "n0", KeyValue())
+    for name in ("consensus-1.key", "consensus.key"):
+        shutil.copy(net / "s0/keys" / name, net / "n0/keys")
+        with pytest.raises(ConfigurationError, match=f"local key not allowed.*{name}"):
+            Node.open(net / "n0", KeyValue())
+
+
+@ONE_LOOP
+async def test_a_signer_cannot_present_keys_without_bound(net, monkeypatch):
+    monkeypatch.setattr("bftkit.node.signing.link.MAX_KEYS", 2)
+    write_signer(net / "s0", net / "n0")
+    link, results = SignerLink(config_of(net / "n0")), []
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(link.run, results.append)
+        for is_done in (link.later, lambda: len(link.later()) > 1 or "too many keys" in str(results)):
+            path = write_rotated_key(net / "s0/keys", SigningKey.generate())
+            async with running(net / "s0"):
+                link.send(SignRequest(0, len(results), 0, bytes(32)))
+                await until(is_done)
+            path.unlink()
+        tasks.cancel_scope.cancel()
+    assert len(link.later()) == 1

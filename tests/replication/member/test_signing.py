@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from bftkit.core.bounds import MAX_PAYLOAD_BYTES, MAX_TEXT
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.replication.member.effects import Sampled, SignerConnection
 from bftkit.replication.member.signing import (
@@ -16,7 +17,7 @@ from bftkit.replication.member.signing import (
     SignerReport,
 )
 from bftkit.replication.replica.outputs import EnterEpoch
-from bftkit.replication.signer.messages import MAX_STATEMENTS, SignerState, SignRequest
+from bftkit.replication.signer.messages import MAX_STATEMENTS, SignerState, SignRefusal, SignRequest
 from tests.replication.member.parts import Driven, only
 from tests.replication.replica.epochs.changes import place
 from tests.replication.replica.parts import KEYS, SIGNATURE, Note, Vote
@@ -58,6 +59,16 @@ def test_votes_wait_in_order_and_share_a_request_while_other_messages_leave():
     status = driven.queue.status()
     assert driven.voted() == [1, 3, 2, 4]
     assert (status.waiting, status.answers, status.latency_ms, status.total_latency_ms) == (0, 2, 3, 10)
+
+
+def test_text_from_the_signer_is_shortened_and_safe_to_print():
+    text = "\x1b" * MAX_PAYLOAD_BYTES
+    for fields in ({"problem": text}, {"results": (SignRefusal(text),)}):
+        driven = WithSigner()
+        driven.vote(1)
+        driven.turn(replace(driven.answer(), **fields))
+        (sentence,) = driven.queue.explain()
+        assert (sentence.isprintable(), len(sentence) < 2 * MAX_TEXT) == (True, True)
 
 
 def test_a_statement_is_signed_once_for_all_receivers_and_retransmissions():

@@ -18,7 +18,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from anyio.streams.tls import TLSStream
 from msgspec import Meta
 
-from bftkit.core.bounds import LongText, Name, Number
+from bftkit.core.bounds import LongText, Name, Number, clipped
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import HandshakeRefused
 from bftkit.host.config.node_schema import UNIX, SignerSection
@@ -30,6 +30,8 @@ from bftkit.protocol.wire.run_key import RunCertificate
 from bftkit.protocol.wire.sanitize import printable
 
 MESSAGE_BYTES = 4 * 1024 * 1024
+MAX_KEYS = 1_024
+"""Maximum number of member keys that a signer may present to one run of a node."""
 TIMEOUT_S = 10.0
 """Timeout for a handshake with the signer or a response from it.
 
@@ -59,7 +61,7 @@ class SignerGreeting(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     key, oldest first.
     """
 
-    certificates: Annotated[tuple[RunCertificate, ...], Meta(max_length=1_024)] = ()
+    certificates: Annotated[tuple[RunCertificate, ...], Meta(max_length=MAX_KEYS)] = ()
     problem: LongText = ""
 
 
@@ -134,7 +136,7 @@ async def dial_signer(signer: SignerSection, hello: SignerHello) -> AsyncIterato
             await channel.send(hello)
             greeting: SignerGreeting = await channel.receive(_GREETINGS)
         if greeting.problem:
-            raise ChannelLost(printable(greeting.problem))
+            raise ChannelLost(printable(clipped(greeting.problem)))
         yield channel, greeting
 
 

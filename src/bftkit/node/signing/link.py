@@ -14,6 +14,7 @@ from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.config.loader import NodeConfig
 from bftkit.host.log_lines import log_event
 from bftkit.node.signing.channel import (
+    MAX_KEYS,
     TIMEOUT_S,
     ChannelLost,
     SignerChannel,
@@ -136,6 +137,8 @@ class SignerLink:
         return answer
 
     def _take(self, greeting: SignerGreeting) -> None:
+        if len(self._certified.keys() | {each.member_key for each in greeting.certificates}) > MAX_KEYS:
+            raise ChannelLost(f"too many keys: the signer has presented more than {MAX_KEYS:,}")
         if not all(each.run_key == self._hello.run_key and each.is_valid(verify) for each in greeting.certificates):
             raise ChannelLost("the signer sent an invalid certificate")
         if self.awaited and all(each.member_key != self._needed for each in greeting.certificates):

@@ -10,8 +10,10 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from bftkit.core.bounds import clipped
 from bftkit.core.outputs import Broadcast, Send
 from bftkit.core.statement import SignedMessage, Statement, statement_bytes
+from bftkit.protocol.wire.sanitize import printable
 from bftkit.replication.member.context import MemberContext, Verifier
 from bftkit.replication.member.effects import SignerConnection
 from bftkit.replication.member.egress import Egress
@@ -185,7 +187,7 @@ class SigningQueue:
         if needs_links or request.epoch != context.settings.epoch:
             self._must_ask = True
         elif problem := answer.problem or self._invalid(request, answer):
-            self._enter(SignerState.REFUSING, f"its signer cannot sign: {problem}")
+            self._enter(SignerState.REFUSING, f"its signer cannot sign: {printable(clipped(problem))}")
             self._must_ask = True
             context.call_later(RETRY_MS, self._retry)
         else:
@@ -227,8 +229,8 @@ class SigningQueue:
                 self._refused_in_a_row = self._refused_in_a_row + 1 if isinstance(result, SignRefusal) else 0
             if isinstance(result, SignRefusal):
                 if self._refusals == earlier:
-                    self._refusal, self._refused_at = result.reason, context.now
-                    context.effects.append(SignerRefusedReport(result.reason, statement))
+                    self._refusal, self._refused_at = printable(clipped(result.reason)), context.now
+                    context.effects.append(SignerRefusedReport(self._refusal, statement))
                 self._refusals += 1
                 continue
             context.counters.signatures += 1
