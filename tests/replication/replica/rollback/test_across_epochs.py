@@ -5,11 +5,12 @@ from msgspec.structs import replace
 
 from bftkit.core.inputs import Received
 from bftkit.core.membership import Member
+from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey
 from bftkit.replication.replica.inputs import EngineLoaded, LinkUp
 from bftkit.replication.replica.message_validation import validate_message
 from bftkit.replication.replica.messages import PeerStatus
-from bftkit.replication.replica.rollback.incarnation import RUN_BYTES, with_signed_mark
+from bftkit.replication.replica.rollback.incarnation import RUN_BYTES, ProgressMark, with_signed_mark
 from tests.replication.replica.epochs.changes import (
     SPECS,
     Traveller,
@@ -28,11 +29,12 @@ _verify = SignatureVerifier().verify
 class Pair:
     """The member n3 and its witness n0, which enters new epochs only in `catch_up`."""
 
-    def __init__(self):
-        self.genesis, self.links, self.runs = governed(), (), 0
+    def __init__(self) -> None:
+        self.genesis, self.runs = governed(), 0
+        self.links: tuple[EpochTransition, ...] = ()
         self.key = KEYS[3]
         self.witness, self.member = (self.started(Traveller(place(own))) for own in (0, 3))
-        self.marks = []
+        self.marks: list[ProgressMark] = []
         """Every mark that n3 has sent."""
         self.exchange()
 
