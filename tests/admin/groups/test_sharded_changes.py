@@ -17,6 +17,9 @@ from bftkit.admin.groups.moves import Mover
 from bftkit.admin.node_dir import read_node_file
 from bftkit.cli.main import run
 from bftkit.core.epoch import EpochConfig
+from bftkit.host.config.loader import group_config, load_node_config
+from bftkit.node.groups.arrival import GroupPlacement
+from bftkit.plugins import load_engines
 from tests.node.groups.test_supervisor import PATIENCE_S, edit, state_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.processes, pytest.mark.timeout(600)]
@@ -161,6 +164,8 @@ async def test_changes_go_through_the_groups_in_turn_and_skip_those_that_are_don
     assert [each["epoch"] for each in history["groups"]] == [4, 3, 3]
     assert [len(each) for each in (await ShardedOperator(net.where).history()).values()] == [5, 4, 4]
     await net.count()
+    machine = load_node_config(net.where / "n0", load_engines())
+    assert [len(GroupPlacement(group_config(machine, group)).chain.links) for group in range(3)] == [4, 3, 3]
     shutil.copy(tmp_path / "chain.group-0.json", net.where / "client/group-1/chain.json")
     assert "to group 0, not group 1" in (await net("engine history --group 1", 2))["error"]
 

@@ -30,8 +30,8 @@ MUTANTS = (
     Mutant(
         "moves: an earlier removal counts after a failure",
         "An old chain makes a member whose node has failed put its votes away.",
-        _PLACE + "dismisses_failed",
-        rewriting("offer, arrival", "offer, 0"),
+        _PLACE + "__init__",
+        rewriting("self._data / CHAIN_FILE", "absent"),
         fails(arrival.test_an_old_chain_does_not_take_the_log_of_a_node_that_has_failed),
     ),
     Mutant(
@@ -47,5 +47,19 @@ MUTANTS = (
         _PLACE + "_extend",
         rewriting("offer.genesis, file, group", "offer.genesis, file"),
         fails(arrival.test_a_forged_chain_and_that_of_another_group_are_refused),
+    ),
+    Mutant(
+        "moves: a fork dismisses a running node",
+        "Removed keys make every member put its log away.",
+        "bftkit.node.groups.arrival:GroupPlacement.on_entered",
+        rewriting("self.chain = entered", "pass"),
+        fails(arrival.test_only_a_continuation_of_the_entered_epochs_takes_the_log),
+    ),
+    Mutant(
+        "moves: entered epochs are not stored",
+        "A failed node restarts with an empty log in an epoch in which it has voted.",
+        "bftkit.node.groups.arrival:GroupPlacement.on_entered",
+        rewriting("len(links) > self._stored_epoch", "False"),
+        fails(arrival.test_only_a_continuation_of_the_entered_epochs_takes_the_log),
     ),
 )

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -180,3 +181,29 @@ async def test_a_standby_accepts_unsigned_addresses_only_from_its_own_organizati
         for authority, expected in (("other", {}), (story.first.config.authorities[0].name, hints)):
             standby._perform(replace(story.offer(LEFT), addresses=hints), authority)
             assert place.chain.addresses == expected
+
+
+def test_only_a_continuation_of_the_entered_epochs_takes_the_log():
+    """Offer every prefix of the chain, and a fork from every ended epoch, to a running and to a failed node."""
+    with told() as story:
+        story.append(with_member(story.newest.config, N3))
+        true, offers = story.links, []
+        for common in range(len(true)):
+            story.links, story.newest = true[:common], true[common - 1].genesis() if common else story.first
+            prefix = story.offer(common)
+            while len(story.links) <= len(true):
+                story.append(with_leader_share(story.newest.config, "n0", 2 + len(story.links)))
+            if "n3" in story.newest.config.names():
+                story.append(without_member(story.newest.config, "n3"))
+            offers.append((prefix, story.offer(len(story.links))))
+        story.links = true
+        assert story.place().admits(story.offer(LEARNS))
+        running = story.place()
+        for epoch in (LEARNS, VOTES, len(true)):  # a replica that misses its removal skips to its return
+            running.on_entered(story.first, true[:epoch])
+            failed = story.place()
+            for prefix, fork in offers[:epoch]:
+                for dismisses in (partial(running.dismisses, epoch=epoch), failed.dismisses_failed):
+                    assert not dismisses(prefix)
+                    with pytest.raises(Rejected, match="does not follow"):
+                        dismisses(fork)

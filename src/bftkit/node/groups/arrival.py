@@ -5,6 +5,9 @@ chain to clients, so that they can find the current members, and accepts longer 
 
 It is safe for the machine to rejoin with an empty log. Its chain only grows and covers every epoch in which it has run.
 A chain that lists the machine again must therefore do so in an epoch in which the machine has never voted.
+
+An offered chain must continue the epochs that the node has entered, because removed keys can sign a fork. These epochs
+are stored outside the log, which may be unreadable when the node has failed.
 """
 
 import logging
@@ -45,7 +48,6 @@ from bftkit.node.from_files import (
     hello_of,
     is_placed,
     key_listed_in,
-    own_chain,
     own_keys,
 )
 from bftkit.node.frontend.client_listener import ClientConnection, ClientListener, reply_frame
@@ -56,7 +58,8 @@ from bftkit.node.safety.data_dir import open_data_dir
 from bftkit.node.signing.link import SignerLink
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.change import keys_of
-from bftkit.protocol.reconfig.epoch_chain import BrokenChain, verify_epoch_chain
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
+from bftkit.protocol.reconfig.trust import first_fork
 from bftkit.protocol.wire.auth import verify
 from bftkit.protocol.wire.framing import Frame, FrameType
 from bftkit.protocol.wire.handshake import LocalIdentity
@@ -67,6 +70,8 @@ LEFT_DIR = "left"
 
 Operators may safely delete this subdirectory.
 """
+ENTERED_FILE = "entered.json"
+"""Name of the file with the epoch chain up to the newest epoch that the node has entered."""
 ABSENT = "the group is not on this machine"
 MAX_STANDBY_CLIENTS = 64
 """Maximum number of client connections on standby.
@@ -80,7 +85,8 @@ _LOGGER = logging.getLogger("bftkit.node")
 class GroupPlacement:
     """Tracks a machine's membership in a group, from joining until leaving.
 
-    Call `wait_until_placed`, run a node that passes offers to `dismisses`, and finally call `on_stopped`.
+    Call `wait_until_placed`, run a node that passes its epochs to `on_entered` and offers to `dismisses`, and finally
+    call `on_stopped`.
     """
 
     def __init__(self, config: NodeConfig) -> None:
@@ -91,12 +97,18 @@ class GroupPlacement:
         """
         self._config, self._data = config, Path(config.node.data)
         genesis, absent = config.genesis, self._data / ABSENT_FILE
+        files = (
+            [absent] if absent.is_file() else filter(Path.is_file, (self._data / ENTERED_FILE, self._data / CHAIN_FILE))
+        )
+        chains = [read_proved_chain(file, Path(config.node.genesis), genesis.cluster.group) for file in files]
         self.chain: ChainFile = (
-            read_proved_chain(absent, Path(config.node.genesis), genesis.cluster.group)
-            if absent.is_file()
+            max(chains, key=lambda chain: len(chain.links))
+            if chains
             else ChainFile(first_genesis(genesis, load_engine(genesis.cluster.engine)), ())
         )
         """The longest epoch chain verified so far."""
+        self._stored_epoch = len(self.chain.links)
+        """An epoch that the files prove, and after which the node has never voted."""
         self.keys: KeyFiles | SignerLink = own_keys(config)
 
     async def wait_until_placed(self, on_standby: Callable[[], object] = lambda: None) -> None:
@@ -122,9 +134,7 @@ class GroupPlacement:
 
         If so, the departure is recorded durably. The node's log is not consulted because it may be unreadable.
         """
-        # The log began with this chain at the latest, and cannot reach beyond a later epoch without this machine.
-        arrival = len(own_chain(self._config).links) if self._config.node.chain else 0
-        if has_left := self.dismisses(offer, arrival):
+        if has_left := self.dismisses(offer, self._stored_epoch):
             write_json(self._data / ABSENT_FILE, self.chain)
         return has_left
 
@@ -162,6 +172,19 @@ class GroupPlacement:
         """
         self._extend(offer)
         return offer.is_last and self._has_left(epoch)
+
+    def on_entered(self, first: Genesis, links: tuple[EpochTransition, ...]) -> None:
+        """Durably record the node's epoch chain, before the node votes in the last epoch.
+
+        Raises:
+            ConfigurationError: The file cannot be written.
+        """
+        entered = ChainFile(first, links)
+        if len(links) > self._stored_epoch:
+            write_json(self._data / ENTERED_FILE, entered)
+            self._stored_epoch = len(links)
+        if len(links) > len(self.chain.links) or first_fork(links, self.chain.links) is not None:
+            self.chain = entered
 
     def on_stopped(self, first: Genesis, replica: Replica) -> None:
         """Record the departure durably if the node stopped because it left the group."""

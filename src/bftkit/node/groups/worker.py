@@ -20,6 +20,8 @@ import anyio
 import msgspec
 
 from bftkit.client.admin_messages import OfferEpochs
+from bftkit.core.epoch import EpochConfig
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import NotReady
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
@@ -154,12 +156,17 @@ class _Worker:
                 node.stop()
                 raise NotReady("the node is stopping: try again later")
 
+        def on_epoch(epoch: EpochConfig, key: PrivateKey) -> None:
+            placement.on_entered(loaded.first_genesis, node.runtime.replica.transitions)
+            loaded.on_epoch(epoch, key)
+
         config, sharing = group_config(self._machine, group), len(self._groups)
         # The clients of one group must not use up the file descriptors of the others.
         clients = max(1, client_limit(sharing * config.runtime.max_clients) // sharing)
         config = msgspec.structs.replace(config, runtime=msgspec.structs.replace(config.runtime, max_clients=clients))
+        loaded = parts_of(config, SystemClock())
         # Groups that share an event loop run commands and syncs in threads, so that one cannot stall the others.
-        parts = msgspec.structs.replace(parts_of(config, SystemClock()), may_block=sharing == 1, on_offer=on_offer)
+        parts = msgspec.structs.replace(loaded, may_block=sharing == 1, on_offer=on_offer, on_epoch=on_epoch)
         node = Node(self._arm(parts), load_application(config.genesis.cluster.application, Path(config.node.data)))
         self._nodes[group], has_run = node, False
         try:
