@@ -7,7 +7,7 @@ from base64 import b64decode, b64encode
 import msgspec
 import pytest
 
-from bftkit import Cluster, Rejected
+from bftkit import Cluster, NotProved, Rejected, RowProof
 from bftkit.admin import swap_engine
 from tests.house.sources import ROOT
 
@@ -81,3 +81,20 @@ async def test_a_cluster_of_one_group_loses_no_money():
             await cluster.call(Bank.send, "ann", receiver, 30)
         assert await cluster.call(Bank.unsettled) == []
         assert [await cluster.call(Bank.balance, name) for name in ("ann", "eve")] == [70, 30]
+
+
+async def test_the_verdict_on_a_nested_proof_does_not_depend_on_the_stack():
+    def verdict(proof, frames):
+        if frames:
+            return verdict(proof, frames - 1)
+        with pytest.raises(NotProved) as refusal:
+            RowProof.decode(proof, Bank.outbox).verify(cluster.genesis)
+        return str(refusal.value)
+
+    async with bank() as cluster:
+        true = json.loads((await sent_by(cluster, 30))[1])
+    for depth in range(1, 1_100, 31):
+        row, lists = b"outbox\0" + b"\5" * depth + b"\0" * depth, msgspec.Raw(b"[" * depth + b"0" + b"]" * depth)
+        for edit in ({"row": row}, *({name: lists} for name in (*true, "unknown"))):
+            proof = msgspec.json.encode(true | edit)
+            assert verdict(proof, 0) == verdict(proof, 200)

@@ -41,5 +41,12 @@ MUTANTS = (
         rewriting("first.cluster_digest() in self.digests", "True"),
         fails(test_transfer.test_forged_proofs_move_no_money),
     ),
+    Mutant(
+        "routing: the key in a proof nests without bound",
+        "Members disagree on the result of a command that verifies a proof.",
+        "bftkit.app.typed.keys:_decode",
+        rewriting("depth >= MAX_DEPTH", "False"),
+        fails(test_transfer.test_the_verdict_on_a_nested_proof_does_not_depend_on_the_stack),
+    ),
 )
 """All of them."""

@@ -26,6 +26,7 @@ from uuid import UUID
 
 from msgspec import inspect as types
 
+from bftkit.app.typed.encoding import MAX_DEPTH
 from bftkit.errors import ConfigurationError
 
 FIELD_ROWS = b"\x00"
@@ -389,7 +390,7 @@ def decode_key(row: bytes) -> tuple[str, Any]:
     return (field.decode(), _decode(key, 0)[0]) if field else (key.decode(), None)
 
 
-def _decode(data: bytes, at: int) -> tuple[Any, int]:
+def _decode(data: bytes, at: int, depth: int = 0) -> tuple[Any, int]:
     """Decode the key at offset `at`, and return it with the offset of the next byte."""
     tag, at = data[at : at + 1], at + 1
     if tag in (_TEXT, _BYTES):
@@ -401,9 +402,11 @@ def _decode(data: bytes, at: int) -> tuple[Any, int]:
         number = int.from_bytes(data[at + 1 : at + 1 + length])
         return number - (1 << 8 * length) if data[at] < _ZERO else number, at + 1 + length
     if tag == _TUPLE:
+        if depth >= MAX_DEPTH:  # commands decode the keys in proofs, and a RecursionError differs among replicas
+            raise ValueError(f"row key exceeds the maximum nesting depth of {MAX_DEPTH}")
         items = []
         while data[at]:
-            item, at = _decode(data, at)
+            item, at = _decode(data, at, depth + 1)
             items.append(item)
         return tuple(items), at + 1
     if tag == _DECIMAL:
