@@ -3,12 +3,21 @@
 import json
 import runpy
 from base64 import b64decode, b64encode
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
+import anyio.to_thread
 import msgspec
 import pytest
 
-from bftkit import Cluster, NotProved, Rejected, RowProof
-from bftkit.admin import swap_engine
+from bftkit import Client, Cluster, NotProved, Rejected, RowProof
+from bftkit.admin import ShardedOperator, SwapRequest, swap_engine
+from bftkit.admin.backup.restore import restore_groups
+from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.cli.main import FINE, run
+from tests.app.export.shop import END, HEADER, write_lines
+from tests.client.routing.clusters import running
 from tests.house.sources import ROOT
 
 pytestmark = pytest.mark.anyio
@@ -98,3 +107,30 @@ async def test_the_verdict_on_a_nested_proof_does_not_depend_on_the_stack():
         for edit in ({"row": row}, *({name: lists} for name in (*true, "unknown"))):
             proof = msgspec.json.encode(true | edit)
             assert verdict(proof, 0) == verdict(proof, 200)
+
+
+@pytest.mark.slow
+@pytest.mark.network
+async def test_a_restored_cluster_accepts_its_own_proofs_and_no_earlier_ones():
+    shape = NewCluster(replicas=1, groups=2, replication=1, engine="raft", base_port=0, application="sharded_bank:Bank")
+    with TemporaryDirectory() as name:
+        old, new, backup, state = (Path(name, each) for each in ("old", "new", "backup", "state"))
+        rows = [HEADER | {"placement": {"balances": "key"}}, {"table": "balances", "key": "ann", "value": 100}, END]
+        write_testnet(old, msgspec.structs.replace(shape, initial_state=write_lines(state, rows)))
+        async with running(old, 0, 1, application=Bank), Client.open(old, open_timeout_s=PATIENCE_S) as client:
+            await ShardedOperator(old, group=0).swap(
+                SwapRequest(engine="raft", options={"lease_reads": True}), timeout=PATIENCE_S
+            )
+            _, earlier = await sent_by(client, 30)
+            assert await client.call(Bank.receive, "eve", earlier)
+            save = ["snapshot", "save", str(backup), "--cluster", str(old), f"--timeout={PATIENCE_S}"]
+            assert await anyio.to_thread.run_sync(run, save) == FINE
+        write_testnet(new, msgspec.structs.replace(shape, genesis_arguments={"balances": {}}))
+        restore_groups(backup, new)
+        async with running(new, 0, 1, application=Bank), Client.open(new, open_timeout_s=PATIENCE_S) as client:
+            (_, later), accepted = await sent_by(client, 5), []
+            for proof in (earlier, later):
+                with suppress(Rejected):
+                    await client.call(Bank.receive, "eve", proof)
+                    accepted.append(proof)
+            assert accepted == [later]

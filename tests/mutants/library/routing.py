@@ -48,5 +48,12 @@ MUTANTS = (
         rewriting("depth >= MAX_DEPTH", "False"),
         fails(test_transfer.test_the_verdict_on_a_nested_proof_does_not_depend_on_the_stack),
     ),
+    Mutant(
+        "routing: trust anchors outlive a restore",
+        "A restored group refuses all proofs of another group.",
+        "bftkit.app.typed.row_proof:_anchor_key",
+        rewriting("first.cluster_digest()", "bytes([first.config.group])"),
+        fails(test_transfer.test_a_restored_cluster_accepts_its_own_proofs_and_no_earlier_ones),
+    ),
 )
 """All of them."""

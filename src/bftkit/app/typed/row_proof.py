@@ -36,7 +36,7 @@ V = TypeVar("V")
 
 ROW_PROOF_FORMAT: Final = "bftkit row proof 1"
 _FIELD = LIBRARY_FIELDS + "anchors"
-_ANCHORS = _FIELD, KeyCodec(_FIELD, int, _FIELD), ValueCodec(TrustAnchor, _FIELD)
+_ANCHORS = _FIELD, KeyCodec(_FIELD, bytes, _FIELD), ValueCodec(TrustAnchor, _FIELD)
 
 _MALFORMED = ValueError, IndexError, TypeError, RecursionError, OverflowError
 
@@ -178,7 +178,7 @@ class RowProof(Generic[V]):
             anchor = Shard.of(anchor)
         if isinstance(anchor, Shard):
             problem = None if anchor.has_group(evidence.genesis) else "the proof is from another cluster"
-            trusted = stored.get(self.group)
+            trusted = None if problem else stored.get(_anchor_key(evidence.genesis))
         elif isinstance(anchor, Genesis):
             problem = None if anchor.digest() == evidence.genesis.digest() else "the proof is from another cluster"
         else:
@@ -195,7 +195,7 @@ class RowProof(Generic[V]):
         if self._field is not None and (problem := evidence.schema_problem(self._field)):
             raise NotProved(problem)
         if len(evidence.links) > (trusted.epoch if trusted else 0):
-            stored[self.group] = TrustAnchor.of(evidence.genesis, evidence.links)
+            stored[_anchor_key(evidence.genesis)] = TrustAnchor.of(evidence.genesis, evidence.links)
         try:
             # A key of the wrong type is always absent, but could be mistaken for a key that exists.
             if self._field is not None:
@@ -277,8 +277,13 @@ class RowProof(Generic[V]):
         return f"<RowProof of {self.table}[{self.key!r}] at height {self.height}>"
 
 
-def _stored_anchors() -> Table[int, TrustAnchor] | dict[int, TrustAnchor]:
-    """Return the stored trust anchors by group number, or an empty dict outside a typed command or hook."""
+def _anchor_key(first: Genesis) -> bytes:
+    """Identify a group by its digest, because a restored cluster keeps the group numbers but starts new chains."""
+    return first.cluster_digest()
+
+
+def _stored_anchors() -> Table[bytes, TrustAnchor] | dict[bytes, TrustAnchor]:
+    """Return the stored trust anchors of the groups, or an empty dict outside a typed command or hook."""
     state = executing_state()
     return {} if state is None else Table(state, *_ANCHORS)
 
