@@ -44,8 +44,8 @@ class Shard:
     def has_group(self, first: Genesis) -> bool:
         """Check whether an untrusted genesis belongs to one of this cluster's groups.
 
-        Comparing the initial members is sufficient: every quorum includes a correct member, which never signs for a
-        different genesis.
+        Comparing the initial members is sufficient while every majority of them includes a correct member, which never
+        signs for a different genesis.
 
         Args:
             first: The claimed genesis of a group's first epoch.
