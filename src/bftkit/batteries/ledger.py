@@ -2,7 +2,7 @@
 
 import msgspec
 
-from bftkit import Rejected, Replicated, Table, caller, command, genesis, query
+from bftkit import Rejected, Replicated, Table, caller, command, genesis, query, shard
 from bftkit.core.public_key import public_key_problem
 from bftkit.protocol.wire.auth import verify
 
@@ -38,6 +38,8 @@ class Transfer(msgspec.Struct, frozen=True):
     target: str
     amount: int
     nonce: int
+    group: int = 0
+    """The ledger's group in a sharded cluster, where each group has a ledger with the same issuer."""
 
     def statement(self) -> bytes:
         """Encode the order for signing.
@@ -143,11 +145,13 @@ class Ledger(Replicated):
             The remaining balance of the source account.
 
         Raises:
-            Rejected: An account does not exist, the issuer, nonce or amount is invalid, or too few owners signed.
+            Rejected: An account does not exist, the order is invalid, or too few owners signed.
         """
         source, target = self._account(order.source), self._account(order.target)
         if order.issuer != self.issuer:
             raise Rejected("issuer mismatch: the order is for another ledger")
+        if order.group != shard().group:
+            raise Rejected("group mismatch: the order is for another ledger")
         if order.nonce != source.nonce:
             raise Rejected(f"invalid nonce for account {order.source}: {order.nonce}; expected {source.nonce}")
         if not 0 < order.amount <= source.balance:
@@ -178,7 +182,7 @@ class Ledger(Replicated):
         Raises:
             Rejected: The source account does not exist.
         """
-        return Transfer(self.issuer, source, target, amount, self._account(source).nonce)
+        return Transfer(self.issuer, source, target, amount, self._account(source).nonce, shard().group)
 
     @query
     def account(self, name: str) -> Account | None:

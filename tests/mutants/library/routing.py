@@ -1,5 +1,7 @@
 """The rules of a sharded application, broken on purpose (decision 0081)."""
 
+from bftkit.app.execution.shard import Shard
+from tests.batteries import test_ledger
 from tests.client.routing import test_members, test_transfer
 from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
 
@@ -54,6 +56,13 @@ MUTANTS = (
         "bftkit.app.typed.row_proof:_anchor_key",
         rewriting("first.cluster_digest()", "bytes([first.config.group])"),
         fails(test_transfer.test_a_restored_cluster_accepts_its_own_proofs_and_no_earlier_ones),
+    ),
+    Mutant(
+        "routing: a ledger ignores its group",
+        "A signed order is paid in every group.",
+        "bftkit.batteries.ledger:shard",
+        lambda original: Shard,
+        fails(test_ledger.test_an_order_is_valid_in_one_group),
     ),
 )
 """All of them."""
