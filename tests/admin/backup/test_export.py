@@ -14,7 +14,7 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit import Client, ConfigurationError, Node, ObserverNode
+from bftkit import Client, Cluster, ConfigurationError, Node, ObserverNode, command
 from bftkit.admin.backup.export import export_backup
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, write_testnet
@@ -255,3 +255,17 @@ async def test_a_member_that_is_killed_while_loading_starts_again(tmp_path):
     async with Node.open(net / "n0", Shop()) as node:
         assert await node.within(60).call(Shop.size) == 200
         assert await node.within(60).call(Shop.get, "99") == "x" * 50_000
+
+
+class Rerouted(Shop, name="shop"):
+    @command(shard_by="branch")
+    def sell(self, customer: UUID, branch: str = "main") -> None:
+        self.sold += 1
+
+
+async def test_a_retry_is_recognized_after_the_shard_key_has_changed(origin, tmp_path):
+    key = read_private_key(origin.directory / "client/keys/signing.key")
+    file = write_lines(tmp_path / "file", origin.lines())
+    async with Cluster.in_memory(1, Rerouted, engine="raft", groups=2, initial_state=file) as cluster:
+        calls = cluster.group(cluster.group_of("main")).signed_by(key)
+        assert {await sell_once(calls, UUID(int=number)) for number in range(len(NAMES))} == {ClaimState.REPEATED}

@@ -7,6 +7,9 @@ from uuid import UUID
 import pytest
 
 from bftkit import Cluster, ConfigurationError, command
+from bftkit.app.export.lines import ExportHeader, IdempotencyLine
+from bftkit.app.export.placement import LinePlacement
+from bftkit.app.typed.machine import interface_of
 from bftkit.core.epoch import Limits
 from bftkit.core.shard_router import group_of
 from bftkit.node.backup import from_export
@@ -133,3 +136,10 @@ async def test_values_from_init_are_not_added(tmp_path):
     file = write_lines(tmp_path / "file", [HEADER, END])
     async with Cluster.in_memory(1, Stocked, engine="raft", initial_state=file) as cluster:
         assert await cluster.within(60).call(Shop.totals) == (0, 0, "")
+
+
+def test_idempotency_keys_reach_all_groups_only_if_a_shard_key_has_changed():
+    line = IdempotencyLine(bytes(32), b"", group=1)
+    for old, groups in (("name str", [1]), ("name UUID", [0, 1]), ("owner str", [0, 1]), ("", [0, 1])):
+        header = ExportHeader(**OF_TWO, shard_keys={"plan": old, "removed": ""})
+        assert list(LinePlacement(interface_of(Shop), header, 2).groups_of(line)) == groups

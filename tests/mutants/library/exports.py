@@ -1,5 +1,6 @@
 """The checks that keep an import from losing or misplacing data, broken on purpose."""
 
+from tests.app.export import test_importer
 from tests.app.export.test_importer import test_a_bad_file_is_refused_with_its_line_number as refuses
 from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
 from tests.protocol.state.test_stream import test_a_malformed_tree_is_refused_despite_matching_roots as forges
@@ -60,5 +61,12 @@ MUTANTS = (
         "bftkit.protocol.state.stream:_verify_subtree",
         rewriting(".keys[0] != key", ".keys[0] > key"),
         fails(forges, "row that no search finds"),
+    ),
+    Mutant(
+        "import: idempotency keys ignore a new shard key",
+        "A retry after an import executes at most once.",
+        "bftkit.app.export.placement:LinePlacement.groups_of",
+        rewriting("self._reroutes", "False"),
+        fails(test_importer.test_idempotency_keys_reach_all_groups_only_if_a_shard_key_has_changed),
     ),
 )

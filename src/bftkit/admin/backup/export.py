@@ -10,7 +10,7 @@ from bftkit.admin.backup.backup_set import BackupSet
 from bftkit.admin.backup.restore import new_generation, require_certified, require_whole
 from bftkit.app.export.exporter import exported_lines
 from bftkit.app.export.lines import EXPORT_FORMAT, SIZE_LIMITS, EndLine, ExportHeader
-from bftkit.app.export.placement import name_of
+from bftkit.app.export.placement import name_of, shard_key_text
 from bftkit.core.checkpoint import block_count
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError
@@ -82,6 +82,8 @@ def _header(backups: Sequence[BackupFile], generation: int | None) -> ExportHead
     heights = [each.manifest.checkpoint.height for each in backups]
     limits = [each.changes.limits or each.manifest.genesis.config.limits for each in backups]
     highest = {name: max(getattr(each, name) for each in limits) for name in SIZE_LIMITS}
+    schemas = filter(None, (each.schema() for each in backups if each.manifest.first.groups))
+    commands = {name: each for schema in schemas for name, each in schema.methods.items() if each.kind == "command"}
     return ExportHeader(
         EXPORT_FORMAT,
         generation=new_generation(heights, generation),
@@ -89,5 +91,6 @@ def _header(backups: Sequence[BackupFile], generation: int | None) -> ExportHead
         time=max(each.last_block.header.time for each in backups),
         application_version=max(each.changes.application_version for each in backups),
         groups=len(backups),
+        shard_keys={name: shard_key_text(each) for name, each in commands.items()},
         limits={name: value for name, value in highest.items() if value > getattr(Limits(), name)},
     )

@@ -48,6 +48,8 @@ class ExportHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     application_version: Annotated[int, Meta(ge=1, lt=1 << 31)] = 1
     groups: Annotated[int, Meta(ge=1, le=MAX_GROUPS)] = 1
     """The number of groups in the exported cluster."""
+    shard_keys: dict[str, str] = {}
+    """The name and type of each command's shard key, if the exported cluster was sharded."""
     placement: dict[str, str] = {}
     """The placement rule for each field or scheduled command (see `placement.py`)."""
     limits: dict[str, int] = {}

@@ -21,6 +21,7 @@ from bftkit.app.typed.encoding import dump
 from bftkit.app.typed.machine import Interface
 from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.replicated import Part, StateField
+from bftkit.app.typed.schema import MethodSchema
 from bftkit.app.typed.shapes import ANY, Shape, fill_defaults, wire_type
 from bftkit.app.typed.values import with_defaults
 from bftkit.core.shard_router import group_of
@@ -44,6 +45,12 @@ class LinePlacement:
         self.movers: dict[str, tuple[Part, Callable[..., Any]]] = {}
         """The method that stores the rows of each battery's table, if the number of groups changes."""
         self._commands = {each.name: each for each in interface.commands.procedures if not each.schema.is_retired}
+        self._reroutes = any(
+            shard_key_text(self._commands[name].schema) != old
+            for name, old in header.shard_keys.items()
+            if name in self._commands
+        )
+        """Whether a shard key has changed, so that the retry of a call can reach any group."""
         for part in interface.parts:
             for members in map(vars, part.owner.__mro__):
                 for attribute, rule in members.get("__bftkit_placement__", {}).items():
@@ -107,6 +114,8 @@ class LinePlacement:
                 return self._owner(line, procedure.key_in(call))
         elif not isinstance(line, IdempotencyLine):
             self.field_of(line)
+        elif self._reroutes:
+            return range(self._new)
         if self._new == 1:
             return (0,)
         if rule is None:
@@ -138,6 +147,12 @@ class LinePlacement:
                 f'{line.group}; correct the placement rule, or remove "group" from lines whose shard key has changed'
             )
         return (group_of(key, self._new),)
+
+
+def shard_key_text(method: MethodSchema) -> str:
+    """Return the name and type of a method's shard key, or an empty string if it has none."""
+    keys = (each.shape for each in method.arguments.attributes if each.name == method.shard_by)
+    return " ".join((method.shard_by, *(part.kind for key in keys for part in key.walk())))
 
 
 def name_of(line: DataLine) -> str:
