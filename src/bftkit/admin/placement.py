@@ -42,21 +42,26 @@ class GroupMove(msgspec.Struct, frozen=True):
 
 
 def place_groups(
-    groups: Sequence[Placement], domains: Domains, only: int | None = None, down: Collection[str] = ()
+    groups: Sequence[Placement],
+    domains: Domains,
+    only: int | None = None,
+    down: Collection[str] = (),
+    *,
+    domains_first: bool = False,
 ) -> list[tuple[str, ...]]:
     """Return the target members of each group.
 
     If `only` is given, all other groups remain unchanged. No group may be larger than the number of machines. A machine
-    in `down` gets an additional group only as a last resort.
+    in `down` gets an additional group only as a last resort or, with `domains_first`, to avoid crowding a domain.
     """
     domain = {name: given or f"/{name}" for name, given in domains.items()}
     before = [each.members + each.learners for each in groups]
     placed = [[name for name in names if name in domain] for names in before]
     if only is not None:
-        _complete(placed[only], groups[only], placed, domain, down)
+        _complete(placed[only], groups[only], placed, domain, down, domains_first)
         return [tuple(sorted(placed[only])) if group == only else each.members for group, each in enumerate(groups)]
     for names, seats in zip(placed, groups, strict=True):
-        _complete(names, seats, placed, domain, down)
+        _complete(names, seats, placed, domain, down, domains_first)
 
     def targets(group: int, old: str) -> Iterable[str]:
         others = Counter(domain[name] for name in placed[group] if name != old)
@@ -67,7 +72,12 @@ def place_groups(
 
 
 def _complete(
-    names: list[str], seats: Placement, placed: Sequence[list[str]], domain: Domains, down: Collection[str]
+    names: list[str],
+    seats: Placement,
+    placed: Sequence[list[str]],
+    domain: Domains,
+    down: Collection[str],
+    domains_first: bool,
 ) -> None:
     """Grow or shrink one group to its target size, and spread its members over the failure domains."""
     load = Counter(name for group in placed for name in group)
@@ -76,6 +86,9 @@ def _complete(
         # Prefer machines that share few groups, so that a failed machine's load spreads over many others.
         shared = Counter(name for group in placed for own in names if own in group for name in group)
         free = [(crowd[domain[name]], load[name], shared[name], name) for name in domain if name not in names]
+        if domains_first and free:
+            fewest = min(free)[0]
+            free = [each for each in free if each[0] == fewest]
         running = [each for each in free if each[-1] not in down]
         held = [(crowd[domain[name]], name not in seats.learners, load[name], name) for name in names]
         if len(names) < seats.size:

@@ -100,3 +100,10 @@ def test_a_machine_that_is_down_gets_a_group_only_if_no_other_can(groups, size, 
     after = place_groups(seated(before), machines(size + spare), down={"n0"})
     assert {len(members) for members in after} == {size}
     assert not spare or all("n0" in old for old, new in zip(before, after, strict=True) if "n0" in new)
+
+
+@given(st.lists(st.sampled_from("abcd"), min_size=4, max_size=7), st.sets(st.sampled_from([*machines(7)])))
+def test_silencing_machines_gains_an_organization_no_seat(owners, down):
+    domains, groups = dict(zip(machines(len(owners)), owners, strict=True)), [Placement(4)] * 2
+    usual, attacked = (place_groups(groups, domains, down=each, domains_first=True) for each in ((), down))
+    assert len({squares(map(domains.get, members)) for members in usual + attacked}) == 1

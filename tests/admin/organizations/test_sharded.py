@@ -77,3 +77,13 @@ def test_others_can_sign_the_first_move_of_a_newcomer(tmp_path):
     move = Change(replace(config, epoch=2, learners=new.replicas()), 100)
     request = RequestFile(Genesis(config, EMPTY_CHECKPOINT), move)
     assert (request.problem(), request.unconfirmed_owners()) == (None, [])
+
+
+def test_an_unreachable_machine_gives_another_organization_no_second_seat(tmp_path):
+    mover = surveyed(tmp_path)
+    (first,) = mover._chains[0]
+    members = tuple(replace(each, name="acme-2") if each.name == "acme-1" else each for each in first.members)
+    mover._chains[0], mover._dead = [replace(first, members=members)], {"acme-2"}
+    mover._keys["acme-2"] = mover._keys["acme-1"]
+    report = anyio.run(partial(mover.plan, "acme-1", None, 0, dry_run=True))
+    assert [sum(name.startswith("dune") for name in names) for names in report.members] == [1, 1, 1]

@@ -143,12 +143,13 @@ class Mover:
         is_unwritten = new is not None and await self._resolve_machine(new, old, dry_run=dry_run)
         # An organization fails as a whole, and could report several domains to obtain more than f seats in a group.
         owners = {name: self._owner(name) for name in self._keys}
-        trusted = owners if len(set(owners.values())) > 1 else self._domains
+        by_owner = len(set(owners.values())) > 1
+        trusted = owners if by_owner else self._domains
         domains = {name: trusted[name] for name in sorted(self._keys) if name != old}
         if dead := sorted(self._dead - {old}):
             self._turns.progress(f"no answer from {', '.join(dead)}: the plan prefers other machines")
         seats = [_seats(chain, replication) for chain in self._chains]
-        members = self._members(seats, domains, old, new.name if new else "")
+        members = self._members(seats, domains, old, new.name if new else "", by_owner)
         moves = [
             move for group in self._turns.groups for move in moves_to(group, seats[group], members[group], domains)
         ]
@@ -205,7 +206,9 @@ class Mover:
             )
         return False
 
-    def _members(self, seats: list[Placement], domains: dict[str, str], old: str, new: str) -> list[tuple[str, ...]]:
+    def _members(
+        self, seats: list[Placement], domains: dict[str, str], old: str, new: str, by_owner: bool
+    ) -> list[tuple[str, ...]]:
         only, wished = self._turns.group, list(seats)
         for group in self._turns.groups:
             if (size := seats[group].size) > len(domains):
@@ -224,7 +227,8 @@ class Mover:
         else:
             if new and only is not None and new not in seats[only].members:
                 wished[only] = msgspec.structs.replace(seats[only], learners=(new,))
-            members = place_groups(wished, domains, only, self._dead - {new})
+            # An organization must not gain a seat by making the machine of another one unreachable.
+            members = place_groups(wished, domains, only, self._dead - {new}, domains_first=by_owner)
         if new and not any(new in members[group] for group in self._turns.groups):
             raise Rejected(
                 f"cannot place any group on {new}: no move would improve the balance across machines and failure "
