@@ -3,6 +3,7 @@
 import io
 import os
 import signal
+import subprocess
 import sys
 from contextlib import asynccontextmanager, suppress
 
@@ -201,3 +202,8 @@ def test_two_cores_are_reserved_for_the_node(cores, workers):
 
 def test_cores_are_counted():
     assert 1 <= cores() <= (os.cpu_count() or 1)
+
+
+def test_a_worker_imports_nothing_from_the_working_directory(tmp_path):
+    (tmp_path / "msgspec.py").write_text("raise SystemExit(7)")
+    subprocess.run(signature_workers.COMMAND, cwd=tmp_path, input=b"", capture_output=True, check=True)

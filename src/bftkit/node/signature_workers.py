@@ -18,7 +18,8 @@ from bftkit.node.signature_process import LENGTH_BYTES, WorkerJob, with_length
 from bftkit.replication.member.effects import Verified, Verify
 from bftkit.replication.replica.settings import ReplicaSettings
 
-COMMAND: Final = (sys.executable, "-m", "bftkit.node.signature_process")
+# Without -P, a file in the working directory could replace the code that verifies signatures.
+COMMAND: Final = (sys.executable, "-P", "-m", "bftkit.node.signature_process")
 
 RESTART_S: Final = 1.0
 """Delay before restarting a worker that has exited."""
