@@ -219,7 +219,7 @@ SPEC = EngineSpec(
     skips_away_members=True,
     signing={
         PREPARE_KIND: SigningRule(guarded=True, raises_floor=0),
-        COMMIT_KIND: SigningRule(guarded=True, raises_floor=0, decides=True),
+        COMMIT_KIND: SigningRule(guarded=True, raises_floor=0),
         VIEW_CHANGE_KIND: SigningRule(guarded=False, raises_floor=0),
         NEW_VIEW_KIND: SigningRule(guarded=False),
     },

@@ -30,11 +30,6 @@ BETWEEN_S = 1.7
 
 Together with the time that a request takes, this keeps the next swap outside the 2 s window of `commit_gap_ms`.
 """
-FALL_BACK_S = 60.0
-"""How long a new engine may go without a commit before the cluster reverts to the old engine.
-
-The value is high so that benchmarks never trigger a fallback.
-"""
 AFTER_SWAP_S = 2.0
 """How long the load continues after the last swap."""
 TIMEOUT_S = 60.0
@@ -101,8 +96,10 @@ class _SwapSeries(ProcessFaults):
         return super()._is_due(at_s, number) and len(self.swaps) == number and self._since_swap_s() >= BETWEEN_S
 
     def _swap_options(self, engine: str) -> dict[str, Any]:
-        # The cluster rejects a request that changes nothing, so vary this option in case the engine stays the same.
-        return {"fall_back_after_s": FALL_BACK_S + len(self.swaps)}
+        # The cluster rejects a request that changes nothing, so vary the timeouts in case the engine stays the same.
+        fields, extra_ms = msgspec.structs.fields(load_engine(engine).options_type), 1 + len(self.swaps) % 2
+        timeouts = (each for each in fields if each.name.endswith("timeout_ms") and isinstance(each.default, int))
+        return {"options": {each.name: each.default + extra_ms for each in timeouts}}
 
     def _on_swap(self, swap: Swap) -> None:
         self._report(swap)

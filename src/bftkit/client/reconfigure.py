@@ -74,7 +74,10 @@ class SwapRequest(ChangeConditions, frozen=True, kw_only=True):
     engine: str
     options: Mapping[str, Any] = {}
     fall_back_after_s: float = 0.0
-    """Seconds without a decision after which the group reverts to the previous engine, or 0 to disable the fallback."""
+    """Seconds without a decision after which the group reverts to the previous engine, or 0 to disable the fallback.
+
+    Only a swap to a crash-tolerant engine can have a fallback.
+    """
 
 
 NextConfig = Callable[[EpochConfig], EpochConfig]

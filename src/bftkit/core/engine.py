@@ -61,7 +61,8 @@ class EngineStatus(msgspec.Struct, frozen=True):
     has_voted: bool = True
     """Whether a vote of this member may have contributed to a decision in this epoch, even before a restart.
 
-    A member may abandon a stalled epoch only if this is False. Otherwise, a decision could be lost.
+    A member may abandon a stalled crash-tolerant epoch only if this is False. Otherwise, a decision could be lost.
+    With any engine, the conformance tests use the value to check that each decision has a quorum.
     """
 
 
@@ -186,11 +187,6 @@ class SigningRule(msgspec.Struct, frozen=True):
     """Offset from a signed statement's view to the replica's new minimum view.
 
     If None, signing this kind of statement leaves the minimum view unchanged.
-    """
-    decides: bool = False
-    """Whether signing this kind of statement implies `EngineStatus.has_voted`.
-
-    After such a statement, a remote signer refuses to certify that the epoch is empty.
     """
 
 

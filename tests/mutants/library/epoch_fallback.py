@@ -3,37 +3,27 @@
 import msgspec
 
 from bftkit.core.epoch import Genesis, fallback_config
-from bftkit.testing.sim.world import World
 from tests.mutants.library.schedules import CHANGING
-from tests.mutants.runner import GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.mutants.runner import Mutant, Schedules, doing_nothing, fails, rewriting
 from tests.replication.replica.epochs import test_fallback, test_stall_detector
-from tests.testing.faults.mute_engine import FOR_EVER_MS, mute
+from tests.testing.faults.mute_engine import FOR_EVER_MS
 
 CALM = msgspec.structs.replace(CHANGING, swaps=3, clients=2)
-DUMB = Schedules(profile=CALM, silent_ms=FOR_EVER_MS)
+DUMB = Schedules("raft", profile=CALM, silent_ms=FOR_EVER_MS)
 RESTARTING = Schedules(
+    "raft",
     profile=msgspec.structs.replace(CALM, power_cuts=4, duration_ms=4_000),
     silent_ms=FOR_EVER_MS,
 )
-WATCHED_MS = 8_000
-"""Long enough to abandon an epoch."""
-
-
-def test_a_member_that_has_voted_in_an_epoch_does_not_sign_that_nothing_was_committed_in_it() -> None:
-    looked = 0
-    for seed in range(6):
-        world = World(seed, CALM, engine=mute("pbft", votes=True))
-        world.start()
-        world.events.run(WATCHED_MS * 1_000, lambda: False, 200_000)
-        for node in world.nodes:
-            has_voted = node.replica.engine.status().has_voted
-            looked += has_voted and node.replica.settings.genesis.config.fallback is not None
-            assert not node.replica.fallback.has_signed
-            assert not any(link.fell_back for link in node.replica.transitions)
-    assert looked
-
 
 MUTANTS = (
+    Mutant(
+        "abandon: a Byzantine epoch has a fallback",
+        "One member can leave both the signers and the voters without a quorum.",
+        "bftkit.protocol.reconfig.change:abandoning_problem",
+        doing_nothing,
+        (Schedules(profile="changes"),),
+    ),
     Mutant(
         "abandon: a timeout ends the pause",
         "A member votes again although others have signed in reliance on its pause.",
@@ -53,7 +43,7 @@ MUTANTS = (
         "A member signs that nothing was decided, though it has cast a vote that may have decided something.",
         "bftkit.replication.replica.epochs.fallback:EpochFallback._may_sign",
         lambda original: lambda self: not self._host.guard.epoch_closed,
-        (GroupTest(test_a_member_that_has_voted_in_an_epoch_does_not_sign_that_nothing_was_committed_in_it),),
+        fails(test_fallback.test_a_member_that_has_voted_never_signs_the_fallback, 0),
     ),
     Mutant(
         "abandon: the state stays behind",

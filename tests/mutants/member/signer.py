@@ -70,15 +70,6 @@ MUTANTS = (
         fails(machine.test_what_no_correct_member_states_is_refused, ("handoff", 1, 0)),
     ),
     Mutant(
-        "signer: a deciding vote is forgotten",
-        "A member that may have decided does not sign the fallback.",
-        "bftkit.replication.signer.machine:SignerMachine._load",
-        rewriting("records[-1].may_have_decided", "False"),
-        fails(
-            machine.test_it_signs_that_an_epoch_is_empty_only_without_a_deciding_vote_but_follows_the_fallback, "commit"
-        ),
-    ),
-    Mutant(
         "signer: the watermark is not stored",
         "A deleted slot stays closed.",
         "bftkit.replication.signer.machine:SignerMachine.snapshot",

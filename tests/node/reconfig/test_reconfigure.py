@@ -76,11 +76,13 @@ async def test_a_group_whose_next_engine_decides_nothing_returns_to_the_previous
     async with cluster:
         node = cluster.nodes[0]
         await node.submit(b"1")
-        report = await swap(node, "hotstuff", fall_back_after_s=1.0)
-        assert report.engine == "hotstuff"
+        with pytest.raises(Rejected, match="a swap to hotstuff cannot have a fallback"):
+            await swap(node, "hotstuff", fall_back_after_s=1.0)
+        report = await swap(node, "raft", fall_back_after_s=1.0)
+        assert report.engine == "raft"
         assert int((await node.submit(b"1", timeout=60)).result) == 2
         await together(cluster, 2)
-        assert [each.engine for each in node.runtime.changes.history()] == ["pbft", "hotstuff", "pbft"]
+        assert [each.engine for each in node.runtime.changes.history()] == ["pbft", "raft", "pbft"]
         await swap(node, "raft")
         assert int((await node.submit(b"1")).result) == 3
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 from msgspec.structs import replace
 
@@ -19,7 +17,14 @@ from bftkit.protocol.reconfig.change import (
     current_engine_fallback,
 )
 from bftkit.protocol.wire.auth import SigningKey
-from tests.replication.replica.epochs.changes import OPERATOR, change_of, governed, next_config, request_of
+from tests.replication.replica.epochs.changes import (
+    OPERATOR,
+    change_of,
+    governed,
+    next_config,
+    request_of,
+    with_fallback,
+)
 from tests.replication.replica.parts import KEYS
 
 GENESIS = governed()
@@ -73,21 +78,21 @@ def test_the_version_of_the_application_can_only_rise():
         assert problem is None if reason is None else reason in (problem or "")
 
 
-FALLBACKS = {
-    "the present engine": ({}, None),
-    "one that tolerates crashes only": (
-        {"fault_model": FaultModel.CRASH},
-        "invalid fallback engine: .* allow_downgrade",
-    ),
-    "no patience": ({"after_ms": 10}, "at least 1000 ms"),
-}
+@pytest.mark.parametrize("before", FaultModel)
+@pytest.mark.parametrize("after", FaultModel)
+def test_only_a_crash_tolerant_epoch_can_have_a_fallback(before, after):
+    genesis = governed(4, before)
+    config = next_config(genesis, fault_model=after, fallback=current_engine_fallback(genesis.config, 5_000))
+    problem = change_problem(genesis, change_of(genesis, config, allow_downgrade=True))
+    assert problem is None if after is FaultModel.CRASH else "cannot have a fallback" in str(problem)
 
 
-@pytest.mark.parametrize(("fields", "reason"), FALLBACKS.values(), ids=FALLBACKS.keys())
-def test_the_engine_to_fall_back_to_must_be_one_that_the_group_could_have_now(fields, reason):
-    fallback = replace(current_engine_fallback(GENESIS.config, 5_000), **fields)
-    problem = change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, fallback=fallback)))
-    assert re.search(reason, problem or "") if reason else problem is None
+@pytest.mark.parametrize(
+    ("members", "after_s", "reason"), [(3, 5, "invalid fallback engine: 3 members"), (4, 0.01, "at least 1000 ms")]
+)
+def test_a_fallback_needs_enough_members_and_patience(members, after_s, reason):
+    config = replace(with_fallback(GENESIS, after_s), members=MEMBERS[:members])
+    assert reason in str(change_problem(GENESIS, change_of(GENESIS, config, allow_downgrade=True)))
 
 
 @pytest.mark.parametrize("time_ms", [-1, 1 << 48, 1 << 63])

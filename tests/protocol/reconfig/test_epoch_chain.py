@@ -31,6 +31,7 @@ from tests.replication.replica.epochs.changes import (
     next_config,
     request_of,
     signed,
+    with_fallback,
 )
 from tests.replication.replica.parts import KEYS, SIGNATURE
 
@@ -189,8 +190,8 @@ def test_the_digest_of_a_genesis_covers_its_start_and_its_parent():
 # --- Epochs that decided nothing --------------------------------------------------------------------------------------
 
 
-WITH_A_WAY_BACK = next_config(FIRST, fallback=current_engine_fallback(FIRST.config, 5_000))
-DEAD = link_from(FIRST, change_of(FIRST, WITH_A_WAY_BACK))
+WITH_A_WAY_BACK = with_fallback(FIRST)
+DEAD = link_from(FIRST, change_of(FIRST, WITH_A_WAY_BACK, allow_downgrade=True))
 
 
 def given_up(**fields: object) -> EpochTransition:

@@ -187,10 +187,10 @@ def test_an_observer_that_a_former_raft_member_has_deceived_takes_the_certified_
 
 @pytest.mark.full
 def test_an_observer_follows_a_fallback():
-    overlay = started(mute("pbft"))
+    overlay = started(mute("raft"))
     observer = overlay.add("n00", discovers=False)
     run(overlay, 500)
-    swap(overlay, "pbft", fallback=current_engine_fallback(overlay.world.settings.genesis.config, MIN_FALLBACK_MS))
+    swap(overlay, "raft", fallback=current_engine_fallback(overlay.world.settings.genesis.config, MIN_FALLBACK_MS))
     run(overlay, MIN_FALLBACK_MS + 6_000)
     expect_every_block(overlay, [observer])
     assert observer.machine.chain.transitions[-1].fell_back

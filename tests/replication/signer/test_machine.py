@@ -15,7 +15,7 @@ from bftkit.core.membership import Member
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.errors import EngineError
 from bftkit.node.backup.server import BACKUP_KIND
-from bftkit.protocol.reconfig.change import CANCEL_KIND, CHANGE_KIND, current_engine_fallback
+from bftkit.protocol.reconfig.change import CANCEL_KIND, CHANGE_KIND
 from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
 from bftkit.protocol.reconfig.epoch_chain import (
     HANDOFF_KIND,
@@ -37,6 +37,7 @@ from tests.replication.replica.epochs.changes import (
     link_from,
     next_config,
     signed,
+    with_fallback,
 )
 from tests.replication.replica.parts import KEYS, SIGNATURE
 
@@ -47,7 +48,7 @@ EPOCHS = (FIRST, *(link.genesis() for link in CHAIN))
 FORGED = replace(CHAIN[0], certificate=replace(CHAIN[0].certificate, signatures=(SIGNATURE,) * 4))
 RULES = {
     "vote": SigningRule(),
-    "commit": SigningRule(raises_floor=0, decides=True),
+    "commit": SigningRule(raises_floor=0),
     "leave": SigningRule(guarded=False, raises_floor=0),
     "note": SigningRule(guarded=False),
 }
@@ -225,23 +226,17 @@ def test_it_says_why_it_can_sign_nothing_and_goes_on_once_the_engine_is_installe
     assert (signer.signs("leave", 1, 0), signer.signs("vote", 0, 11)) == (True, False)
 
 
-@pytest.mark.parametrize("kind", ["vote", "commit", "checkpoint"])
-def test_it_signs_that_an_epoch_is_empty_only_without_a_deciding_vote_but_follows_the_fallback(kind):
-    link = link_from(
-        FIRST, change_of(FIRST, next_config(FIRST, fallback=current_engine_fallback(FIRST.config, 10_000)))
-    )
+def test_it_follows_a_fallback():
+    link = link_from(FIRST, change_of(FIRST, with_fallback(FIRST), allow_downgrade=True))
     stuck = link.genesis()
     signer, after = Signer(stuck), fallen_back_genesis(stuck)
-    assert signer.signs(kind, 0, 12)
-    assert all(signer.signs("leave", view, 0) for view in range(2 * KEPT))  # the slots of view 0 get deleted
-    signer.restart()
-    assert signer.signs("handoff", 0, 0, after.digest()) == (kind == "vote")
+    assert signer.signs("handoff", 0, 0, after.digest())
     certificate = signed(stuck, stuck.config, transition_statement(after.digest()))
     back = EpochTransition(
         fallback_request(link.config, certificate), after.start, after.parent, certificate, fell_back=True
     )
     assert signer.ask(at=after, links=[back]).problem == ""
-    assert signer.signs(kind, 0, 12, B)
+    assert signer.signs("vote", 0, 12, B)
 
 
 # --- Bounds ----------------------------------------------------------------------------------------------------------

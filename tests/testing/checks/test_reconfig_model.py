@@ -192,10 +192,8 @@ def test_the_model_finds_by_itself_what_checkers_find(broken, reason, monkeypatc
                     raise
 
 
-@pytest.mark.parametrize(("engine", "seed"), [("pbft", 100), ("raft", 200), ("hotstuff", 300)])
-@pytest.mark.quick("pbft-*")
-def test_an_epoch_without_decisions_may_be_abandoned(engine, seed):
-    world = World(seed, replace(CHANGING, swaps=3), engine=mute(engine))
+def test_an_epoch_without_decisions_may_be_abandoned():
+    world = World(200, replace(CHANGING, swaps=3), engine=mute("raft"))
     run(world)
     assert isinstance(world.checkers, TracingCheckers)
     assert {"gives up", "hands over"} <= {step.what for step in world.checkers.trace.steps}

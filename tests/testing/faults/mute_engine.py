@@ -18,11 +18,10 @@ FOR_EVER_MS = 1 << 40
 class MuteEngine:
     """An engine whose messages are all dropped, including those to itself."""
 
-    def __init__(self, engine: ConsensusEngine[Any], silent_ms: int, *, votes: bool) -> None:
-        """Mute the engine for `silent_ms` after its start; with `votes`, only once it has voted, and permanently."""
+    def __init__(self, engine: ConsensusEngine[Any], silent_ms: int) -> None:
+        """Mute the engine for `silent_ms` after its start."""
         self._engine = engine
         self._silent_ms = silent_ms
-        self._votes = votes
         self._started = 0
 
     def __getattr__(self, name: str) -> Any:
@@ -39,7 +38,7 @@ class MuteEngine:
         return self._filter(event.now, self._engine.step(event))
 
     def _filter(self, now: int, outputs: list[EngineOutput]) -> list[EngineOutput]:
-        speaks = not self.status().has_voted if self._votes else now - self._started >= self._silent_ms
+        speaks = now - self._started >= self._silent_ms
         return outputs if speaks else [output for output in outputs if not isinstance(output, Send | Broadcast)]
 
     @property
@@ -52,12 +51,12 @@ class MuteEngine:
         return self._engine.status()
 
 
-def mute(engine: str, silent_ms: int = FOR_EVER_MS, *, votes: bool = False) -> EngineSpec:
+def mute(engine: str, silent_ms: int = FOR_EVER_MS) -> EngineSpec:
     """Return the engine of this name, mute in every epoch that has a fallback engine; see `MuteEngine`."""
     spec = spec_of(engine)
 
     def build(context: EngineContext, genesis: Genesis, checkpoint: CheckpointCertificate, records: Any) -> Any:
         built = spec.build(context, genesis, checkpoint, records)
-        return built if genesis.config.fallback is None else MuteEngine(built, silent_ms, votes=votes)
+        return built if genesis.config.fallback is None else MuteEngine(built, silent_ms)
 
     return msgspec.structs.replace(spec, build=build)

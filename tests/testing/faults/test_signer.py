@@ -127,10 +127,9 @@ def test_a_group_needs_its_member_again_after_a_long_outage_under_load(engine, g
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ENGINES)
-def test_signers_follow_their_group_through_a_fallback(engine):
+def test_signers_follow_their_group_through_a_fallback():
     for seed in range(20):
-        world = World(seed, replace(TROUBLED, signer_faults=0.01), engine=mute(engine, 10**9))
+        world = World(seed, replace(TROUBLED, signer_faults=0.01), engine=mute("raft", 10**9))
         assert finish(world).violations == ()
         if any(link.fell_back for link in world.nodes[0].replica.transitions):
             return

@@ -13,11 +13,10 @@ def trust_risks(config: EpochConfig) -> list[str]:
     """Return a warning for each power that a single organization has over the others."""
     if len(config.authorities) < 2:
         return []
-    risks = [
-        f"{each.engine} does not tolerate Byzantine faults: any organization with a member can forge the state"
-        for each in (config, config.fallback)
-        if each is not None and each.fault_model is FaultModel.CRASH
-    ]
+    risks = []
+    if config.fault_model is FaultModel.CRASH:
+        forgery = "any organization with a member can forge the state"
+        risks.append(f"{config.engine} does not tolerate Byzantine faults: {forgery}")
     faults, keys, threshold = config.quorum.faults, config.operators.keys, config.operators.threshold
     for authority in config.authorities:
         name, held = authority.name, len(authority.operators)

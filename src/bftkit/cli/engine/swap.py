@@ -51,7 +51,7 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
     default=0.0,
     type=Number(0),
     metavar="SECONDS",
-    help="Revert to the current engine if the new engine commits nothing for this long.",
+    help="Revert to the current engine if the new, crash-tolerant engine commits nothing for this long.",
 )
 @reconfiguration_command
 def swap_engine(

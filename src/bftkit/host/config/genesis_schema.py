@@ -333,7 +333,7 @@ class EpochSection(msgspec.Struct, frozen=True, kw_only=True):
     fall_back_after_s: Annotated[
         float,
         key(
-            "Seconds without a decision before reverting to the previous engine. 0 disables the fallback.",
+            "Seconds without a decision before a crash-tolerant engine yields to the previous one. 0 means never.",
             AT_HEIGHT,
             ge=0,
         ),

@@ -346,8 +346,20 @@ def _ownership_problem(old: EpochConfig, new: EpochConfig) -> str | None:
     return authorities_problem(new.authorities, new.members + new.learners, new.operators)
 
 
+def abandoning_problem(engine: str, fault_model: FaultModel) -> str | None:
+    """Return why an epoch of this engine must not have a fallback, or None if it may (decision 0024)."""
+    if fault_model is FaultModel.CRASH:
+        return None
+    return (
+        f"a swap to {engine} cannot have a fallback, because one Byzantine member could use it to stop the group "
+        "permanently; omit the fallback, and try the engine's options on a testnet first"
+    )
+
+
 def _fallback_problem(old: EpochConfig, change: Change, fallback: Fallback, members: int) -> str | None:
-    """Check the fallback engine against the same fault tolerance rules as the next engine."""
+    """Check that the next epoch may be abandoned, and that the fallback engine tolerates enough faults."""
+    if problem := abandoning_problem(change.config.engine, change.config.fault_model):
+        return problem
     # Check now rather than when falling back, because an epoch that decides nothing cannot order a correction.
     problem = _faults_problem(old, fallback_config(change.config), change, members)
     if problem is not None:

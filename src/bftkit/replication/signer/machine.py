@@ -17,8 +17,8 @@ from bftkit.core.epoch import Genesis
 from bftkit.core.statement import Statement, VerifySignature, statement_bytes
 from bftkit.errors import EngineError
 from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
-from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND, fallen_back_genesis, verify_epoch_chain
-from bftkit.replication.replica.records import SignedSlot, StepRecord
+from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND, verify_epoch_chain
+from bftkit.replication.replica.records import StepRecord
 from bftkit.replication.replica.settings import engine_problem
 from bftkit.replication.replica.signing_guard import SigningGuard
 from bftkit.replication.signer.messages import SignAnswer, SignRefusal, SignRequest
@@ -37,11 +37,6 @@ class SignerRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """The state of the double-signing guard, in the same format as in a replica's log."""
     genesis: Genesis | None = None
     """The genesis of the signer's epoch, or None unless this record replaces all earlier records."""
-    may_have_decided: bool = False
-    """Whether a vote that could have led to a commit was signed in this epoch.
-
-    The flag outlives the vote's slot.
-    """
 
     @property
     def replaces_earlier(self) -> bool:
@@ -56,7 +51,7 @@ def first_record(genesis: Genesis, steps: Iterable[StepRecord] = ()) -> SignerRe
     for step in steps:
         guard.restore(step, with_checkpoints=True)
     step = StepRecord((), True, guard.min_view, guard.low_watermark, guard.snapshot())
-    return SignerRecord(step, genesis, guard.low_watermark > genesis.start.position)
+    return SignerRecord(step, genesis)
 
 
 class SignerVerdict(NamedTuple):
@@ -120,7 +115,6 @@ class SignerMachine:
         self.public_key: bytes | None = None if own is None else members.public_key(own)
         """The member's key in the signer's epoch, or None if that epoch does not include the member."""
         self._digest, self._domain = self.genesis.digest(), self.genesis.domain()
-        self._fallback = None if config.fallback is None else fallen_back_genesis(self.genesis).digest()
         # A correct member votes within one window above its stable checkpoint, so it needs no older slots than these.
         self._kept_positions = 2 * MAX_WINDOW_CHECKPOINTS * config.limits.checkpoint_interval
         self._rules: Mapping[str, SigningRule] = {}
@@ -132,7 +126,6 @@ class SignerMachine:
         self._guard = SigningGuard(self._rules)
         for record in records:
             self._guard.restore(record.step, with_checkpoints=True)
-        self._may_have_decided = records[-1].may_have_decided or any(map(self._decides, self._guard.snapshot()))
         self._appended = len(self._guard)
         """Number of slots added or loaded since the last compaction."""
 
@@ -153,13 +146,12 @@ class SignerMachine:
             results.append(statement_bytes(self._domain, statement) if reason is None else SignRefusal(reason))
             if is_new and reason is None:
                 new.append(statement)
-                self._may_have_decided |= self._decides(statement)
         record = None
         if compacts or self.genesis is not before:
             record, self._appended = self.snapshot(), 0
         elif new:
             step = StepRecord((), False, guard.min_view, guard.low_watermark, guard.slots_of(new))
-            record, self._appended = SignerRecord(step, None, self._may_have_decided), self._appended + len(new)
+            record, self._appended = SignerRecord(step), self._appended + len(new)
         answer = SignAnswer(request.group, request.number, self.genesis.config.epoch, tuple(results), problem)
         return SignerVerdict(record, self.public_key or b"", answer)
 
@@ -167,7 +159,7 @@ class SignerMachine:
         """Return a record of the signer's full state, which replaces all earlier records."""
         guard = self._guard
         step = StepRecord((), True, guard.min_view, guard.low_watermark, guard.snapshot())
-        return SignerRecord(step, self.genesis, self._may_have_decided)
+        return SignerRecord(step, self.genesis)
 
     def forget_checkpoints(self) -> SignerRecord:
         """Allow checkpoints to be signed again after the application has been fixed.
@@ -222,15 +214,10 @@ class SignerMachine:
         if (kind == HANDOFF_KIND and (view or position)) or (kind == CHECKPOINT_KIND and view):
             return f"malformed {kind} statement: unexpected view or position"
         if kind == HANDOFF_KIND:
-            is_false = statement.content == self._fallback and self._may_have_decided
-            return "cannot abandon the epoch: a deciding vote was already signed in it" if is_false else None
-        # A full guard still lets the epoch end.
+            return None  # a full guard still lets the epoch end
         if self._guard.is_new(statement) and len(self._guard) >= SLOTS_PER_POSITION * self._kept_positions:
             return "the signing guard is full: too many signed statements"
         return None
-
-    def _decides(self, signed: Statement | SignedSlot) -> bool:
-        return signed.kind == CHECKPOINT_KIND or (signed.kind in self._rules and self._rules[signed.kind].decides)
 
     def _forget_old_slots(self) -> None:
         """Delete the signed slots for old positions and abandoned views.

@@ -33,6 +33,8 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
         return f"epoch {epoch} begins, but only {len(asked)} operators have signed the request"
     if (old.fault_model, new.fault_model) == (FaultModel.BYZANTINE, FaultModel.CRASH) and not change.allow_downgrade:
         return f"epoch {epoch} gives up Byzantine fault tolerance, but the request does not set allow_downgrade"
+    if new.fallback is not None and new.fault_model is FaultModel.BYZANTINE:
+        return f"epoch {epoch} has a fallback, with which a Byzantine member could stop the group"
     if link.start.height < change.at:
         return f"epoch {epoch} begins after height {link.start.height}, but the change is scheduled for {change.at}"
     statement = Statement("handoff", 0, 0, link.genesis().digest())

@@ -16,6 +16,7 @@ from bftkit.protocol.reconfig.change import (
     MIN_FALLBACK_MS,
     Change,
     ChangeRequest,
+    abandoning_problem,
     cancel_statement,
     config_after,
     current_engine_fallback,
@@ -49,7 +50,7 @@ LEARNERS = 0.5
 """Fraction of added members that join as learners first."""
 
 FALLBACKS = 0.3
-"""Fraction of hot swaps that fall back to the current engine if the new engine commits nothing."""
+"""Fraction of hot swaps that name the current engine as a fallback, if the protocol allows one."""
 
 LATER = 0.3
 """Fraction of reconfigurations that are scheduled for a future block height."""
@@ -199,10 +200,12 @@ class SimulatedOperators:
         after = msgspec.structs.replace(config_after(config, spec, options, fallback), application_version=version)
         if self._raises.random() < RAISED_LIMITS:
             after = msgspec.structs.replace(after, limits=_raised(config.limits))
+        if abandoning_problem(spec.name, spec.fault_model):
+            after = msgspec.structs.replace(after, fallback=None)
         if msgspec.structs.replace(after, epoch=config.epoch) == config:
             # The engine has no timeout to vary, and replicas refuse a change that changes nothing.
-            other = current_engine_fallback(config, MIN_FALLBACK_MS) if fallback is None else None
-            return msgspec.structs.replace(after, fallback=other)
+            limits = msgspec.structs.replace(config.limits, replay_bytes=config.limits.replay_bytes + 1)
+            return msgspec.structs.replace(after, limits=limits)
         return after
 
     def with_new_key(self, config: EpochConfig, name: str) -> EpochConfig:

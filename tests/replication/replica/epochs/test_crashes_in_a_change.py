@@ -137,14 +137,10 @@ GIVING_UP: dict[str, Callable[[Course, SimulatedNode], bool]] = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("phase", GIVING_UP)
-@pytest.mark.parametrize(
-    "engine",
-    ["pbft", pytest.param("raft", marks=pytest.mark.slow), pytest.param("hotstuff", marks=pytest.mark.slow)],
-)
-@pytest.mark.quick("pbft-the engine is held still", "pbft-the next epoch has begun")
-def test_a_group_that_falls_back_survives_crashes_in_every_phase(engine, phase):
+@pytest.mark.quick("the engine is held still", "the next epoch has begun")
+def test_a_group_that_falls_back_survives_crashes_in_every_phase(phase):
     for victims in (*((victim,) for victim in range(MEMBERS)), tuple(range(MEMBERS))):
-        course = Course(mute(engine), mute(engine))
+        course = Course(mute("raft"), mute("raft"))
         come_through(course, victims, GIVING_UP[phase], epoch=2)
         assert {link.fell_back for link in course.world.nodes[0].replica.transitions} == {False, True}
 

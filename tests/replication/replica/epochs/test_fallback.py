@@ -9,9 +9,8 @@ from msgspec.structs import replace
 
 from bftkit.core.engine import EngineStatus
 from bftkit.core.inputs import BatchesAvailable, EpochEnded
-from bftkit.protocol.reconfig.change import current_engine_fallback
 from bftkit.replication.replica.messages import NoProgress, StallPhase, TransitionVote
-from tests.replication.replica.epochs.changes import Journey, bare, next_config
+from tests.replication.replica.epochs.changes import Journey, bare, next_config, with_fallback
 from tests.replication.replica.parts import open_session
 
 PATIENCE_MS = 2_000
@@ -21,8 +20,7 @@ MEMBERS = range(4)
 def begin(net: Journey, *voters: int, by: Any = None) -> None:
     """Go on with an engine that may be given up; some members have voted for something in it."""
     genesis = net[0].replica.settings.genesis
-    config = next_config(genesis, fallback=current_engine_fallback(genesis.config, PATIENCE_MS))
-    net.change(by, config=config, allow_missing=True)
+    net.change(by, config=with_fallback(genesis, PATIENCE_MS / 1_000), allow_missing=True, allow_downgrade=True)
     for own in MEMBERS if by is None else by:
         net[own].engine.status_now = EngineStatus(0, 0, 2, "normal", has_voted=own in voters)
 
@@ -143,16 +141,18 @@ def test_a_member_that_was_away_follows_through_the_abandoned_epoch():
     assert net.agree()
 
 
-def test_a_commit_in_an_abandoned_epoch_halts_its_holder():
+def test_a_commit_in_an_abandoned_epoch_is_discarded():
     net = Journey()
     begin(net)
+    net[3].replica.confirmations.is_needed = False  # as if it held a lease
     late = net.share("late")
     net.away(3)
     net[3].commit(late)
     wait(net)
     assert net.epochs == [2, 2, 2, 1]
+    assert net[3].replica.commits.position == 3
     net.back(3)
-    assert "was abandoned" in net[3].replica.halted
+    assert (net[3].epoch, net[3].replica.commits.position) == (2, 2)
 
 
 def test_an_epoch_without_a_configured_fallback_is_not_abandoned():
@@ -191,4 +191,22 @@ def test_members_that_missed_the_signatures_stay_paused_even_after_a_restart():
     assert all(host.replica.stall.voting_paused for host in (net[2], net[3], restarted))
     net.lose = lambda sender, to, message: False
     wait(net)
+    assert net.epochs == [2] * 4
+
+
+def test_a_split_fallback_completes_when_the_crashed_member_restarts():
+    net = Journey()
+    begin(net, 2)
+    net.share("late")
+    net.lose = lambda sender, to, message: (
+        to == 3
+        and (isinstance(bare(message), TransitionVote) or getattr(bare(message), "phase", None) is StallPhase.CONFIRMED)
+    )
+    wait(net, 30)
+    net.away(3)
+    wait(net, 30)
+    assert [host.replica.fallback.has_signed for host in net.travellers] == [True, True, False, False]
+    restarted = net[3].restarted()
+    restarted.engine.status_now = net[3].engine.status_now
+    net.back(3, restarted)
     assert net.epochs == [2] * 4

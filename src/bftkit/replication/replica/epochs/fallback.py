@@ -5,7 +5,7 @@ for example because of a defect or of unsuitable options. Once a quorum has sign
 the group enters the fallback epoch through the usual transition (`transition.py`).
 
 Safety rests on signatures alone. A member signs only if it has cast no vote that could have helped to commit anything,
-and signs nothing else in the epoch afterwards. Every quorum that could have committed shares an honest member with the
+and signs nothing else in the epoch afterwards. Every quorum that could have committed shares a member with the
 quorum that signed, so nothing was committed.
 
 Liveness needs care. If the engine starts to work while members sign, some have signed, others have voted, and neither
@@ -15,6 +15,8 @@ side has a quorum. So the members act in three steps, timed by `StallDetector`:
 2. Each pauses its engine, so that it casts no vote, and broadcasts that voting is paused.
 3. A member that sees a quorum of paused members signs the end of the epoch (`fall_back`). Otherwise it resumes, once
    enough members have confirmed that they have not signed.
+
+These steps rely on honest confirmations, so only a crash-tolerant epoch can have a fallback (decision 0024).
 """
 
 from dataclasses import dataclass

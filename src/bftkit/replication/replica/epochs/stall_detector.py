@@ -6,7 +6,7 @@ are not pausing to sign.
 
 Thus no delay can leave both the signers and the voters without a quorum. Suppose that more than f members sign, and
 consider the signer whose pause began last. No signer lets a member resume after that, so all members that confirmed
-this pause stay paused, and can still sign. A Byzantine member can break its promise (see decision 0024).
+this pause stay paused, and can still sign. If one of them crashes, the others may have to wait for its restart.
 """
 
 from bftkit.core.ids import ReplicaIndex

@@ -252,9 +252,6 @@ class NextEpoch:
         if link is None or (own is None and not link.fell_back):
             return
         epoch = context.settings.epoch
-        if link.fell_back and self._commits.position > context.settings.start:
-            context.stop(HaltedReport(f"epoch {epoch} was abandoned as empty, but this replica has a commit from it"))
-            return
         if own is not None and not link.fell_back and link.genesis() != own:
             reason = f"the state at the end of epoch {epoch} differs from the one that a quorum certified"
             context.stop(DivergedReport(reason, DivergedState(own.start, link.start)))
