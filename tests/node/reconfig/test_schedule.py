@@ -8,7 +8,7 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit import Client
+from bftkit import Client, Cluster, EngineChoice, load_engine
 from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import milliseconds
 from bftkit.host.config.genesis_schema import EpochSection
@@ -16,6 +16,7 @@ from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.reconfig import schedule as schedule_module
 from bftkit.node.reconfig.schedule import AHEAD, due, due_by_time, keep_schedule, read_schedule
 from bftkit.protocol.reconfig.proposal import EngineProposal
+from tests.app.typed.council import Council
 from tests.host.network.loopback_net import loopback_net
 from tests.machines import put
 from tests.node.parts import proposer_of
@@ -240,3 +241,25 @@ async def test_the_group_goes_on_with_the_engine_from_its_time_on(tmp_path, monk
             assert datetime.now(UTC) >= time
             tasks.cancel_scope.cancel()
         assert node.runtime.replica.transitions[0].request.change.not_before_ms == milliseconds(time)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("is_scheduled", [True, False])
+async def test_a_node_displaces_a_request_of_the_application_that_never_completes(tmp_path, monkeypatch, is_scheduled):
+    monkeypatch.setattr(schedule_module, "POLL_S", 0.01)
+    path = tmp_path / "genesis.toml"
+    path.write_text('[[epochs]]\nfrom_height = 2\nengine = "hotstuff"\n')
+    absent = msgspec.structs.replace(EngineChoice.of(load_engine("pbft")), name="absent")
+    async with Cluster.in_memory(4, Council, application_governs=True) as cluster, anyio.create_task_group() as tasks:
+        proposer = proposer_of(cluster.nodes[0], has_key=True)
+        await cluster.call(Council.swap, absent)
+        with anyio.fail_after(60):
+            while proposer.changes.phase() is None:
+                await anyio.sleep(0.01)
+            if is_scheduled:
+                tasks.start_soon(keep_schedule, path, proposer)
+            else:
+                assert await proposer.propose_edit(EngineProposal(engine="hotstuff", why="edited"))
+            while proposer.replica.settings.spec.name != "hotstuff":
+                await anyio.sleep(0.01)
+        tasks.cancel_scope.cancel()

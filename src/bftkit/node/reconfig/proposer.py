@@ -82,7 +82,7 @@ class Proposer:
         Returns False if another change is in progress, in which case the caller should retry later.
         """
         epoch = self.replica.settings.epoch
-        phase = self.changes.phase() if self.has_key else None
+        phase = self.changes.blocking_phase() if self.has_key else None
         if not phase and not requested.options and requested.engine == self.replica.settings.spec.name:
             return True
         # The caller repeats a request until it is settled, but the audit log needs it only once.
@@ -97,7 +97,7 @@ class Proposer:
         if await self.propose(requested) or not self.has_key:
             return True
         # A refusal is final only if no other change was pending, because that change may have caused it.
-        return epoch == self.replica.settings.epoch and not self.changes.phase()
+        return epoch == self.replica.settings.epoch and not self.changes.blocking_phase()
 
     async def has(self, engine: str, options: Mapping[str, Any]) -> bool:
         """Return whether the group is running `engine` with the given options.

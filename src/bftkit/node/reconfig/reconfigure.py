@@ -241,7 +241,7 @@ class Changes:
         change = change_to(config, request, replica.commits.height, self.shown_ms())
         pending = replica.changes.open
         # If another operator has requested the same change, wait for that one.
-        if pending is not None and pending.change != change:
+        if pending is not None and pending.change != change and self.blocking_phase():
             raise Rejected(f"a change to {pending.change.config.engine} is in progress: wait for it or cancel it")
         command = prepare(genesis, change, keys)
         self._require_effect(command)
@@ -342,6 +342,11 @@ class Changes:
         sightings = with_signers(first, replica.transitions, replica.peers.sightings, replica.settings.name)
         configs = first, *(link.config for link in replica.transitions)
         return tolerance_of(configs, sightings, self._parts.clock.now_ms())
+
+    def blocking_phase(self) -> ChangePhase | None:
+        """Return the phase of the pending reconfiguration, unless an operator's request would displace it."""
+        pending = self.replica.changes.open
+        return None if pending is not None and pending.request.is_from_application else self.phase()
 
     def phase(self) -> ChangePhase | None:
         """Return the phase of the pending reconfiguration, or None if none is pending."""

@@ -111,7 +111,7 @@ async def keep_schedule(path: Path, proposer: Proposer) -> None:
         is_refused = False
         by_height = due(schedule, height, max(done_height, replica.settings.genesis.start.height), ahead_by)
         for entry in (by_height, due_by_time(schedule, now_ms, done_ms, ahead_ms)):
-            if entry is None or changes.phase():
+            if entry is None or changes.blocking_phase():
                 continue
             time_ms = milliseconds(entry.from_time) if entry.from_time is not None else 0
             if await proposer.has(entry.engine, entry.engine_options):
