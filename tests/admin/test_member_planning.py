@@ -31,7 +31,7 @@ def test_each_change_makes_the_next_epoch_and_keeps_all_other_fields():
     assert [member.public_key for member in rotated.members if member not in CONFIG.members] == [b"k" * 32]
     assert names(rotated) == names(CONFIG)
     assert {with_member(CONFIG, NEW).epoch, rotated.epoch} == {CONFIG.epoch + 1}
-    for config in (with_member(CONFIG, NEW), with_member_for(CONFIG, "n1", NEW), rotated):
+    for config in (with_learner(CONFIG, NEW), rotated):
         assert change_problem(GENESIS, Change(config, 1)) is None
 
 

@@ -31,7 +31,6 @@ from bftkit.protocol.reconfig.change import (
     ChangeRequest,
     cancel_statement,
     change_problem,
-    handoff_signers,
     short_schema_digest,
     unpack_schema,
 )
@@ -63,13 +62,8 @@ class RequestFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return a copy with signatures from `keys` added.
 
         Raises:
-            Rejected: A key is not an operator key, or the change adds a member that is not a learner yet.
+            Rejected: A key is not an operator key.
         """
-        # Such a member cannot sign the handoff, so faulty members could stop the group after the epoch has ended.
-        config = self.change.config
-        unknown = {each.name for each in config.members} - handoff_signers(self.genesis.config, config)
-        if unknown and not self.cancels:
-            raise Rejected(f"unsafe request: {printable(', '.join(sorted(unknown)))} must join as a learner first")
         added = operator_signatures(self.genesis, self.statement(), keys)
         signatures = self.signatures | {public_key.hex(): signature for public_key, signature in added.items()}
         return msgspec.structs.replace(self, signatures=signatures)

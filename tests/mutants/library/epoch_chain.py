@@ -18,7 +18,7 @@ from bftkit.protocol.reconfig.commands import CommitChange, ProposeChange, encod
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, Thresholds, verify_epoch_chain
 from bftkit.replication.replica.inputs import EngineLoaded
 from bftkit.replication.replica.message_validation import validate_message
-from bftkit.replication.replica.messages import Commits, NoProgress, ReadyVote, StallPhase, TransitionVote
+from bftkit.replication.replica.messages import Commits, NoProgress, ReadyVote, StallPhase
 from bftkit.replication.replica.outputs import LoadEngine
 from bftkit.testing.byzantine.members import tolerated_byzantine
 from bftkit.testing.engine_specs import default_options, spec_of
@@ -236,6 +236,13 @@ def _ending_at_once(original: Any) -> Any:
 
 MUTANTS = (
     Mutant(
+        "change: no learner step",
+        "The new member cannot sign the handoff, so one silent member stops the group.",
+        "bftkit.protocol.reconfig.change:state_problem",
+        doing_nothing,
+        (Schedules(replicas=5, profile=msgspec.structs.replace(CHANGING, swaps=8)),),
+    ),
+    Mutant(
         "handoff: learners are heard like members",
         "Who has no vote says what only members may say.",
         "bftkit.replication.replica.message_validation:_authorize",
@@ -423,22 +430,10 @@ MUTANTS = (
         "bftkit.protocol.reconfig.commands:ready_voters",
         rewriting("if change.allow_missing", "if False"),
         fails(
-            test_vetoes.test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent,
+            test_vetoes.test_a_valid_change_completes_whenever_a_member_falls_silent,
             test_vetoes.EDITS[0],
             3,
             ReadyVote,
-        ),
-    ),
-    Mutant(
-        "change: no learner step",
-        "A member stops the group by withholding its handoff signature.",
-        "bftkit.admin.request_file:RequestFile.signed",
-        rewriting("if unknown and", "if False and"),
-        fails(
-            test_vetoes.test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent,
-            test_vetoes.EDITS[2],
-            3,
-            TransitionVote,
         ),
     ),
     Mutant(

@@ -34,8 +34,13 @@ KEY = OPERATOR.public_key
 
 def test_engine_members_and_shares_can_be_changed():
     heavier = tuple(replace(member, leader_share=2) for member in MEMBERS)
-    more = (*MEMBERS, Member("n4", KEYS[4].public_key))
-    for fields in ({}, {"members": heavier}, {"members": more}, {"operators": Operators((KEY, KEYS[4].public_key), 2)}):
+    more = (Member("n4", KEYS[4].public_key),)
+    for fields in (
+        {},
+        {"members": heavier},
+        {"learners": more},
+        {"operators": Operators((KEY, KEYS[4].public_key), 2)},
+    ):
         assert change_problem(GENESIS, change_of(GENESIS, next_config(GENESIS, **fields))) is None
 
 

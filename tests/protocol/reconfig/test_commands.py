@@ -221,16 +221,13 @@ def test_an_epoch_ends_only_when_all_are_ready_unless_some_may_be_missing():
     assert control_problem(GENESIS, impatient) is None
 
 
-NEW_MEMBERS = tuple(Member(f"n{index}", KEYS[index].public_key) for index in (4, 5))
-LARGER = next_config(GENESIS, members=(*GENESIS.config.members, *NEW_MEMBERS))
+NEW_KEYS = tuple(Member(f"n{index}", KEYS[index + 2].public_key) for index in (2, 3))
+REKEYED = next_config(GENESIS, members=(*GENESIS.config.members[:2], *NEW_KEYS))
 
 REFUSED = {
-    "too many new members": (prepare(GENESIS, change_of(GENESIS, LARGER), [OPERATOR]), "at most 1 can"),
+    "too many new keys": (prepare(GENESIS, change_of(GENESIS, REKEYED), [OPERATOR]), "at most 1 may"),
     "ready for another change": (msgspec.structs.replace(sealed(A), change=B), "for a different change"),
-    "a change for another epoch": (
-        CommitChange(0, change_of(governed(5)), sealed(A).ready),
-        "for a different change",
-    ),
+    "a member that was no learner": (CommitChange(0, change_of(governed(5)), sealed(A).ready), "join as a learner"),
     "no digest": (msgspec.structs.replace(cancel(GENESIS, A.digest(), [OPERATOR]), change=b"short"), OUT_OF_BOUNDS),
     "taking another one back": (
         msgspec.structs.replace(cancel(GENESIS, A.digest(), [OPERATOR]), change=B.digest()),

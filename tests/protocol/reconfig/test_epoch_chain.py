@@ -35,10 +35,11 @@ from tests.replication.replica.epochs.changes import (
 )
 from tests.replication.replica.parts import KEYS, SIGNATURE
 
-FIRST = governed()
+LEARNER = Member("n4", KEYS[4].public_key)
+FIRST = replace(governed(), config=replace(governed().config, learners=(LEARNER,)))
 LINK = link_from(FIRST)
 CHAIN = chain_from(FIRST, 3)
-LARGER = next_config(FIRST, members=(*FIRST.config.members, Member("n4", KEYS[4].public_key)))
+LARGER = next_config(FIRST, members=(*FIRST.config.members, LEARNER), learners=())
 GROWTH = link_from(FIRST, change_of(FIRST, LARGER))
 
 

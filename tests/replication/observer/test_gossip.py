@@ -78,7 +78,7 @@ def test_a_chain_has_every_block_through_swaps_and_changes_of_the_members():
     members = overlay.world.settings.genesis.config.members
     for engine, count in (("raft", 3), ("raft", 4), ("pbft", 4), ("hotstuff", 4), ("raft", 4)):
         run(overlay, 700)
-        swap(overlay, engine, members=members[:count])
+        swap(overlay, engine, members=members[:count], learners=members[count:])
     run(overlay, 2_000)
     expect_every_block(overlay, chain)
     assert [each.machine.sources.names for each in chain] == [["n00"], ["o00"], ["o01"]]

@@ -330,7 +330,7 @@ def test_no_batch_waits_after_a_restart_behind_the_end_of_its_epoch():
     for text in ("one", "two", "three"):
         net.fill(text)
     net.share("waiting")
-    net.change(config=next_config(net.genesis, members=governed(5).config.members))
+    net.change(config=next_config(net.genesis, learners=governed(5).config.members[4:]))
     assert net[0].saved is not None
     assert net[0].saved[0].position == net[0].replica.commits.position, "the state is kept for the new member"
     assert net[0].restarted().uncommitted == ()

@@ -201,11 +201,13 @@ def test_it_never_returns_to_an_earlier_epoch_nor_enters_its_own_again():
 
 
 def test_a_member_that_joins_late_or_has_a_new_key_signs_with_the_key_of_the_epoch():
-    larger = next_config(FIRST, members=(*FIRST.config.members, Member("n4", KEYS[4].public_key)))
-    joined = link_from(FIRST, change_of(FIRST, larger))
-    signer, vote, second = Signer(name="n4"), Statement("vote", 0, 30, A), joined.genesis()
+    newcomer = Member("n4", KEYS[4].public_key)
+    added = link_from(FIRST, change_of(FIRST, next_config(FIRST, learners=(newcomer,))))
+    larger = next_config(added.genesis(), members=(*FIRST.config.members, newcomer), learners=())
+    joined = link_from(added.genesis(), change_of(added.genesis(), larger))
+    signer, vote, second = Signer(name="n4"), Statement("vote", 0, 40, A), joined.genesis()
     assert signer.ask(vote).problem == "n4 is not a member of epoch 0"
-    assert signer.ask(vote, at=second, links=[joined]).results[0].startswith(KEYS[4].public_key)
+    assert signer.ask(vote, at=second, links=[added, joined]).results[0].startswith(KEYS[4].public_key)
     rekeyed = next_config(second, members=(*FIRST.config.members, Member("n4", KEYS[5].public_key)))
     link = link_from(second, change_of(second, rekeyed))
     link = replace(link, successors=signed(second, rekeyed, link.certificate.statement, range(4)))

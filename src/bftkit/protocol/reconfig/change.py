@@ -215,7 +215,7 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     problem = problem or _faults_problem(old, new, change, len(membership))
     if problem is None and new.fallback is not None:
         problem = _fallback_problem(old, change, new.fallback, len(membership))
-    problem = problem or _state_problem(old, new)
+    problem = problem or state_problem(old, new)
     return (
         problem or size_problem(old, change, len(old.operators.keys), MAX_CHANGE_BYTES) or _batch_problem(old, change)
     )
@@ -275,16 +275,19 @@ def keys_of(members: tuple[Member, ...]) -> dict[str, bytes]:
     return {member.name: member.public_key for member in members}
 
 
-def _state_problem(old: EpochConfig, new: EpochConfig) -> str | None:
-    """Reject a change that leaves more than f members without the state, since the rest must form a quorum."""
+def state_problem(old: EpochConfig, new: EpochConfig) -> str | None:
+    """Reject a change whose next members could be unable to sign the handoff or to form a quorum."""
+    # Such a member cannot sign the handoff, so f faulty members could stop the group after the epoch has ended.
+    if strangers := sorted(keys_of(new.members).keys() - handoff_signers(old, new)):
+        return f"{', '.join(strangers)} must join as a learner before becoming a member"
     without_state = len(new.members) - len(retained_members(old, new))
     # Members without the state cannot vote yet, so for the quorum they are like faulty ones.
     faults = Quorum.of(new.fault_model, len(new.members)).faults
     if without_state <= faults:
         return None
     return (
-        f"{without_state} of {len(new.members)} members would be new or have a new key, but at most "
-        f"{faults} can start without the state; add the others as learners first"
+        f"{without_state} of {len(new.members)} members would have a new key, but at most "
+        f"{faults} may change keys at once; rotate fewer keys, or replace the members"
     )
 
 

@@ -35,6 +35,8 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
         return f"epoch {epoch} gives up Byzantine fault tolerance, but the request does not set allow_downgrade"
     if new.fallback is not None and new.fault_model is FaultModel.BYZANTINE:
         return f"epoch {epoch} has a fallback, with which a Byzantine member could stop the group"
+    if not {member.name for member in new.members}.issubset(old.names()):
+        return f"epoch {epoch} has a member that was not a learner, so faulty members could have blocked the handoff"
     if link.start.height < change.at:
         return f"epoch {epoch} begins after height {link.start.height}, but the change is scheduled for {change.at}"
     statement = Statement("handoff", 0, 0, link.genesis().digest())

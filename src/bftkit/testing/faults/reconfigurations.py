@@ -20,6 +20,7 @@ from bftkit.protocol.reconfig.change import (
     cancel_statement,
     config_after,
     current_engine_fallback,
+    state_problem,
 )
 from bftkit.protocol.reconfig.commands import AnyControl, CancelChange, ProposeChange
 from bftkit.replication.replica.inputs import OrderControlCommand
@@ -47,7 +48,7 @@ OTHER_MEMBERS = 0.25
 """Fraction of reconfigurations that remove the last member or add it again."""
 
 LEARNERS = 0.5
-"""Fraction of added members that join as learners first."""
+"""Fraction of added members that ask to join as learners. The others first try to skip that step."""
 
 FALLBACKS = 0.3
 """Fraction of hot swaps that name the current engine as a fallback, if the protocol allows one."""
@@ -191,6 +192,8 @@ class SimulatedOperators:
             changed = msgspec.structs.replace(
                 config, epoch=config.epoch + 1, members=members, learners=learners, fallback=None
             )
+            if len(members) > len(config.members) and state_problem(config, changed):
+                changed = msgspec.structs.replace(changed, members=config.members, learners=members[-1:])
             if self._survives(changed):
                 return changed
         spec = self._random.choice(self._possible(config))

@@ -14,11 +14,16 @@ PROFILE = Profile(clients=3, envelopes=30, think_ms=30, checkpoint_interval=2, s
 LATEST_US = 5_000_000
 
 
-def change_members(world: World, count: int) -> None:
+def change_members(world: World, count: int, learners: int = 0) -> None:
     """Go on with the first so many members."""
     settings = world.nodes[0].replica.settings
-    members = world.settings.genesis.config.members[:count]
-    config = replace(settings.genesis.config, epoch=settings.epoch + 1, members=members)
+    members = world.settings.genesis.config.members
+    config = replace(
+        settings.genesis.config,
+        epoch=settings.epoch + 1,
+        members=members[:count],
+        learners=members[count : count + learners],
+    )
     world.operators.request(settings.genesis, Change(config, expires=1_000))
     remaining = range(count)
     assert world.events.run(
@@ -47,6 +52,7 @@ def test_a_leader_is_removed_under_load_and_added_again_without_the_state():
     steps = leader.steps
     assert world.events.run(LATEST_US, lambda: all(client.done for client in world.clients))
     assert leader.steps == steps, "a removed member takes no more steps"
+    change_members(world, 4, learners=1)
     change_members(world, 5)
     settle(world)
     assert world.counters["state transfers"] == 1

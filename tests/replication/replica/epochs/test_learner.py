@@ -150,10 +150,7 @@ def test_learners_stand_behind_all_members_and_count_for_nothing():
 def test_a_group_that_survives_no_fault_takes_members_that_have_learned():
     alone = governed(1)
     config = next_config(alone, members=(*alone.config.members, OTHER))
-    assert change_problem(alone, Change(config, 1_000)) == (
-        "1 of 2 members would be new or have a new key, but at most 0 can start without the state; "
-        "add the others as learners first"
-    )
+    assert change_problem(alone, Change(config, 1_000)) == "a4 must join as a learner before becoming a member"
     learning = replace(alone, config=replace(alone.config, learners=(OTHER,)))
     assert change_problem(learning, Change(replace(config, learners=()), 1_000)) is None
 

@@ -154,7 +154,7 @@ def test_a_supplied_chain_does_not_make_members_discard_the_final_state():
     """Only member 0 has received the votes for the next epoch. It exports the chain, and fails."""
     net = Journey(5, engine="trusting")
     config = with_engine(net.genesis.config, SPECS["trusting"])
-    net.ask(config=replace(config, members=(*config.members[:4], Member("n5", KEYS[5].public_key))), allow_missing=True)
+    net.ask(config=replace(config, members=(*config.members[:4], Member("n4", KEYS[5].public_key))), allow_missing=True)
     seal = net.control()
     net.lose = lambda sender, to, message: to != 0 and isinstance(bare(message), TransitionVote | EpochTransitions)
     net.decide(seal, by=(0, 1, 2, 3))

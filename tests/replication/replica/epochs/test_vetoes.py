@@ -6,12 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from bftkit.admin.member_changes import with_key, with_member, with_member_for, without_member
-from bftkit.admin.request_file import RequestFile
 from bftkit.client.reconfigure import cancel, prepare
 from bftkit.core.batch import make_batch
 from bftkit.core.inputs import Received
 from bftkit.core.membership import Member
-from bftkit.errors import Rejected
+from bftkit.protocol.reconfig.change import change_problem
 from bftkit.protocol.reconfig.commands import encode_control
 from bftkit.replication.replica.inputs import OrderControlCommand
 from bftkit.replication.replica.messages import EpochTransitions, ReadyVote, TransitionVote
@@ -62,12 +61,10 @@ EDITS = (
 @pytest.mark.parametrize("first_withheld", [ReadyVote, TransitionVote])
 @pytest.mark.parametrize("silent", [3, 4])
 @pytest.mark.parametrize("edit", EDITS)
-def test_a_change_that_operators_can_sign_completes_whenever_a_member_falls_silent(edit, silent, first_withheld):
+def test_a_valid_change_completes_whenever_a_member_falls_silent(edit, silent, first_withheld):
     net = Journey(5, learners=1)
     config, withheld = edit(net.genesis.config), (first_withheld, TransitionVote, EpochTransitions)
-    try:
-        RequestFile(net.genesis, change_of(net.genesis, config)).signed([OPERATOR])
-    except Rejected:
+    if change_problem(net.genesis, change_of(net.genesis, config)):
         assert STRANGER in config.members
         return
     net.lose = lambda sender, to, message: sender == silent and isinstance(bare(message), withheld)
