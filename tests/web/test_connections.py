@@ -6,13 +6,16 @@ from contextlib import ExitStack
 
 import anyio
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import given, settings, strategies as st
 
-from bftkit.web.connections import ANONYMOUS_TURNS, SET_USER, ConnectionTable
+from bftkit.web import GatewaySettings, Tokens
+from bftkit.web.connections import CHEAP_TURNS, COSTLY_TURNS, SET_USER, ConnectionTable
+from bftkit.web.guard import Guard
 from bftkit.web.metrics import ConnectionCounts
 from bftkit.web.peer_socket import ConnectionEnd
 from bftkit.web.request_parser import RequestParser
 from bftkit.web.server import HttpServer
+from bftkit.web.turns import Turns
 from tests.web import test_server
 from tests.web.market import until
 from tests.web.test_server import CHUNKED, LAST, POST, echo, rest_of, sent, served
@@ -115,4 +118,52 @@ async def test_few_anonymous_connections_are_parsed_in_one_iteration(name):
                 most = max(Counter(at for at, _ in parsed).values())
                 for _, parser in parsed:
                     parser.unparsed.clear()  # spares the server the rest of the flood
-    assert most <= ANONYMOUS_TURNS
+    assert most <= CHEAP_TURNS + COSTLY_TURNS
+
+
+@settings(max_examples=15, deadline=None)
+@given(st.lists(st.sampled_from("abc"), min_size=40, max_size=60))
+def test_a_newcomer_waits_for_one_turn_of_each_other_user(crowd):
+    async def scenario():
+        async def take(user):
+            async with turns.turn(user):
+                order.append(user)
+                await opened.wait()
+
+        turns, opened = Turns(8), anyio.Event()
+        async with anyio.create_task_group() as tasks:
+            for user in (*"xxxxyyyy", *crowd, "new"):
+                tasks.start_soon(take, user)
+                await anyio.lowlevel.checkpoint()
+            opened.set()
+
+    order = []
+    anyio.run(scenario)
+    assert order.index("new") <= 8 + len(set(crowd))
+
+
+LONG_HEADER = b"Padding: %s\r\n" % (b"a" * 600)
+COSTLY_HEADERS = [LONG_HEADER, b"Origin: \xe0\r\n", LONG_HEADER + b"Authorization: Bearer bft_%s\r\n" % (b"a" * 43)]
+
+
+@pytest.mark.network
+@settings(max_examples=12, deadline=None)
+@given(st.sampled_from(COSTLY_HEADERS), st.integers(1, 2), st.booleans())
+def test_a_token_or_a_probe_overtakes_a_costly_flood_from_its_own_address(header, pipelined, has_token):
+    async def app(scope, receive, send):
+        order.append(scope["client"])
+        await echo(scope, receive, send)
+
+    async def scenario():
+        server = HttpServer(app, ConnectionCounts(4_096), 600, None, Guard(tokens, GatewaySettings()).user_in)
+        async with server.listening("127.0.0.1:0") as port:
+            with ExitStack() as sockets:
+                for data in [(POST + header + b"\r\n") * pipelined] * 50 + [POST + own + b"\r\n"]:
+                    last = sockets.enter_context(socket.create_connection(("127.0.0.1", port)))
+                    last.sendall(data)
+                await until(lambda: last.getsockname() in order)
+                return order.index(last.getsockname())
+
+    order, tokens = [], Tokens()
+    own = LONG_HEADER + f"Authorization: Bearer {tokens.add('eve')}\r\n".encode() if has_token else b""
+    assert anyio.run(scenario) < 25

@@ -73,7 +73,7 @@ async def test_a_flood_without_a_token_waits_behind_other_users():
         with pytest.raises(HttpProblem, match="without a token"):
             await request("d")
         done.set()
-    assert (len(served), turns._by_user) == (7, {})
+    assert (len(served), turns._turns._by_user) == (7, {})
 
 
 def test_another_name_is_refused():
@@ -178,3 +178,10 @@ def test_tokens_return_after_a_transient_read_error(tmp_path, monkeypatch, caplo
         found = [tokens.find(text), tokens.find(text)]
     assert (found, len(caplog.records)) == ([None, None], 1)
     assert tokens.find(text) is not None
+
+
+def test_a_token_in_unparsed_input_counts_only_within_its_rate():
+    tokens = Tokens()
+    text, guard = tokens.add("eve", [Right.READ]), guard_of(tokens, rate=0.001)
+    assert [guard.user_in(f"GET /?access_token={text} ".encode()) for _ in range(2)] == ["the token eve", None]
+    assert outcome(guard, "proxy", authorization=f"Bearer {text}") == ["read"]

@@ -1,11 +1,15 @@
 """Share a server's connections and parsing time, so that a flood cannot lock out other users.
 
 A connection belongs to the user of its latest request. It is *anonymous*, and belongs to its address, before its first
-request and after a request that was not admitted or had no rights.
+request and after a request that was not admitted or had no rights. Input that contains a valid token ends this before
+it is parsed, because behind a proxy the address does not distinguish a user from a flood.
 """
 
 from collections import OrderedDict
+from collections.abc import Callable
 from functools import partial
+
+import anyio
 
 from bftkit.web.peer_socket import ConnectionEnd, PeerSocket
 from bftkit.web.turns import Turns
@@ -14,8 +18,17 @@ SET_USER = "bftkit.set_user"
 """ASGI scope key of a callback that takes the request's authenticated user, or None."""
 ANONYMOUS_SHARE = 1 / 8
 """Fraction of the limit that anonymous connections may always use, because every connection starts as one."""
-ANONYMOUS_TURNS = 16
-"""Maximum number of anonymous connections whose input is processed in one iteration of the event loop."""
+CHEAP_TURNS, COSTLY_TURNS = 32, 4
+"""Maximum number of anonymous connections whose input is processed in one iteration of the event loop, by its cost."""
+CHEAP_BYTES = 512
+"""Size up to which ASCII input, such as a health probe, is cheap.
+
+A longer request, or an international host name, can take ten times as long.
+"""
+
+
+def _is_cheap(unparsed: bytes) -> bool:
+    return len(unparsed) <= CHEAP_BYTES and unparsed.isascii()
 
 
 class _Owners:
@@ -55,10 +68,11 @@ class _Owners:
 class ConnectionTable:
     """The open connections of one server."""
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, user_in: Callable[[bytes], str | None] = lambda _: None) -> None:
+        self._user_in = user_in
         self._limit = limit
         self._anonymous, self._authenticated = _Owners(), _Owners()
-        self._turns = Turns(ANONYMOUS_TURNS)
+        self._cheap, self._costly = Turns(CHEAP_TURNS), Turns(COSTLY_TURNS)
 
     def add(self, peer: PeerSocket, address: str) -> None:
         """Add a new connection; at the limit, first abort the oldest connection of the largest owner."""
@@ -88,4 +102,12 @@ class ConnectionTable:
 
     def _add_anonymous(self, peer: PeerSocket, address: str) -> None:
         self._anonymous.add(peer, address)
-        peer.turn = partial(self._turns.turn, address)
+        peer.turn = partial(self._turn, peer, address)
+
+    async def _turn(self, peer: PeerSocket, address: str, unparsed: Callable[[], bytes]) -> None:
+        if (user := self._user_in(unparsed())) is not None:
+            self.set_user(peer, address, user)
+            await anyio.lowlevel.checkpoint()
+            return
+        async with (self._cheap if _is_cheap(unparsed()) else self._costly).turn(address):
+            await anyio.lowlevel.checkpoint()

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import cast
 
@@ -66,6 +66,7 @@ class Gateway:
         """
         self.settings: GatewaySettings = settings
         self._guard = Guard(tokens, settings)
+        self.user_in: Callable[[bytes], str | None] = self._guard.user_in
         calls, documents = json_calls_of(interface), BlockDocuments(interface)
         self._calls = CallRoutes(client, interface, calls, documents, settings)
         problems = Counter[ProblemCode]()
@@ -192,7 +193,9 @@ class Gateway:
             admission = scope[ADMISSION] = self._guard.admit(HTTPConnection(scope))
         except HttpProblem as problem:
             set_user(None)
-            await problem.response_to(HTTPConnection(scope))(scope, receive, send)
+            # A flood through a load balancer must not fail the health checks from the same address.
+            is_exempt = problem.code in (ProblemCode.TOO_MANY, ProblemCode.UNAVAILABLE) and _is_probe(scope)
+            await (self._routes if is_exempt else problem.response_to(HTTPConnection(scope)))(scope, receive, send)
             return
         set_user(None if admission.is_anonymous else admission.user)
 
@@ -204,6 +207,11 @@ class Gateway:
             await self._routes(scope, receive, send_without_slot if admission.is_anonymous else send)
         finally:
             admission.end()
+
+
+def _is_probe(scope: Scope) -> bool:
+    path = scope["path"].removeprefix(scope.get("root_path", ""))
+    return scope["type"] == "http" and scope["method"] in ("GET", "HEAD") and path in ("/livez", "/readyz")
 
 
 async def _refuse(request: HTTPConnection, error: Exception) -> Response:

@@ -14,7 +14,8 @@ from starlette.requests import HTTPConnection
 from bftkit.host.config.hosts import address_key, host_key, ip_of, is_loopback
 from bftkit.web.problems import HttpProblem, ProblemCode
 from bftkit.web.settings import GatewaySettings
-from bftkit.web.tokens import Right, Token, Tokens
+from bftkit.web.tokens import TOKEN_PATTERN, Right, Token, Tokens
+from bftkit.web.turns import Turns
 
 ADMISSION = "bftkit.admission"
 """Key of a request's `Admission` in its ASGI scope."""
@@ -133,10 +134,7 @@ class AnonymousTurns:
     """
 
     def __init__(self, most: int, timeout_s: float) -> None:
-        self._share, self._timeout_s = most // 2, timeout_s
-        self._all = anyio.Semaphore(most)
-        self._by_user: dict[str, anyio.Semaphore] = {}
-        self._requests: Counter[str] = Counter()
+        self._turns, self._timeout_s = Turns(most), timeout_s
 
     @asynccontextmanager
     async def turn(self, admission: Admission) -> AsyncIterator[None]:
@@ -147,20 +145,11 @@ class AnonymousTurns:
         """
         async with AsyncExitStack() as held:
             if admission.token is None:
-                own = self._by_user.setdefault(admission.user, anyio.Semaphore(self._share))
-                self._requests[admission.user] += 1
-                held.callback(self._leave, admission.user)
                 with admission.evictable(), anyio.move_on_after(self._timeout_s) as wait:
-                    await held.enter_async_context(own)
-                    await held.enter_async_context(self._all)
+                    await held.enter_async_context(self._turns.turn(admission.user))
                 if wait.cancelled_caught:
                     raise HttpProblem(ProblemCode.TOO_MANY, _TOO_MANY_ANONYMOUS, retry_after=1)
             yield
-
-    def _leave(self, user: str) -> None:
-        self._requests[user] -= 1
-        if not self._requests[user]:
-            del self._requests[user], self._by_user[user]
 
 
 def require(request: HTTPConnection, right: Right) -> Admission:
@@ -234,6 +223,21 @@ class Guard:
             rights |= LOCAL_RIGHTS
         limit = self.calls if rights else self.without_rights
         return Admission(user, token, rights | {Right.RELAY} if self._settings.open_relay else rights, limit)
+
+    def user_in(self, unparsed: bytes) -> str | None:
+        """Return the user of the first token in a connection's input, if it is valid and within its rate limit.
+
+        The result only decides when the input is parsed, and grants no rights.
+        """
+        found = TOKEN_PATTERN.search(unparsed)
+        if found is None or (token := self._tokens.find(found[0].decode())) is None:
+            return None
+        user = f"the token {token.name}"
+        try:
+            self._count(f"the input of {user}")  # a separate account, because `admit` charges the request
+        except HttpProblem:
+            return None
+        return user
 
     def _count(self, user: str) -> None:
         """Charge a request to the user's rate limit.

@@ -46,11 +46,11 @@ class HttpExchange:
             event = parser.next_event()
             if type(event) is h11.Request:
                 if not has_waited:  # pipelined requests must not monopolize the event loop
-                    await self.peer.pause()
+                    await self.peer.pause(parser.buffered)
                 self._omits_body = event.method == b"HEAD"
                 return None if self.peer.is_lost else event
             if event is h11.NEED_DATA:
-                await (self.peer.pause() if parser.unparsed else self._read())
+                await (self.peer.pause(parser.buffered) if parser.unparsed else self._read())
                 if self.peer.is_lost:
                     return None
                 has_waited = True
@@ -62,7 +62,7 @@ class HttpExchange:
         parser, body = self.parser, bytearray()
         while parser.their_state is h11.SEND_BODY and not self._is_over:
             if self._needs_input:
-                await (self.peer.pause() if parser.unparsed else self._read())
+                await (self.peer.pause(parser.buffered) if parser.unparsed else self._read())
                 self._needs_input = False
                 if self.peer.is_lost:
                     self._end()
@@ -87,6 +87,8 @@ class HttpExchange:
     async def _read(self) -> None:
         if data := await self.peer.receive():
             self.parser.unparsed += data
+            if self.peer.turn is not None:
+                await self.peer.pause(self.parser.buffered)
         else:
             self._end()
 

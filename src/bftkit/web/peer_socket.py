@@ -6,8 +6,8 @@ Data that the server has not requested stays in the kernel, so a peer cannot fil
 
 import socket
 import ssl
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from enum import StrEnum
 from typing import Any
 
@@ -18,6 +18,8 @@ from bftkit.host.embedding.background import asyncio_loop
 
 RECEIVE_BYTES = 32_768
 """Size of the socket's receive buffer, and of the largest read."""
+ANONYMOUS_TLS_BYTES = 2_048
+"""Size of the largest read that is decrypted in one turn, which bounds the number of tiny records."""
 LINGER_S = 1.0
 """Seconds for which a closing connection discards input, because unread input would reset the connection."""
 
@@ -93,8 +95,8 @@ class PeerSocket:
         self.end: ConnectionEnd = ConnectionEnd.CLOSED
         self.unsent: bytearray = bytearray()
         """Output that did not fit in the kernel's buffer."""
-        self.turn: Callable[[], AbstractAsyncContextManager[None]] | None = None
-        """The turn that each piece of input must wait for, while the connection is anonymous."""
+        self.turn: Callable[[Callable[[], bytes]], Awaitable[None]] | None = None
+        """Waits for the turn of a piece of input, while the connection is anonymous."""
         self._pause: anyio.CancelScope | None = None
         self._socket = accepted
         self._stall_s = stall_s
@@ -112,10 +114,11 @@ class PeerSocket:
         while not self.is_lost:
             await self.drain()  # a peer that does not read must not be able to cause more output
             await self._readable.wait()
-            if self.turn is not None and not await self.pause():
+            is_paced = self._tls is not None and self.turn is not None
+            if is_paced and not await self.pause():
                 break
             try:
-                if not (data := self._socket.recv(RECEIVE_BYTES)):
+                if not (data := self._socket.recv(ANONYMOUS_TLS_BYTES if is_paced else RECEIVE_BYTES)):
                     self.abort()
                 elif plain := data if self._tls is None else self._decrypt(self._tls, data):
                     return plain
@@ -125,14 +128,16 @@ class PeerSocket:
                 self.abort()
         return b""
 
-    async def pause(self) -> bool:
-        """Let other connections run before more input is processed, and return whether this one is still open."""
+    async def pause(self, unparsed: Callable[[], bytes] = bytes) -> bool:
+        """Let other connections run before more input is processed, and return whether this one is still open.
+
+        `unparsed` returns that input; it is a function so that a waiting connection holds no copy.
+        """
         if self.turn is None or self.is_lost:
             await anyio.lowlevel.checkpoint()
         else:
             with anyio.CancelScope() as self._pause:
-                async with self.turn():
-                    await anyio.lowlevel.checkpoint()
+                await self.turn(unparsed)
             self._pause = None
         return not self.is_lost
 
@@ -207,7 +212,7 @@ class PeerSocket:
         with anyio.move_on_after(LINGER_S), suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
             while await self.receive():
-                pass
+                await self.pause()
 
     def abort(self, reason: ConnectionEnd | None = None) -> None:
         """Discard the remaining output, and wake the tasks that wait for the socket."""

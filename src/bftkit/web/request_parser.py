@@ -34,6 +34,10 @@ class RequestParser(h11.Connection):
         """The amount of input that has not become an event yet."""
         return len(self.unparsed) + len(self.trailing_data[0])
 
+    def buffered(self) -> bytes:
+        """Return the input that has not become an event yet."""
+        return self.trailing_data[0] + self.unparsed
+
     def next_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
         """Return the next event.
 

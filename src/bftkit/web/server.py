@@ -10,7 +10,7 @@ import logging
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -93,7 +93,7 @@ async def serving(
         if metrics_listen is not None:
             scraped = HttpServer(gateway.metrics.app, ConnectionCounts(MAX_SCRAPERS), timeout_s)
             await servers.enter_async_context(scraped.listening(metrics_listen))
-        server = HttpServer(gateway, counts, timeout_s, context)
+        server = HttpServer(gateway, counts, timeout_s, context, gateway.user_in)
         port = await servers.enter_async_context(server.listening(listen))
         try:
             await gateway.start()
@@ -132,11 +132,16 @@ class HttpServer:
     """Serves an ASGI application over HTTP/1.1 and WebSocket."""
 
     def __init__(
-        self, app: ASGIApp, counts: ConnectionCounts, timeout_s: float, tls: ssl.SSLContext | None = None
+        self,
+        app: ASGIApp,
+        counts: ConnectionCounts,
+        timeout_s: float,
+        tls: ssl.SSLContext | None = None,
+        user_in: Callable[[bytes], str | None] = lambda _: None,
     ) -> None:
         self._app = app
         self._counts = counts
-        self._table = ConnectionTable(counts.limit)
+        self._table = ConnectionTable(counts.limit, user_in)
         self._timeout_s = timeout_s
         self._tls = tls
         self._accepting = anyio.CancelScope()

@@ -24,6 +24,8 @@ from bftkit.protocol.wire.auth import SEED_BYTES, SigningKey
 
 TOKENS_FILE = "tokens.json"
 """Name of the token file in a client's directory."""
+TOKEN_PATTERN = re.compile(rb"bft_[\w-]{43}")
+"""The form of a bearer secret."""
 
 _log = logging.getLogger("bftkit")
 

@@ -8,22 +8,32 @@ import anyio
 
 
 class Turns:
-    """A number of slots, of which one user may hold or queue for at most half."""
+    """A number of slots, of which one user may hold at most half.
+
+    Waiting users are served in rotation, regardless of how many tasks they have.
+    """
 
     def __init__(self, most: int) -> None:
-        self._all = anyio.Semaphore(most)
+        self._all = anyio.Semaphore(most, fast_acquire=True)
         self._share = most // 2
-        self._by_user: dict[str, anyio.Semaphore] = {}
+        self._by_user: dict[str, tuple[anyio.Semaphore, anyio.Lock]] = {}
         self._tasks: Counter[str] = Counter()
 
     @asynccontextmanager
     async def turn(self, user: str) -> AsyncIterator[None]:
         """Wait for a slot, and hold it for the duration of an `async with` block."""
-        own = self._by_user.setdefault(user, anyio.Semaphore(self._share))
+        if user not in self._by_user:
+            self._by_user[user] = anyio.Semaphore(self._share, fast_acquire=True), anyio.Lock(fast_acquire=True)
+        own, place_in_queue = self._by_user[user]
         self._tasks[user] += 1
         try:
-            async with own, self._all:
-                yield
+            async with own:
+                async with place_in_queue:
+                    await self._all.acquire()
+                try:
+                    yield
+                finally:
+                    self._all.release()
         finally:
             self._tasks[user] -= 1
             if not self._tasks[user]:

@@ -15,6 +15,13 @@ def _on_uvloop(test, *arguments):
 
 MUTANTS = (
     Mutant(
+        "gateway: a token waits behind a flood",
+        "A flood through a proxy does not lock out the proxy's other users.",
+        "bftkit.web.connections:ConnectionTable._turn",
+        rewriting("self._user_in(unparsed())", "None"),
+        fails(connections.test_a_token_or_a_probe_overtakes_a_costly_flood_from_its_own_address),
+    ),
+    Mutant(
         "gateway: a flood evicts the smallest owner",
         "A flood of connections displaces only its own.",
         "bftkit.web.connections:_Owners.oldest_of_largest",

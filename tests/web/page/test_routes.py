@@ -149,3 +149,11 @@ async def test_controls_obey_only_a_token_with_their_right_from_their_own_site(c
         for headers, may_control in (({}, False), (page, True)):
             cluster = await cluster_once(http, bool, headers=headers)
             assert (cluster["controls"], cluster["may_control"]) == ({"n0": False, "n1": True}, may_control)
+
+
+async def test_a_flood_from_the_same_address_does_not_fail_the_probes(client):
+    async with visiting(client, settings=GatewaySettings(rate=0.001)) as http:
+        paths = "/", "/", "/page/readyz", "/livez"
+        assert [(await http.get(path)).status_code for path in paths] == [200, 429, 429, 200]
+        assert (await http.get("/readyz")).status_code in (200, 503)
+        assert (await http.get("/livez", headers={"Host": "evil.example"})).status_code == 421
