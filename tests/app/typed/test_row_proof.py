@@ -59,7 +59,8 @@ async def test_a_proof_shows_the_last_write_or_that_there_is_no_row(tmp_path, en
 
 
 async def test_an_unchanged_state_is_signed_once_and_older_signed_states_are_released(tmp_path, monkeypatch):
-    monkeypatch.setattr(requested_roots, "PAUSE_MS", 0)
+    # Not 0: a poll that has just missed the certificate would request another root in the turn that completes it.
+    monkeypatch.setattr(requested_roots, "PAUSE_MS", 1)
     monkeypatch.setattr(requested_roots, "RETRY_MS", (3_600_000,))
     disks = OnDisk(tmp_path, 1, "raft", interval=128)
     async with disks.cluster as cluster:
