@@ -4,11 +4,12 @@ import pytest
 from hypothesis import given, strategies as st
 
 from bftkit import Rejected, encode_call
-from bftkit.app.execution.blocks import milliseconds_of
+from bftkit.app.execution.blocks import BlockHeader, after_block, milliseconds_of
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.timers import TIMERS_PER_BLOCK
 from bftkit.batteries.dictionary import MAX_SCAN, Dict
 from bftkit.cli.options import to_command, to_query, to_text
+from bftkit.core.epoch import Limits
 from tests.batteries.timed import Timed, at
 
 KEYS = st.sampled_from("abc")
@@ -102,6 +103,15 @@ def test_a_time_to_live_that_makes_no_sense_is_refused(ttl):
 def test_a_scan_is_bounded(limit):
     with pytest.raises(Rejected, match="scan limit must be"):
         Dict().scan("", limit)
+
+
+@pytest.mark.parametrize(("key", "value"), [("", "x" * 100), ("", "é" * 50), ("x" * 100, "")])
+def test_a_scan_stops_once_its_answer_is_too_long(key, value):
+    store = Dict(entries={f"{number:02}{key}": value for number in range(50)})
+    with after_block(BlockHeader(), Limits(max_answer_bytes=1_100)):
+        assert len(store.scan(limit=10)) == 10
+        with pytest.raises(Rejected, match="exceeds max_answer_bytes after 10 entries"):
+            store.scan()
 
 
 def test_a_scan_does_not_read_an_unlimited_number_of_expired_keys(monkeypatch):

@@ -7,6 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from bftkit import Rejected, Replicated, Table, TypedCalls, command, query
+from bftkit.app.execution.blocks import active_limits
 from bftkit.batteries._expiry import Expiry
 
 MAX_SCAN = 10_000
@@ -136,13 +137,20 @@ class Dict(Replicated):
             The matching keys and their values.
 
         Raises:
-            Rejected: `limit` is out of range, or the scan met over 50,000 expired keys that are not deleted yet.
+            Rejected: `limit` is out of range, the entries exceed `max_answer_bytes`, or the scan met over 50,000
+                expired keys that are not deleted yet.
         """
         if not 0 <= limit <= MAX_SCAN:
             raise Rejected(f"scan limit must be between 0 and {MAX_SCAN}, got {limit}")
         rows = self.entries.items(prefix=prefix, start=None if after is None else after + "\0")
         examined = islice(rows, limit + MAX_EXPIRED)
-        found = dict(islice(((key, value) for key, row in examined if (value := _value_in(row)) is not None), limit))
+        found, room = dict[str, str](), active_limits().max_answer_bytes
+        for key, value in islice(((key, live) for key, row in examined if (live := _value_in(row)) is not None), limit):
+            # The node would refuse the answer too, but only after building all of it in memory.
+            room -= len(key.encode()) + len(value.encode())
+            if room < 0:
+                raise Rejected(f"the scan exceeds max_answer_bytes after {len(found):,} entries: use a lower limit")
+            found[key] = value
         if len(found) < limit and next(rows, None) is not None:
             raise Rejected("too many expired keys in the scanned range: retry when they have been deleted")
         return found

@@ -236,6 +236,12 @@ def next_number(last: int) -> int:
     return max(last, generation() * GENERATION_SPAN) + 1
 
 
+def active_limits() -> Limits:
+    """Return the limits of the running command or query, or the default limits outside a node."""
+    current = current_block.get()
+    return Limits() if current is None else current[2]
+
+
 def note_block_use() -> None:
     """Record that the answer to the current watched query may change with every block."""
     current = current_block.get()
