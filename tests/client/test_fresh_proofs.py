@@ -5,8 +5,10 @@ from random import Random
 from unittest.mock import patch
 
 import anyio
+import pytest
 
-from bftkit import command, now, schedule
+from bftkit import NotReady, command, now, schedule
+from bftkit.client.proofs import ANSWER_S
 from tests import long_links
 from tests.long_links import Bank, LongLinks, on_long_links
 
@@ -32,3 +34,22 @@ def test_a_proof_is_as_recent_as_an_earlier_read():
 
     with patch.object(long_links, "Bank", TimedBank):
         assert all(read <= proved for read, proved in on_long_links("raft", scenario, delay_s=0.005))
+
+
+def test_a_member_that_withholds_proofs_does_not_delay_each_of_them():
+    async def withhold(request: object) -> None:
+        await anyio.sleep(ANSWER_S)
+        raise NotReady("withheld")
+
+    async def scenario(net: LongLinks) -> None:
+        async with net.client() as client:
+            await client.call(Bank.deposit, "eve")
+            with patch.object(net.nodes[0].runtime.prover, "prove_row", withhold):
+                with pytest.raises(NotReady):
+                    await client.prove(Bank.accounts, "eve", timeout=ANSWER_S / 2)
+                for _ in range(4):
+                    balance = await client.call(Bank.deposit, "eve")
+                    proof = await client.prove(Bank.accounts, "eve", timeout=ANSWER_S * 0.9)
+                    assert proof.verify(net.directory) == balance
+
+    on_long_links("pbft", scenario, delay_s=0.005)

@@ -3,6 +3,7 @@
 Any single member can supply a proof, because the client verifies it.
 """
 
+from collections import defaultdict
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -51,6 +52,11 @@ class ClientProofs:
         self._epochs = epochs
         self._queries = queries
         self._send = send
+        self._wasted_s = defaultdict[int, float](float)
+        """The duration of each member's latest request, unless that request yielded a proof.
+
+        A call first tries the other members for that long, so that a silent member does not delay every proof.
+        """
 
     async def fetch(self, command: Receipt | tuple[int, bytes], timeout: float) -> CommandProof:
         """Fetch the proof of a command signed by this client.
@@ -109,17 +115,21 @@ class ClientProofs:
 
     async def _first_valid(self, operation: AdminOperation, verified: Callable[[bytes], T], timeout: float) -> T:
         """Ask the members in turn until `verified` accepts an answer."""
-        reason = "no member answers"
+        reason, began = "no member answers", anyio.current_time()
         with anyio.move_on_after(timeout):
             while True:
-                refusals = 0
+                refusals, has_asked_all = 0, True
                 for replica, name in enumerate(self._queries.names):
+                    if anyio.current_time() - began < min(self._wasted_s[replica] - PAUSE_S, timeout / 2):
+                        has_asked_all = False
+                        continue
                     answer = await self._query_one(replica, operation)
                     if answer is None:
                         continue
                     try:
                         if answer.refusal is None:
-                            return verified(answer.body)
+                            proof, self._wasted_s[replica] = verified(answer.body), 0.0
+                            return proof
                         reason = f"{name}: {answer.refusal.text}"
                         refusals += answer.is_final
                         if not answer.is_final:
@@ -127,16 +137,20 @@ class ClientProofs:
                     except (MalformedMessage, NotProved) as error:
                         reason = f"{name}: {error}"
                 # One refusal may come from a Byzantine member; `weak` of them include a correct one.
-                if refusals >= self._queries.quorum.weak:
+                if has_asked_all and refusals >= self._queries.quorum.weak:
                     raise Rejected(reason)
                 await anyio.sleep(PAUSE_S)
         raise NotReady(f"timed out waiting for a proof; {reason}")
 
     async def _query_one(self, replica: int, operation: AdminOperation) -> AdminResponse | None:
-        # For all other members `send` returns False, as for unreachable ones, so `ask_all` does not wait for them.
-        answers = await self._queries.ask_all(
-            operation, lambda member, request: member == replica and self._send(member, request), ANSWER_S
-        )
+        began = anyio.current_time()
+        try:
+            # For all other members `send` returns False, as for unreachable ones, so `ask_all` does not wait for them.
+            answers = await self._queries.ask_all(
+                operation, lambda member, request: member == replica and self._send(member, request), ANSWER_S
+            )
+        finally:
+            self._wasted_s[replica] = anyio.current_time() - began
         return answers[replica] if replica < len(answers) else None
 
     def _command_proof(
