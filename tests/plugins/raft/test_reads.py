@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from msgspec.structs import replace
 
-from bftkit.core.inputs import ReadIndexRequest
+from bftkit.core.inputs import ReadIndexRequest, TransferLeadership
 from bftkit_raft.election import become_follower
 from bftkit_raft.engine import SPEC
 from bftkit_raft.messages import AppendEntries, AppendRejected, ReadIndex, ReadIndexReply, ReadIndexSession, TimeoutNow
@@ -309,3 +311,32 @@ def test_groups_with_leases_elect_and_serve():
 def test_a_crash_tolerant_engine_cannot_serve_reads_from_one_members_votes():
     with pytest.raises(ValueError, match="cannot set `voted_position`"):
         replace(SPEC, answers_reads=False, voted_position=lambda engine: engine.state.log.last)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_lease_reads_are_linearizable_under_random_transfers_restarts_and_late_messages(seed):
+    random, members = Random(seed), 3
+    group = group_of(members, seed, lease_reads=True, clock_drift_percent=0, election_timeout_ms=200, heartbeat_ms=20)
+    committed, muted = [0], set[int]()
+    group.deliverable = lambda sender, receiver, what: sender == receiver or receiver not in muted
+    for step in range(400):
+        member = random.randrange(members)
+        match random.randrange(20):
+            case 0 | 1:
+                muted = {member} - muted
+            case 2:
+                group.delay_ms = (1, random.choice([3, 3, 30, 400]))
+            case 3 | 4:
+                for instance in group.instances:
+                    group.step(instance, TransferLeadership(group.now, member))
+            case 5 | 6:
+                group.submit(f"b{step}", member)
+            case 7 if step % 4 == 0:
+                group.crash(member)
+                group.restart(member)
+        committed.append(max(committed[-1], *(each.engine.state.commit for each in group.instances)))
+        for instance in group.instances:
+            group.step(instance, ReadIndexRequest(group.now, len(committed) - 1))
+        group.run(15)
+    assert group.reads
+    assert all(read.position >= committed[read.token] for _, read in group.reads)
