@@ -365,7 +365,14 @@ def test_a_url_can_express_none(kind, text, value):
     assert http.from_parameters([("value", text)]) == http.procedure.encode((value,), {})
 
 
-@pytest.mark.parametrize("kind", [IntFlag("Open", ["READ"]), Flag("Wide", [f"BIT{bit}" for bit in range(17)])])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        IntFlag("Open", ["READ"]),
+        Flag("Wide", [f"BIT{bit}" for bit in range(17)]),
+        Flag("Endless", {"READ": 1, "ALL": -1}),
+    ],
+)
 def test_a_flag_whose_cached_values_could_fill_the_memory_is_refused(kind):
     def grant(self, rights): ...
 

@@ -6,7 +6,8 @@ from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.core.batch import CommittedBatch
 from bftkit.errors import ApplicationError
-from tests.mutants.runner import DirectCheck, Mutant
+from tests.app.typed import test_nesting
+from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
 
 
 class _Machine:
@@ -80,6 +81,20 @@ MUTANTS = (
         "bftkit.app.execution.user_code:at_fixed_depth",
         lambda original: lambda function, argument: function(argument),
         (DirectCheck(_look_at_depth),),
+    ),
+    Mutant(
+        "user code: an error quotes the overflow",
+        "The error for a deep value has the same text on every replica.",
+        "bftkit.app.typed.values:encoding_problem",
+        lambda original: lambda value, error: str(error),
+        fails(test_nesting.test_a_value_that_a_command_nests_too_deeply_fails_alike_at_every_depth, "row", None),
+    ),
+    Mutant(
+        "user code: an undeclared part has any depth",
+        "A deep result fails on every replica, even if its type ignores the deep part.",
+        "bftkit.app.typed.values:ValueCodec.encode",
+        rewriting("not self._may_nest and", "False and"),
+        fails(test_nesting.test_a_value_that_a_command_nests_too_deeply_fails_alike_at_every_depth, "result", None),
     ),
 )
 """All of them."""

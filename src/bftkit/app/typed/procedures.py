@@ -25,6 +25,7 @@ from bftkit.app.typed.values import (
     Layout,
     ValueCodec,
     class_attributes,
+    encoding_problem,
     equality_is_whole,
     refuse_decimal_nan,
     require_bounded_flags,
@@ -423,7 +424,8 @@ class Procedure:
                 require_unchanged(arguments, arrived)
         except (msgspec.MsgspecError, ArithmeticError, RecursionError, TypeError, UnicodeError) as error:
             names = self.arguments.__struct_fields__
-            problem = re.sub(r"`\$\[(\d+)\]", lambda place: f"`{names[int(place[1]) - 1]}", str(error))
+            problem = encoding_problem(arguments, error)
+            problem = re.sub(r"`\$\[(\d+)\]", lambda place: f"`{names[int(place[1]) - 1]}", problem)
             raise TypeError(f"{self._title}: {problem}") from None
         return data
 

@@ -8,6 +8,7 @@ import dataclasses
 import re
 import reprlib
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from copy import copy as copy_of
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
@@ -37,6 +38,7 @@ BELOW_A_MICROSECOND = re.compile(r"\.[0-9]{6}0*+[1-9]")
 MAX_FLAG_BITS = 16
 """Maximum number of bits that a Flag in an argument may define."""
 
+_TOO_DEEP = f"the value exceeds the maximum nesting depth of {MAX_DEPTH}"
 _SIMPLE = (bool, bytes, float, int, str, type(None))
 _RECURSION = types.NoneType()
 """Sentinel for a recursive type."""
@@ -92,7 +94,7 @@ class ValueCodec:
         parts = list(_parts(annotation))
         self.is_mutable: bool = any(isinstance(part, _MUTABLE) for part in parts)
         """Whether values of this type are mutable."""
-        self._may_nest = any(isinstance(part, types.AnyType) for part in parts)
+        self._may_nest = any(isinstance(part, types.AnyType | types.RawType) for part in parts)
         self._equality_is_whole = equality_is_whole(annotation)
         self._has_post_init = any(hasattr(_class_of(part), "__post_init__") for part in parts)
         self._has_open_enum = any(map(has_missing_hook, parts))
@@ -133,9 +135,11 @@ class ValueCodec:
             if type(value) is self._simple:
                 return data
             if self._may_nest and is_nested_too_deep(data):
-                raise ValueError(f"the value exceeds the maximum nesting depth of {MAX_DEPTH}")
+                raise ValueError(_TOO_DEEP)
             copy = self.decode(data)
             if not (self._equality_is_whole and _is_equal(copy, value)):
+                if not self._may_nest and is_nested_too_deep(data):  # the decoder may have skipped an undeclared part
+                    raise ValueError(_TOO_DEEP)
                 _require_same_types(value, copy, is_strict=self._is_stored)
                 data = encode(copy)  # includes any changes made by `__post_init__`
                 if self._is_stored and encode(self.decode(data)) != data:
@@ -149,13 +153,32 @@ class ValueCodec:
             if is_local(error):
                 raise
             # One type for all causes: the depth at which msgspec raises RecursionError differs among machines.
-            raise TypeError(f"invalid value for {self._title}: {error}") from None
+            raise TypeError(f"invalid value for {self._title}: {encoding_problem(value, error)}") from None
 
     def user_error(self, error: Exception) -> BaseException | None:
         """Return the application exception that caused a `decode` error, or None if the data itself is invalid."""
         # Msgspec discards what the `_missing_` of an enum raises.
         raised = raised_by_user(error)
         return error if raised is None and self._has_open_enum else raised
+
+
+def encoding_problem(value: Any, error: Exception) -> str:
+    """Describe why a value cannot be encoded, in the same words on every member.
+
+    A command may return this text. A deep value may overflow the stack on some members, and cause another error on the
+    others, so its depth takes precedence over `error`.
+    """
+    level = [value]
+    for _ in range(MAX_DEPTH + 2):
+        below: dict[int, Any] = {}  # by identity, because parts may be shared or cyclic
+        for part in level:
+            if isinstance(part, msgspec.Raw) and is_nested_too_deep(bytes(part)):
+                return _TOO_DEEP
+            with suppress(AttributeError):  # a dataclass may lack an attribute
+                below.update((id(item), item) for item in contents_of(part))
+        if not (level := list(below.values())):
+            return str(error)
+    return _TOO_DEEP
 
 
 def _is_equal(one: Any, other: Any) -> bool:
@@ -372,8 +395,8 @@ def require_bounded_flags(annotation: Any, title: str) -> None:
     """
     for part in _parts(annotation):
         if isinstance(part, types.EnumType) and issubclass(part.cls, Flag):
-            members = vars(part.cls)
-            if members["_boundary_"] is KEEP or members["_flag_mask_"].bit_count() > MAX_FLAG_BITS:
+            boundary, mask = vars(part.cls)["_boundary_"], vars(part.cls)["_flag_mask_"]
+            if boundary is KEEP or mask < 0 or mask.bit_count() > MAX_FLAG_BITS:  # `ALL = -1` has every bit
                 raise ConfigurationError(
                     f"unbounded Flag in {title}: Python would cache every value that a client sends; declare "
                     f"{part.cls.__name__} with `boundary=enum.STRICT` and at most {MAX_FLAG_BITS} bits, or use an int"
