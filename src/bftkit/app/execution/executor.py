@@ -659,22 +659,39 @@ class Executor:
         self.changes = ChangeStateMachine(header.changes)
 
     @contextmanager
-    def rewound(self, stream: Iterable[bytes]) -> Iterator["Executor"]:
+    def rewound(self, stream: Iterable[bytes], current: Iterable[bytes]) -> Iterator["Executor"]:
         """Lend a byte-level state machine to a scratch executor that starts from an earlier snapshot.
 
-        The scratch executor records no blocks. On exit, the state machine gets its current state back.
+        The scratch executor records no blocks. On exit, the state machine gets its state back from `current`, which
+        must be a copy: `snapshot` may return a view that restoring invalidates.
 
         Raises:
             StorageError: The stream is damaged.
-            ApplicationError: The state machine cannot save or restore a state.
+            ApplicationError: The state machine cannot restore a state, or has not got its current state back.
         """
-        current, scratch = self.snapshot(), copy(self)
+        roots, scratch = self.roots(), copy(self)
         vars(scratch).update(sessions=SessionTable(self._limits), _history=None, _observer=None)
         try:
             scratch.restore(stream)
             yield scratch
         finally:
-            scratch.restore(current)
+            scratch.return_to(current, roots)
+
+    def return_to(self, stream: Iterable[bytes], roots: tuple[bytes, bytes]) -> None:
+        """Restore this replica's own state, which had the given roots, after a temporary replacement.
+
+        Raises:
+            ApplicationError: The state is lost, so the node must restart from its disk.
+        """
+        try:
+            self.restore(stream)
+        except StorageError as error:
+            raise ApplicationError(f"cannot return to the current state: {error}; restart the node") from error
+        if self.roots() != roots:
+            raise ApplicationError(
+                "cannot return to the current state: its root has changed; restart the node, and check that restoring "
+                "replaces the whole state and leaves earlier snapshots intact"
+            )
 
     def query(self, request: bytes) -> Result:
         """Run a query against the current state and return its answer or failure."""

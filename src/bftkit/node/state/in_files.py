@@ -2,6 +2,8 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from threading import Lock
 
 import msgspec
 
@@ -10,7 +12,7 @@ from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.snapshot_codec import SnapshotStream, open_snapshot_stream
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.ids import canonical
-from bftkit.core.merkle import MerkleRoot
+from bftkit.core.merkle import MerkleRoot, merkle_root_of
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError, StorageFull
 from bftkit.host.storage.snapshots.store import ServedChunk, SnapshotStore
 from bftkit.node.body_cache import BodyCache
@@ -33,6 +35,7 @@ class StateInFiles:
         self._hit = hit
         self._kept: dict[int, Iterable[bytes]] = {}
         """In-memory state copies that await certification, keyed by position."""
+        self._reading_kept = Lock()
         self._held: int | None = None
         """The log position of a certified state that is waiting to be saved.
 
@@ -180,10 +183,11 @@ class StateInFiles:
 
     def save(self, job: SaveSnapshot) -> MerkleRoot | None:
         """Write a retained copy of the state to a snapshot file."""
-        state = self._kept.get(job.certificate.position)
-        if self._held == job.certificate.position:
-            self._held = None  # even if the disk is full: a newer state may be smaller
-        return None if state is None else self._write(job, state)
+        with self._reading_kept:
+            state = self._kept.get(job.certificate.position)
+            if self._held == job.certificate.position:
+                self._held = None  # even if the disk is full: a newer state may be smaller
+            return None if state is None else self._write(job, state)
 
     def rebuild(self, job: SaveSnapshot, replay: Replay, bodies: BodyCache) -> MerkleRoot | None:
         """Execute logged batches again, and save the resulting snapshot unless it is already durable.
@@ -192,10 +196,14 @@ class StateInFiles:
             StorageError: The earlier snapshot or a batch is unreadable, the result is not the certified state, or the
                 snapshot cannot be written. The current state is intact.
         """
-        checkpoint = job.certificate.checkpoint
+        checkpoint, executor = job.certificate.checkpoint, self._executor
         if checkpoint.position <= self._durable:
             return None
-        with self._executor.rewound(self.parts(replay.height)) as scratch:
+        with (
+            self._checking_kept(),
+            self.snapshots.set_aside(executor.snapshot()) as current,
+            executor.rewound(self.parts(replay.height), current) as scratch,
+        ):
             for height, (ref, epoch, is_verified) in enumerate(replay.batches, replay.height + 1):
                 if (body := bodies.get(ref.digest)) is None:
                     raise StorageError(f"the batch at height {height} is missing from the log")
@@ -204,6 +212,25 @@ class StateInFiles:
             if scratch.roots() != (checkpoint.state_root, checkpoint.sessions_root):
                 raise StorageError("the replayed state differs from the certified state; run `bftkit check-app`")
             return self._write(job, scratch.snapshot())
+
+    @contextmanager
+    def _checking_kept(self) -> Iterator[None]:
+        """Pause saving, and afterwards discard the retained states that have changed.
+
+        A retained state may be a view, which survives `apply` but not `restore_parts`.
+        """
+        with self._reading_kept:
+            before = {at: self._head_of(state) for at, state in self._kept.items()}
+            try:
+                yield
+            finally:
+                self._kept = {at: state for at, state in self._kept.items() if self._head_of(state) == before[at]}
+
+    def _head_of(self, state: Iterable[bytes]) -> MerkleRoot | None:
+        try:
+            return merkle_root_of(state, self.snapshots.chunk_bytes)
+        except ApplicationError:  # the view can no longer be read
+            return None
 
     def _write(self, job: SaveSnapshot, state: Iterable[bytes]) -> MerkleRoot:
         height = job.certificate.checkpoint.height
@@ -239,14 +266,14 @@ class StateInFiles:
         executor, checkpoint = self._executor, job.certificate.checkpoint
         if (incoming := self.snapshots.received(checkpoint.height, job.head)) is None:
             raise ChunksDamaged
-        before = executor.snapshot()
+        before, roots = executor.snapshot(), executor.roots()
         chunks = incoming.read()
         problem = self._try(chunks, checkpoint)
         # Read the remaining chunks: only a complete read shows whether our disk or the sender is to blame.
         deque(chunks, maxlen=0)
         is_sound = incoming.is_sound()
         if problem or not is_sound:
-            executor.restore(before)
+            executor.return_to(before, roots)
             self.snapshots.refuse(incoming)
             if not is_sound:
                 raise ChunksDamaged
@@ -256,7 +283,7 @@ class StateInFiles:
                 self.snapshots.adopt(incoming, canonical(SnapshotManifest(job.certificate, job.links)))
         except StorageFull:
             # The job is repeated. Until then the replica does not know the new state, so reads must not see it.
-            executor.restore(before)
+            executor.return_to(before, roots)
             raise
         self._forget_states(checkpoint.position)
         if job.replaces_log:

@@ -10,6 +10,7 @@ import hashlib
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from hashlib import sha256
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -19,6 +20,7 @@ from bftkit.core.bounds import MAX_RESULT_BYTES, Payload
 from bftkit.core.merkle import MAX_PATH, MerkleRoot, MerkleTree
 from bftkit.errors import StorageError, StorageFull
 from bftkit.host.storage.atomic_write import (
+    TEMPORARY_SUFFIX,
     join,
     make_durable_directory,
     remove_leftovers,
@@ -116,6 +118,29 @@ class SnapshotStore:
         writer = SnapshotWriter(height, manifest, self.chunk_bytes)
         replace_file(self._storage, self._path(height), writer.content(parts))
         return self._saved(writer.info())
+
+    @contextmanager
+    def set_aside(self, parts: Iterable[Buffer]) -> Iterator[Iterator[bytes]]:
+        """Write a stream to a temporary file, and yield an iterator that reads it back.
+
+        Raises:
+            StorageError: The file cannot be written, or the iterator finds it damaged.
+        """
+        path, writer = join(self._directory, "aside" + TEMPORARY_SUFFIX), SnapshotWriter(0, b"", self.chunk_bytes)
+
+        def read(info: SnapshotInfo) -> Iterator[bytes]:
+            for start, digest in zip(range(0, info.total_bytes, self.chunk_bytes), info.chunk_digests, strict=True):
+                data = self._storage.read(path, PREAMBLE_BYTES + start, min(self.chunk_bytes, info.total_bytes - start))
+                if sha256(data).digest() != digest:
+                    raise StorageError(f"{path} is damaged", path)
+                yield data
+
+        try:
+            replace_file(self._storage, path, writer.content(parts))
+            yield read(writer.info())
+        finally:
+            with suppress(StorageFull):  # the next start removes it
+                remove_if_exists(self._storage, path)
 
     def _saved(self, info: SnapshotInfo) -> SnapshotInfo:
         # Invalidate the cached tree of a replaced snapshot.
