@@ -24,6 +24,7 @@ from bftkit.testing.simulation import finish
 from tests.app.export import test_exact_json
 from tests.mutants.library.schedules import AWAY, BUSY, CHANGING
 from tests.mutants.runner import DirectCheck, GroupTest, Mutant, Schedules, doing_nothing, fails, rewriting
+from tests.node.state import test_rebuild
 from tests.replication.replica import test_message_validation
 from tests.replication.replica.epochs import test_epochs_gone_wrong, test_unproven_log
 from tests.replication.replica.sync import test_no_common_snapshot, test_state_sources, test_withheld_chunks
@@ -378,14 +379,42 @@ MUTANTS = (
         "A lagging member gets equal offers even if the next checkpoint needs its vote.",
         "bftkit.replication.replica.sync.checkpointing:Checkpointing._rebuild_if_stalled",
         doing_nothing,
-        fails(test_no_common_snapshot.test_a_stalled_group_rebuilds_a_common_snapshot, "pbft"),
+        fails(test_no_common_snapshot.test_a_stalled_group_rebuilds_a_common_snapshot, "pbft", 0),
     ),
     Mutant(
         "states: a rebuild leaves the earlier state",
         "After a rebuild, the state machine has its current state again.",
         "bftkit.app.execution.executor:Executor.rewound",
-        rewriting("scratch.restore(current)", "pass"),
-        fails(test_no_common_snapshot.test_a_stalled_group_rebuilds_a_common_snapshot, "pbft"),
+        rewriting("scratch.return_to(current, roots)", "pass"),
+        fails(test_no_common_snapshot.test_a_stalled_group_rebuilds_a_common_snapshot, "pbft", 0),
+    ),
+    Mutant(
+        "states: a rebuild waits for the peer's next turn",
+        "Earlier requests for snapshots do not prolong a stall.",
+        "bftkit.replication.replica.sync.checkpointing:Checkpointing._rebuild_if_stalled",
+        rewriting("self._rebuilt_for != self.wanted or ", ""),
+        fails(test_no_common_snapshot.test_a_stalled_group_rebuilds_a_common_snapshot, "pbft", 20),
+    ),
+    Mutant(
+        "states: a rebuild returns to a view",
+        "The current state is copied before the state machine restores another.",
+        "bftkit.node.state.in_files:StateInFiles.rebuild",
+        rewriting("height), current)", "height), executor.snapshot())"),
+        fails(test_rebuild.test_rebuilds_change_neither_the_state_nor_a_later_snapshot),
+    ),
+    Mutant(
+        "states: a changed view is saved",
+        "A retained state that a rebuild has changed never becomes a snapshot.",
+        "bftkit.node.state.in_files:StateInFiles._head_of",
+        doing_nothing,
+        fails(test_rebuild.test_rebuilds_change_neither_the_state_nor_a_later_snapshot),
+    ),
+    Mutant(
+        "states: a return is not verified",
+        "A member that cannot get its state back stops.",
+        "bftkit.app.execution.executor:Executor.return_to",
+        rewriting("self.roots() != roots", "False"),
+        fails(test_rebuild.test_a_member_stops_if_a_failed_installation_has_destroyed_its_state),
     ),
     Mutant(
         "states: a deleted snapshot has priority",

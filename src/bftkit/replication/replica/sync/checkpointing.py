@@ -58,6 +58,8 @@ class Checkpointing:
         """For each peer: how many snapshots it has triggered, and the earliest time at which it may trigger another."""
         self._asked_at = -1, 0
         """The executed position at the latest request for a new snapshot, and the time of the first request there."""
+        self._rebuilt_for = 0
+        """The value of `wanted` at the latest rebuild."""
 
     # -- votes ----------------------------------------------------------------------------------------------------
 
@@ -186,7 +188,8 @@ class Checkpointing:
         if message.needs_new and not is_typed and self.wanted <= stable.position and self._grants_snapshot(sender):
             self.wanted = (commits.executing // commits.interval + 1) * commits.interval
             commits.snapshot_every_checkpoint()
-        if message.needs_new and not is_typed:
+            self._asked_at = commits.executed, self._context.now
+        if message.needs_new and not is_typed and self.wanted > stable.position:
             self._rebuild_if_stalled(sender)
 
     def _rebuild_if_stalled(self, peer: ReplicaIndex) -> None:
@@ -201,8 +204,9 @@ class Checkpointing:
         is_stalled = context.now - self._asked_at[1] >= NEW_SNAPSHOT_TICKS * context.settings.tuning.sync_grace_ms
         if held is None or not commits.base <= held[0].position < stable.position <= commits.executed:
             return
-        if is_stalled and self._grants_snapshot(peer):
-            batches = []
+        # The request for `wanted` includes one rebuild, because the peer's next turn may be days away.
+        if is_stalled and (self._rebuilt_for != self.wanted or self._grants_snapshot(peer)):
+            self._rebuilt_for, batches = self.wanted, []
             for position, ref in commits.batches(held[0].position):
                 if position <= stable.position:
                     epoch = epoch_at(context.transitions, position)
