@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from bftkit import Client
 from bftkit.admin.backup.from_dir import replay_dir, save_from_dir
 from bftkit.admin.backup.from_members import save_backup
 from bftkit.admin.backup.restore import restore_backup
@@ -11,6 +12,7 @@ from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import SwapRequest
 from bftkit.errors import ConfigurationError, Rejected
 from tests.admin.backup.clusters import PATIENT, contents, count, counted, new_net, restored_net, running
+from tests.machines import add
 
 pytestmark = pytest.mark.anyio
 
@@ -61,3 +63,13 @@ async def test_a_node_without_a_snapshot_has_its_log(tmp_path):
         replay_dir(net.directory / "n0", tmp_path / "backup", "bftkit.batteries.counter:Counter")
     assert replay_dir(net.directory / "n0", tmp_path / "backup")[0].height == last + 1
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "net"]
+
+
+async def test_a_replay_that_ends_at_a_damaged_batch_says_so(tmp_path):
+    async with running(new_net(tmp_path / "net", replicas=2)) as net:
+        async with Client.open(net.directory, open_timeout_s=60) as client:
+            await client.submit(add(b"intact", 1), timeout=60)
+        await count(net, 3)
+    for segment in (net.directory / "n0/data/log").iterdir():
+        segment.write_bytes(segment.read_bytes().replace(b"intact", b"rotten"))
+    assert "after a missing or damaged batch" in replay_dir(net.directory / "n0", tmp_path / "backup")[0].source

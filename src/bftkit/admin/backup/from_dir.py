@@ -186,7 +186,10 @@ def replay_dir(
         manifest = BackupManifest(node.first, replica.transitions, end, head, SystemClock().wall_time(), False)
         with writing_backup(path, manifest) as writer:
             writer.add(stream)
-    return SavedBackup.of(path, manifest, str(directory), "application"), node.first
+    source = str(directory)
+    if executor.height < replica.commits.height:
+        source += f", whose log continues to height {replica.commits.height} after a missing or damaged batch"
+    return SavedBackup.of(path, manifest, source, "application"), node.first
 
 
 def _current_state(executor: Executor, state: StateKeeper) -> tuple[MerkleRoot, Iterable[bytes]]:
