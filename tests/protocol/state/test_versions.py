@@ -16,11 +16,13 @@ from tests.protocol.state.states import (
     change,
     content_of,
     flipped,
+    move_into,
     sample,
     small_nodes,
     stored,
     view_of,
 )
+from tests.protocol.state.syncing import Sync
 
 KEYS = [b"%02d" % number for number in range(24)]
 CHANGES = st.dictionaries(st.sampled_from(KEYS), st.sampled_from([None, 10, 2_000, 4_000, PIECE_BYTES + 1]))
@@ -110,6 +112,22 @@ class History(RuleBasedStateMachine):
         self.kept = {at: content for at, content in self.kept.items() if at <= position}
         self.present = self.committed = self.kept[position]
         assert self.versions.head.height == position
+
+    @precondition(lambda self: self.kept)
+    @rule(sizes=CHANGES, place=st.integers(0, 5), is_finished=st.booleans())
+    def fetch(self, sizes, place, is_finished):
+        """Graft a state that descends from any kept version, and perhaps crash before its snapshot is written."""
+        self.commit({}, False, ())
+        self.height += 1
+        source = view_of(self.database, self.versions.kept[place % len(self.kept)].trees)
+        move_into(CountingDatabase(), source)
+        change(source, {key: size and bytes(size) for key, size in sizes.items()})
+        self.versions = Sync(source, CountingDatabase(), self.height).install(self.rows, self.versions)
+        if is_finished:
+            self.present = self.kept[self.height] = content_of(source)
+        else:
+            self.reopen()
+        self.commit({}, False, ())
 
     @invariant()
     def every_version_is_readable(self):
