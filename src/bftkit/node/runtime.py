@@ -235,6 +235,7 @@ class NodeRuntime(NodeTasks):
         self._parts = parts
         self.metrics: MetricsSource = MetricsSource(parts.settings)
         self._state: StateKeeper | None = None
+        self._failures = FailureLog(self.name, parts.clock)
         self._handed_over = anyio.Event()
         self._has_begun = self._is_built = False
 
@@ -327,8 +328,7 @@ class NodeRuntime(NodeTasks):
 
     def _recover(self, log: Log, verifier: SignatureVerifier) -> tuple[Executor, ReplicaDisk]:
         """Recover the replica and its state from the latest snapshot and the log."""
-        parts, settings = self._parts, self._parts.settings
-        failures = FailureLog(self.name, parts.clock)
+        parts, settings, failures = self._parts, self._parts.settings, self._failures
         executor = Executor(
             self._application,
             settings.genesis,
@@ -694,6 +694,8 @@ class NodeRuntime(NodeTasks):
         event = self._reports.event(report, self.settings.membership, self.replica.commits.position)
         if event is not None:
             self._events.publish(event)
+        if isinstance(report, reports.DivergedReport | reports.StatesDifferReport):
+            self._failures.note_divergence(self.replica.checkpoints.stable.checkpoint.height)
         if isinstance(report, reports.AccusedReport):
             self.audit.accused(report.evidence)
             self._view.evidence.add(report.evidence)

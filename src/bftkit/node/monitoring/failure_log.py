@@ -5,9 +5,11 @@ Clients see only the exception type.
 
 import logging
 import traceback
+from collections import deque
 
 from bftkit.app.execution.user_code import FailedCall
 from bftkit.app.typed.transaction import large_field_warning
+from bftkit.core.skip import format_entry
 from bftkit.host.clock import Clock
 from bftkit.host.log_lines import log_event
 
@@ -16,6 +18,9 @@ PAUSE_MS = 60_000
 
 The limit is needed because clients can trigger exceptions at any rate.
 """
+
+OVERFLOWS_KEPT = 1_000
+"""Number of recent commands with a RecursionError that a node can name when the states diverge."""
 
 _logger = logging.getLogger("bftkit.application")
 
@@ -28,10 +33,13 @@ class FailureLog:
         self._clock = clock
         self._latest: dict[tuple[str, str], tuple[int, int]] = {}
         """The last logging time and the number of suppressed repeats, keyed by exception type and source line."""
+        self._overflows: deque[tuple[int, int]] = deque(maxlen=OVERFLOWS_KEPT)
 
     def note(self, failed: FailedCall) -> None:
         """Log a failed call, unless the same failure was logged within the last `PAUSE_MS`."""
         kind, now = type(failed.error).__name__, self._clock.now_ms()
+        if failed.index is not None and isinstance(failed.error, RecursionError):
+            self._overflows.append((failed.height, failed.index))
         place = _place(failed.error)
         logged_at, more = self._latest.get((kind, place), (now - PAUSE_MS, 0))
         if now - logged_at < PAUSE_MS:
@@ -50,6 +58,15 @@ class FailureLog:
         except Exception:
             error, text = None, f"{text}; its traceback, which ends at {place}, cannot be formatted"
         log_event(_logger, logging.WARNING, self._node, event, text, error, **about)
+
+    def note_divergence(self, certified_height: int) -> None:
+        """Name the commands since the last certified state that may have overflowed the stack on this member only."""
+        if entries := [format_entry(*entry) for entry in self._overflows.copy() if entry[0] > certified_height]:
+            text = (
+                f'the states may differ because of a RecursionError at "{",".join(entries)}": bound the recursion '
+                "in the application; if no quorum has the same state, add these entries to node.skip on every member"
+            )
+            log_event(_logger, logging.ERROR, self._node, "overflow_suspected", text)
 
     def note_skip(self, entries: str) -> None:
         """Warn that `node.skip` is set, because an incorrect setting can undo executed commands."""

@@ -1,0 +1,57 @@
+"""Members that an unbounded recursion has split name the command, and continue once they skip it."""
+
+import re
+from contextlib import suppress
+
+import msgspec
+import pytest
+
+from bftkit import Cluster, CommandFailed, NotReady
+from bftkit.core.epoch import Limits
+from bftkit.core.skip import parse_entry
+from tests.node.state.clusters import INTERVAL, NO_SNAPSHOTS, PATIENCE_S, until
+
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("anyio_backend", ["asyncio"], indirect=True)]
+
+
+def descend(levels: int) -> int:
+    return descend(levels - 1) if levels else 1
+
+
+class Diver:
+    """Counts dives. The `handicap` stands for the frames that only some interpreters count."""
+
+    def __init__(self, handicap: int) -> None:
+        self.handicap, self.dives = handicap, 0
+
+    def apply(self, command: bytes) -> bytes:
+        self.dives += descend(int(command) + self.handicap)
+        return self.snapshot()
+
+    def snapshot(self) -> bytes:
+        return b"%d" % self.dives
+
+    def restore(self, data: bytes) -> None:
+        self.dives = int(data)
+
+
+@pytest.mark.parametrize("engine", ["pbft", "raft", "hotstuff"])
+@pytest.mark.quick("*pbft*")
+async def test_the_log_names_the_entries_whose_skipping_ends_the_split(engine, caplog):
+    handicaps, limits = [0, 400] * 4, Limits(checkpoint_interval=INTERVAL)
+    cluster = Cluster.in_memory(4, lambda: Diver(handicaps.pop()), engine=engine, limits=limits)
+    cluster.tuning = NO_SNAPSHOTS
+    async with cluster:
+        for levels in (b"5000", b"600"):  # the first failure uses up the rate limit for tracebacks
+            with suppress(CommandFailed):
+                await cluster.submit(levels, timeout=PATIENCE_S)
+        with pytest.raises(NotReady, match="different states"):
+            for _ in range(10 * INTERVAL):
+                await cluster.submit(b"0", timeout=PATIENCE_S)
+        await until(lambda: all(node.runtime.replica.checkpoints.divergence for node in cluster.nodes))
+    named = re.findall(r'RecursionError at "(.*?)"', caplog.text)
+    skip = frozenset(map(parse_entry, ",".join(named).split(",")))
+    cluster.adapt = lambda parts: msgspec.structs.replace(parts, skip=skip)
+    async with cluster:
+        dives = [int((await node.submit(b"0", timeout=PATIENCE_S)).result) for node in cluster.nodes * INTERVAL]
+        assert dives == list(range(dives[0], dives[-1] + 1))
