@@ -6,7 +6,7 @@ from hashlib import sha256
 
 import anyio
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import given, settings, strategies as st
 
 from bftkit import Cluster
 from bftkit.batteries.sqlite_kv import SqliteKeyValue
@@ -94,6 +94,7 @@ class ReplacedJournal(Journal):
         self.entries = list(parts)
 
 
+@settings(deadline=None, report_multiple_bugs=False)
 @given(
     st.sampled_from([Journal, ReplacedJournal]),
     st.lists(st.sampled_from(["keep", "save", "rebuild", "fail"]), max_size=10),
@@ -107,7 +108,10 @@ def test_rebuilds_change_neither_the_state_nor_a_later_snapshot(machine, steps):
         if step != "keep":
             base = max(rig.snapshots.heights(), default=0)
             replay = None if step == "save" else Replay(base, tuple(batches[base : -2 if step == "fail" else -1]))
-            events = rig.stage.work([SaveSnapshot(certificates[position - 1], replay=replay)]).events
+            try:
+                events = rig.stage.work([SaveSnapshot(certificates[position - 1], replay=replay)]).events
+            except ApplicationError as error:
+                raise AssertionError("the member stops") from error
             assert step == "save" or bool(events) == (step == "rebuild")
             assert len(rig.storage.list("snapshots")) == len(rig.snapshots.heights())
             restarted = Rig(machine=machine())
