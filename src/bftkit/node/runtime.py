@@ -697,8 +697,8 @@ class NodeRuntime(NodeTasks):
         if isinstance(report, reports.DivergedReport | reports.StatesDifferReport):
             self._failures.note_divergence(self.replica.checkpoints.stable.checkpoint.height)
         if isinstance(report, reports.AccusedReport):
-            self.audit.accused(report.evidence)
-            self._view.evidence.add(report.evidence)
+            if self._view.evidence.add(report.evidence):
+                self.audit.accused(report.evidence)
         elif isinstance(report, reports.LeftReport):
             self._reason, self.is_removed = report.detail, True
             self.stop()

@@ -32,6 +32,7 @@ FORGERIES = {
     "a retransmission": signed(1, second=ONE),
     "two slots": signed(1, second=replace(OTHER, position=8)),
     "a repeatable kind": signed(1, replace(ONE, kind="backup"), replace(OTHER, kind="backup")),
+    "a corrected checkpoint": signed(1, replace(ONE, kind="checkpoint"), replace(OTHER, kind="checkpoint")),
 }
 
 
@@ -54,8 +55,9 @@ def test_evidence_outlives_its_epoch_but_not_the_key():
 
 def test_a_node_reports_only_the_first_conclusive_evidence_against_each_current_member():
     store = EvidenceStore(SETTINGS)
-    for evidence in (FORGERIES["a repeatable kind"], signed(4), signed(3), signed(3, OTHER, ONE)):
-        store.add(evidence)
+    assert not store.add(FORGERIES["a corrected checkpoint"])
+    for evidence in (signed(4), signed(3), signed(3, OTHER, ONE)):
+        assert store.add(evidence)
     assert [held.evidence for held in store.report()] == [signed(4), signed(3)]
     store.enter(WITHOUT_N4)
     assert store.report() == (HeldEvidence(0, signed(3)),)

@@ -7,12 +7,12 @@ MUTANTS = tuple(
     Mutant(
         f"reported evidence: {name}",
         "A Byzantine member cannot make the tools accuse a correct member.",
-        "bftkit.client.status.evidence:_verified",
+        "bftkit.client.status.evidence:equivocation_problem",
         rewriting(old, new),
         fails(check, forgery),
     )
     for name, old, new, forgery in (
-        ("one valid signature suffices", "not all(", "not any(", "one false signature"),
+        ("one valid signature suffices", "if all(", "if any(", "one false signature"),
         ("any kind counts", "(evidence, kinds)", "(evidence, [evidence.first.kind])", "a repeatable kind"),
     )
 )

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from bftkit.core.batch import make_batch
 from bftkit.node.audit.entry import Actor, AuditAction
-from bftkit.node.audit.events import batch_invalid, evidence_problem, log_followed, start_anchor
+from bftkit.node.audit.events import batch_invalid, log_followed, member_accused, start_anchor
 from bftkit.node.audit.verify import History
 from bftkit.protocol.reconfig.change import ChangeRequest, request_statement
 from bftkit.protocol.reconfig.commands import ChangeStateMachine, CommitChange, Followed, ProposeChange, ready_statement
+from tests.client.status.test_evidence import FORGERIES, SETTINGS, signed as equivocation
 from tests.node.audit.audit_logs import entry
 from tests.replication.replica.epochs.changes import change_of, governed, request_of, signed
 from tests.replication.replica.parts import KEYS, genesis_of
@@ -17,21 +19,35 @@ from tests.replication.replica.parts import KEYS, genesis_of
 GENESIS = genesis_of()
 MEMBER = GENESIS.config.members[0]
 ACCUSED = Actor("member", MEMBER.name, MEMBER.public_key.hex())
-DETAILS = {"kind": "vote", "view": 1, "position": 1, "contents": ["aa", "bb"], "signatures": ["00" * 64] * 2}
+
+
+def accusation_problem(evidence, *, epoch=0, actor=None, **details) -> str | None:
+    history, event = History(), member_accused(SETTINGS.genesis.config, evidence)
+    history.add_chain(SETTINGS.genesis, ())
+    anchor, actors = replace(start_anchor(SETTINGS.genesis), epoch=epoch), (actor,) if actor else event.actors
+    written = entry(1, action=event.action, actors=actors, details={**event.details, **details}, anchor=anchor)
+    return history.problem(written, "a log")
+
+
+@pytest.mark.parametrize("forgery", [name for name in FORGERIES if name != "unknown signer"])
+def test_an_audit_log_follows_the_same_rule_for_evidence_as_a_status(forgery):
+    assert accusation_problem(equivocation(1)) is None
+    assert "not valid" in accusation_problem(FORGERIES[forgery])
 
 
 @pytest.mark.parametrize(
-    ("actor", "details", "problem"),
+    ("changes", "problem"),
     [
-        (ACCUSED, {}, "has not signed both statements"),
-        (Actor("member", "n9"), {}, "n9 is not a member of epoch 0"),
-        (ACCUSED, {"view": 1 << 80}, "cannot be read"),
-        (ACCUSED, {"contents": ["aa", 7]}, "cannot be read"),
-        (ACCUSED, {"contents": ["aa", "aa"]}, "do not contradict each other"),
+        ({"actor": Actor("member", "n9")}, "n9 is not a member of epoch 0"),
+        ({"view": 1 << 80}, "cannot be read"),
+        ({"kind": ["prepare"]}, "cannot be read"),
+        ({"contents": ["aa", 7]}, "cannot be read"),
+        ({"contents": ["61" * 32, "61" * 32, "62" * 32]}, "cannot be read"),
+        ({"epoch": 1}, "without the keys of epoch 1"),
     ],
 )
-def test_forged_evidence_is_rejected(actor, details, problem):
-    assert problem in (evidence_problem(GENESIS, actor, DETAILS | details) or "")
+def test_one_genuine_vote_frames_no_member(changes, problem):
+    assert problem in accusation_problem(FORGERIES["a retransmission"], **changes)
 
 
 def invalid_batch(signer: int = 0, epoch: int = 0):

@@ -6,12 +6,12 @@ from typing import Any
 
 import msgspec
 
+from bftkit.client.status.evidence import equivocation_problem
 from bftkit.core.batch import BatchBody, batch_statement, decode_header
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.membership import sorted_by_name
-from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
 from bftkit.node.audit.entry import Actor, Anchor, AuditAction, Event
 from bftkit.protocol.reconfig.change import REQUEST_KIND
@@ -231,24 +231,20 @@ def batch_problem(chain: Sequence[Genesis], actor: Actor, details: Mapping[str, 
     )
 
 
-def evidence_problem(genesis: Genesis, actor: Actor, details: Mapping[str, Any]) -> str | None:
+def accusation_problem(genesis: Genesis, actor: Actor, details: Mapping[str, Any]) -> str | None:
     """Check that an audit entry proves that `actor` equivocated in the given epoch.
 
     Returns:
         A description of the problem, or None if the evidence is valid.
     """
-    keys = {member.name: member.public_key for member in genesis.config.membership().replicas}
-    if actor.name not in keys or keys[actor.name].hex() != actor.key:
+    replicas = [(member.name, member.public_key.hex()) for member in genesis.config.membership().replicas]
+    if (accused := (actor.name, actor.key)) not in replicas:
         return f"{actor.name} is not a member of epoch {genesis.config.epoch} with this key"
     try:
         slot = details["kind"], details["view"], details["position"]
-        contents, signatures = ([bytes.fromhex(each) for each in details[name]] for name in ("contents", "signatures"))
-        signed = [statement_bytes(genesis.domain(), Statement(*slot, content)) for content in contents]
-    except (KeyError, TypeError, ValueError, OverflowError):
+        first, second = ((*slot, bytes.fromhex(content)) for content in details["contents"])
+        of_first, of_second = map(bytes.fromhex, details["signatures"])
+        evidence = msgspec.convert((replicas.index(accused), first, of_first, second, of_second), Evidence)
+    except (KeyError, TypeError, *DECODE_ERRORS):
         return "the two statements cannot be read"
-    # Signing the same statement twice is not equivocation: members retransmit messages.
-    if len(set(contents)) != 2 or len(signatures) != 2:
-        return "the two statements do not contradict each other"
-    if not all(map(verify, [keys[actor.name]] * 2, signed, signatures)):
-        return f"{actor.name} has not signed both statements"
-    return None
+    return equivocation_problem(genesis, evidence)

@@ -11,10 +11,11 @@ import msgspec
 
 from bftkit.core.epoch import Genesis
 from bftkit.node.audit.entry import Anchor, AuditAction, AuditChain, AuditEntry, BrokenLine, anchors_problem
-from bftkit.node.audit.events import batch_problem, evidence_problem, start_anchor
+from bftkit.node.audit.events import accusation_problem, batch_problem, start_anchor
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 CHAIN = "the chain of epochs"
+_ACCUSATIONS = AuditAction.MEMBER_ACCUSED, AuditAction.BATCH_INVALID
 
 
 class LogVerdict(msgspec.Struct, kw_only=True):
@@ -75,7 +76,10 @@ class History:
                 return f"{problem}: the first according to {source}"
         self._note(anchor, log)
         if anchor.epoch >= len(self._chain):
-            return None
+            unknown = (
+                f"cannot verify the accusation without the keys of epoch {anchor.epoch}: pass --cluster or --chain"
+            )
+            return unknown if entry.action in _ACCUSATIONS else None
         return self._range_problem(anchor) or self._evidence_problem(entry)
 
     def _note(self, anchor: Anchor, source: str) -> None:
@@ -92,13 +96,13 @@ class History:
         return None
 
     def _evidence_problem(self, entry: AuditEntry) -> str | None:
-        if entry.action not in (AuditAction.MEMBER_ACCUSED, AuditAction.BATCH_INVALID):
+        if entry.action not in _ACCUSATIONS:
             return None
         if len(entry.actors) != 1:
             return "the evidence names no member"
         if entry.action is AuditAction.BATCH_INVALID:
             return batch_problem(self._chain, entry.actors[0], entry.details)
-        problem = evidence_problem(self._chain[entry.anchor.epoch], entry.actors[0], entry.details)
+        problem = accusation_problem(self._chain[entry.anchor.epoch], entry.actors[0], entry.details)
         return None if problem is None else f"the evidence of equivocation is not valid: {problem}"
 
 

@@ -14,12 +14,14 @@ class EvidenceStore:
         """The epoch of the outputs being performed. The replica itself may already be in the next epoch."""
         self._by_key: dict[bytes, HeldEvidence] = {}
 
-    def add(self, evidence: Evidence) -> None:
-        """Store evidence that the replica found in the current epoch."""
+    def add(self, evidence: Evidence) -> bool:
+        """Store evidence that the replica found in the current epoch, or return False if it is inconclusive."""
         settings = self._settings
-        if evidence_problem(evidence, settings.spec.signing) is None:
-            key = settings.membership.public_key(evidence.signer)
-            self._by_key.setdefault(key, HeldEvidence(settings.epoch, evidence))
+        if evidence_problem(evidence, settings.spec.signing):
+            return False
+        key = settings.membership.public_key(evidence.signer)
+        self._by_key.setdefault(key, HeldEvidence(settings.epoch, evidence))
+        return True
 
     def enter(self, settings: ReplicaSettings) -> None:
         """Enter an epoch, and discard the evidence against keys that it does not list."""
