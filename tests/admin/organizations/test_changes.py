@@ -165,5 +165,8 @@ def test_an_old_public_file_cannot_bring_back_a_removed_key(tmp_path):
     changes.require_current_file([config, without_member(config, "acme-1")], dune)
     with pytest.raises(Rejected, match="key of dune-1 was removed"):
         changes.require_current_file([config, without_member(config, "dune-1")], dune)
+    others = [("", key) for key in config.operators.keys if key.hex() not in dune.operator_keys]
+    with pytest.raises(Rejected, match="operator key was removed"):
+        changes.require_current_file([config, with_operators(config, others)], dune)
     with pytest.raises(Rejected, match="key of its authority was removed"):
         changes.require_current_file([config, changes.without_organization(config, "dune")], dune)

@@ -13,7 +13,7 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.organizations.next_key import NEXT_KEY_FILE
 from bftkit.admin.organizations.public_file import Organization
 from bftkit.admin.organizations.risks import default_threshold
-from bftkit.admin.testnet import size_problem
+from bftkit.admin.testnet import OPERATOR_DIR, OPERATOR_KEY_FILE, size_problem
 from bftkit.client.reconfigure import AlreadyDone, NextConfig
 from bftkit.core.authority import Authority
 from bftkit.core.epoch import EpochConfig, Operators
@@ -89,7 +89,7 @@ def _with_operator(config: EpochConfig, organization: Organization, threshold: i
 def require_current_file(epochs: Sequence[EpochConfig], organization: Organization) -> None:
     """Check that a public file would not bring back a key that was removed during a group's `epochs`.
 
-    A removed member's key may be stolen, and a removed authority key has lost its revocations.
+    A removed member's or operator's key may be stolen, and a removed authority key has lost its revocations.
 
     Raises:
         Rejected: The file lists a removed key.
@@ -97,7 +97,7 @@ def require_current_file(epochs: Sequence[EpochConfig], organization: Organizati
 
     def keys_in(config: EpochConfig) -> set[str]:
         replicas = {each.public_key.hex() for each in config.members + config.learners}
-        return replicas | {key.hex() for each in config.authorities for key in each.keys}
+        return replicas | {key.hex() for each in config.authorities for key in each.keys + each.operators}
 
     removed = {key for config in epochs for key in keys_in(config)} - keys_in(epochs[-1])
     listed = {organization.authority_key: "its authority"} | {one.public_key: one.name for one in organization.members}
@@ -106,6 +106,12 @@ def require_current_file(epochs: Sequence[EpochConfig], organization: Organizati
         raise Rejected(
             f"outdated public file: the key of {names[0]} was removed from the cluster; {organization.name} must run "
             f"`bftkit org new` {where}"
+        )
+    has_operator = any(each.name == organization.name and each.operators for each in epochs[-1].authorities)
+    if not has_operator and not removed.isdisjoint(organization.operator_keys):
+        raise Rejected(
+            f"outdated public file: the operator key was removed from the cluster; {organization.name} must delete "
+            f"{OPERATOR_DIR}/{OPERATOR_KEY_FILE} and run `bftkit org new` again"
         )
 
 
