@@ -7,6 +7,8 @@ import anyio
 import pytest
 
 from bftkit import Client, EngineChoice, Member, load_engine
+from bftkit.admin.node_dir import read_node_file
+from bftkit.admin.testnet import choose_ports
 from bftkit.cli.main import FINE, run
 from tests.app.typed.council import Council
 from tests.integration.process_cluster import ProcessCluster
@@ -48,11 +50,13 @@ async def test_the_application_removes_an_equivocator_adds_a_member_and_changes_
             client = opened.within(60)
             assert await outcomes(client, 1) == ["done with 4"]
             assert (await client.call(Council.history))[1] == [("n1", 0)]
-            prepared = await shell("cluster", "prepare", "n5")
+            address = f"localhost:{choose_ports(0, 2)[0]}"
+            prepared = await shell("cluster", "prepare", "n5", "--peer-address", address)
             assert prepared["directory"] is None
             await client.call(Council.change, [Member("n5", bytes.fromhex(prepared["public_key"]), 2)], [], 10**6)
             while (await shell("cluster", "prepare", "n5"))["directory"] is None:
                 await anyio.sleep(0.1)
+            assert read_node_file(cluster.directory / "n5").node.address == address
             cluster.start("n5")
             await client.call(Council.swap, EngineChoice.of(load_engine("hotstuff")))
             assert await outcomes(client, 3) == ["done with 4", "done with 5", "done with 5"]

@@ -36,9 +36,13 @@ from bftkit.host.config.loader import (
 from bftkit.host.config.schema import address_rule, reachable_address_rule
 from bftkit.host.network.addresses.book import Hints
 from bftkit.host.network.credentials import AUTHORITY_KEY_FILE, read_authority
+from bftkit.host.storage.plain_file import decoding_file, replace_file
 from bftkit.plugins import load_engines
 from bftkit.protocol.reconfig.admission import sign_admission
 from bftkit.protocol.wire.auth import SigningKey
+
+ADDRESS_FILE = "peer-address.txt"
+"""Name of the file that holds a prepared member's peer address until its directory is complete."""
 
 FIRST_EPHEMERAL_PORT = 32_768
 """The start of Linux's ephemeral port range.
@@ -92,9 +96,9 @@ class ClusterDirectory:
     ) -> Member:
         """Return the `Member` for a joining node, and record its addresses in `planned`.
 
-        Without `public_key`, the key is read from the member's local directory or generated. Without `address`, free
-        local ports are chosen, provided that all other members are local too. `others` holds the addresses that the
-        group has announced.
+        Without `public_key`, the key is read from the member's local directory or generated. Without `address`, the
+        address saved by `save_address` is used. Otherwise free local ports are chosen, provided that all other members
+        are local too. `others` holds the addresses that the group has announced.
 
         Raises:
             Rejected: The member has already joined, or an address is taken or differs from the member's configuration.
@@ -105,6 +109,9 @@ class ClusterDirectory:
         member = added.get((name, member.public_key), member)
         if member in config.members and self.node_dir(name) is not None:
             raise Rejected(f"{name} is already a member or a learner: choose another name")
+        if not address and (path := self.where / name / ADDRESS_FILE).is_file():
+            with decoding_file(path, "peer address"):
+                address = path.read_text(encoding="utf-8").strip()
         here = self._addresses_here(config)
         if name in here and member in config.learners:
             _require_same_addresses(self.where / name, here[name], (address, client_address))
@@ -201,6 +208,10 @@ class ClusterDirectory:
             )
         write_identity(directory, name, self._key_of(name), read_authority(authority))
 
+    def save_address(self, name: str, address: str) -> None:
+        """Save a prepared member's peer address for the command that completes its directory."""
+        replace_file(self.where / name / ADDRESS_FILE, f"{address}\n".encode())
+
     def admission(self, config: EpochConfig, member: Member) -> bytes:
         """Sign the local authority's consent that the application add `member`.
 
@@ -248,6 +259,7 @@ class ClusterDirectory:
             listen=listen_for(address),
             client_address=client_address,
         )
+        (directory / ADDRESS_FILE).unlink(missing_ok=True)
         return directory
 
     # -- after a change ---------------------------------------------------------------------------

@@ -114,7 +114,7 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
             return await joining.prepare(operator)
 
     report = anyio.run(run)
-    following = "let the application add it, and repeat this command with the same options"
+    following = "let the application add it, and repeat this command"
     if report["directory"] is not None:
         following = f"bftkit node run {report['directory']}"
     admission = f"\nadmission: {report['admission']}" if report["admission"] else ""
@@ -243,6 +243,8 @@ class _Joining(EpochChange):
         member = await self._member(operator)
         prepare_joining(operator, self.directory, member)
         directory = self.directory.node_dir(self.name)
+        if directory is None and self.place[0]:
+            self.directory.save_address(self.name, self.place[0])
         return {
             "member": self.name,
             "public_key": member.public_key.hex(),
