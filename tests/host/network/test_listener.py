@@ -244,6 +244,13 @@ async def port_with_a_stopped_clock(directory, tuning=QUICK):
             tasks.cancel_scope.cancel()
 
 
+@pytest.fixture
+def by_address_only(monkeypatch):
+    """Ignore tickets, and accept silent connections without a delay."""
+    monkeypatch.setattr(Authenticator, "ticket_in", lambda self, sent: None)
+    monkeypatch.setattr("bftkit.host.network.listener.HAS_DEFERRED_ACCEPT", False)
+
+
 async def close(connection):
     connection.close("enough")
     await connection.run()
@@ -256,6 +263,7 @@ async def until(condition):
 
 @pytest.mark.anyio
 @pytest.mark.network
+@pytest.mark.usefixtures("by_address_only")
 async def test_a_failed_handshake_delays_the_next_and_a_probe_or_a_success_does_not(tmp_path):
     async with port_with_a_stopped_clock(tmp_path) as (listener, refusals, member):
         connections = listener._pools.common
@@ -273,6 +281,7 @@ async def test_a_failed_handshake_delays_the_next_and_a_probe_or_a_success_does_
 
 @pytest.mark.anyio
 @pytest.mark.network
+@pytest.mark.usefixtures("by_address_only")
 async def test_a_connection_that_loses_its_place_while_it_waits_is_closed(tmp_path):
     async with port_with_a_stopped_clock(tmp_path, NetworkTuning(max_unauthenticated=1)) as (listener, _, _):
         connections = listener._pools.common
@@ -289,6 +298,7 @@ async def test_a_connection_that_loses_its_place_while_it_waits_is_closed(tmp_pa
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
 @pytest.mark.parametrize("data", [b"", b"\x16"])
 @pytest.mark.parametrize("known_by", ["dialling", "being dialled"])
+@pytest.mark.usefixtures("by_address_only")
 async def test_a_member_connects_at_its_first_attempt_during_a_flood_from_new_addresses(tmp_path, data, known_by):
     async with port_with_a_stopped_clock(tmp_path) as (listener, refusals, member):
         if known_by == "dialling":
@@ -400,6 +410,7 @@ def test_addresses(address, parts):
 
 @pytest.mark.anyio
 @pytest.mark.network
+@pytest.mark.usefixtures("by_address_only")
 async def test_members_can_connect_despite_many_silent_connections(tmp_path):
     cluster = Cluster(tmp_path, ("n0", "n1"))
     with anyio.fail_after(60):
@@ -415,6 +426,7 @@ async def test_members_can_connect_despite_many_silent_connections(tmp_path):
 
 @pytest.mark.anyio
 @pytest.mark.network
+@pytest.mark.usefixtures("by_address_only")
 async def test_a_lack_of_file_descriptors_does_not_end_the_listener(tmp_path):
     cluster = Cluster(tmp_path, ("n0", "n1"), secure=False)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

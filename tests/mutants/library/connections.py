@@ -15,8 +15,9 @@ from bftkit.host.network.listener import UnauthenticatedConnections
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.framing import CAPS, HANDSHAKE_FRAMES, FrameDecoder, FrameType, encode_frame
 from bftkit.protocol.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
-from tests.host.network import test_entrances, test_ticket
+from tests.host.network import test_entrances
 from tests.host.network.stalled_peer import StalledPeer
+from tests.hostile import test_floods
 from tests.mutants.library.wire import shake_hands
 from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails, rewriting
 from tests.virtual_time import run_in_virtual_time
@@ -168,12 +169,26 @@ def _look_at_a_revoked_client() -> str | None:
 
 
 MUTANTS = (
-    Mutant(
-        "handshake: a public grant is a ticket",
-        "An outsider takes the handshake slots of members.",
-        "bftkit.host.network.ticket:ticket_in",
-        rewriting("verify(key, _LABEL + digest, by_holder)", "True"),
-        fails(test_ticket.test_a_ticket_needs_the_keys_of_a_current_authority_and_of_the_holder),
+    *(
+        Mutant(
+            f"handshake: {name}",
+            "A flood takes the handshake slots of a certificate's holder.",
+            f"bftkit.host.network.{target}",
+            rewriting(old, new),
+            fails(test_floods.test_no_flood_locks_out_the_holder_of_a_certificate),
+        )
+        for name, target, old, new in (
+            ("a public grant is a ticket", "ticket:ticket_in", "not verify(key,", "False and verify(key,"),
+            ("a ticket never expires", "ticket:ticket_in", "> VALID_S", "< 0"),
+            ("a ticket is valid at any node", "ticket:_statement", "time_s, recipient))", "time_s))"),
+            ("authorities share a ticket's slots", "ticket:ticket_in", "{name}/", ""),
+            (
+                "a ticket comes last",
+                "listener:HandshakePools.reserve",
+                "is_known and not pool.has_failed(host)",
+                "True",
+            ),
+        )
     ),
     Mutant(
         "handshake: a revoked certificate is accepted",

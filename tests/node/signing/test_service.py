@@ -21,7 +21,7 @@ from bftkit.errors import ConfigurationError, KeyUnavailable, StorageError, Stor
 from bftkit.host import systemd
 from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.credentials import client_context
-from bftkit.host.network.listener import UnauthenticatedConnections
+from bftkit.host.network.listener import HandshakePools
 from bftkit.host.storage.files import FileStorage
 from bftkit.node.failpoints.failpoints import VARIABLE, Failpoints, parse_failpoints
 from bftkit.node.failpoints.storage import FailpointStorage
@@ -208,9 +208,9 @@ async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path, 
 
 
 async def test_the_node_connects_to_a_new_signer_during_a_flood(tmp_path, monkeypatch):
-    node, pool = HostileNode(tmp_path, "tls"), UnauthenticatedConnections(NetworkTuning(max_unauthenticated=1), Hands())
-    pool.admit("192.0.2.1")
-    monkeypatch.setattr(service, "UnauthenticatedConnections", lambda *arguments: pool)
+    node, pools = HostileNode(tmp_path, "tls"), HandshakePools(NetworkTuning(max_unauthenticated=1), Hands())
+    pools.common.admit("127.0.0.1", is_known=True, has_sent=True)  # an outsider at the node's own address
+    monkeypatch.setattr(service, "HandshakePools", lambda *arguments: pools)
     async with running(node.signer):
         with anyio.fail_after(PATIENCE_S):
             while not node.signed:

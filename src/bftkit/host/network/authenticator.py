@@ -8,6 +8,7 @@ import secrets
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Final
 
@@ -141,8 +142,9 @@ class Authenticator:
 
         OpenSSL cannot drop a trust anchor, so the set may include removed keys, which `grant_problem` refuses.
         """
-        self._latest_hello: LocalIdentity | None = None
-        """The identity in the latest handshake; `hello` is too slow to call for each connection of a flood."""
+        self._hello_at = lru_cache(1)(lambda second: self.hello())
+        """The identity, cached for a second because `hello` is too slow to call for each connection of a flood."""
+        self._new_ticket: Callable[[str], list[str]] = lambda recipient: []
         self._tickets = SignatureVerifier(ADDRESSES_KEPT)
         self._digest = self._authority = b""
         self._own_certificate = ""
@@ -161,8 +163,8 @@ class Authenticator:
 
     def ticket_in(self, first_bytes: bytes) -> Ticket | None:
         """Return the valid ticket in the first bytes of an inbound connection, if any."""
-        local = self._latest_hello = self._latest_hello or self.hello()
-        return ticket_in(first_bytes, local.cluster, local.authorities, self._tickets.verify)
+        local = self._hello_at(self.clock.now_ms() // 1_000)
+        return ticket_in(first_bytes, local.cluster, local.name, local.authorities, self._tickets.verify)
 
     def use_credentials(self, credentials: CredentialFiles) -> None:
         """Reload the credentials for new connections.
@@ -175,7 +177,7 @@ class Authenticator:
         server = server_context(credentials, ()) if credentials.role in SERVER_ROLES else None
         # Not `credentials.digest`: a client dials with the same paths after its files were renewed.
         digest, (grant, key) = certificate_file_digest(credentials.certificate), read_holder(credentials)
-        client.set_alpn_protocols(ticket_names(grant, key))
+        self._new_ticket = partial(ticket_names, grant, key)
         self._client, self._server, self._digest = client, server, digest
         self._authority = grant.authority.encode()
         self._issuers.clear()
@@ -250,11 +252,11 @@ class Authenticator:
     async def _establish(
         self, stream: ByteStream, address: str, initiator: bool, expected_name: str | None
     ) -> FramedConnection:
-        local = self._latest_hello = self.hello()
+        local = self.hello()
         digest = self._digest  # the certificate may be renewed during the TLS handshake
         channel: ChannelIdentity | None = None
         if self.is_secure:
-            stream, channel = await self._secure(stream, local, initiator=initiator)
+            stream, channel = await self._secure(stream, local, expected_name, initiator=initiator)
         peer = expected_name or ""
         if channel is not None and not initiator:
             # Any organization can issue a client certificate under a member's name.
@@ -317,12 +319,14 @@ class Authenticator:
         return next((following for key, following in pairwise(keys) if key.public_key == refused), local.key)
 
     async def _secure(
-        self, stream: ByteStream, local: LocalIdentity, *, initiator: bool
+        self, stream: ByteStream, local: LocalIdentity, expected_name: str | None, *, initiator: bool
     ) -> tuple[TlsStream, ChannelIdentity]:
         context = self._client if initiator else self._server
         if context is None:
             raise HandshakeRefused("cannot accept TLS connections without a node or observer certificate")
-        if not initiator:
+        if initiator:
+            context.set_alpn_protocols(self._new_ticket(expected_name or ""))  # `TlsStream` copies the names
+        else:
             issuers = {key for authority in local.authorities for key in authority.keys}
             add_issuers(context, issuers - self._issuers)
             self._issuers |= issuers

@@ -4,7 +4,7 @@ import errno
 import logging
 import socket
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from operator import attrgetter
@@ -23,6 +23,7 @@ from bftkit.host.network.authenticator import ADDRESSES_KEPT, HANDSHAKE_BYTES, A
 from bftkit.host.network.claim import CLAIM_WITHIN_BYTES, NO_ROOM_ALERT, Claim, claim_in
 from bftkit.host.network.connection import FramedConnection, NetworkTuning, loss_reason
 from bftkit.host.network.quotas import SHARE, TimeQuota
+from bftkit.host.network.ticket import Ticket
 from bftkit.host.platform import HAS_DEFERRED_ACCEPT
 
 _LOGGER = logging.getLogger("bftkit.node")
@@ -197,7 +198,7 @@ class UnauthenticatedConnections:
             HandshakeRefused: No slot is available, or the rank's rate limit is exceeded.
         """
         now = self._clock.now_ms()
-        rank = Rank(is_known, has_sent and not self._has_failed(host))
+        rank = Rank(is_known, has_sent and not self.has_failed(host))
         if self._rank_paid_at[rank, authority] - now >= FREE_ATTEMPTS * ATTEMPT_PAUSE_MS:
             raise HandshakeRefused("too many connections recently failed to authenticate")
         hosts = [slot.host for slot in self._slots]
@@ -215,7 +216,8 @@ class UnauthenticatedConnections:
         self._slots.append(slot := HandshakeSlot(host, rank, turn, anyio.CancelScope(), authority))
         return slot
 
-    def _has_failed(self, host: str) -> bool:
+    def has_failed(self, host: str) -> bool:
+        """Return whether handshakes from an address have failed recently."""
         return host in self._paid_at and self._clock.now_ms() < self._paid_at[host] + SUSPECT_MS
 
     def _make_room(self, now: int, rank: Rank, authority: bytes, *, must_wait: bool) -> None:
@@ -259,7 +261,7 @@ class UnauthenticatedConnections:
             self._slots.remove(slot)
         if is_authenticated:
             self._rank_paid_at[slot.rank, slot.authority] -= ATTEMPT_PAUSE_MS
-        elif slot.rank.is_promising and not self._has_failed(slot.host):
+        elif slot.rank.is_promising and not self.has_failed(slot.host):
             # The connection was reset before it was read. Unless charged, one address could exhaust its rank's limit.
             self.charge(slot.host)
 
@@ -273,7 +275,7 @@ class HandshakePools:
     pool. Connections with no claim or a previously refused claim use the common pool. An attacker can claim any role,
     and so can consume at most the limits of all three pools.
 
-    A connection that its pool refuses can use a fourth pool if it has a ticket, which an outsider cannot create.
+    A fourth pool is for connections with a ticket, which an outsider cannot create.
     """
 
     def __init__(self, tuning: NetworkTuning, clock: Clock) -> None:
@@ -298,6 +300,40 @@ class HandshakePools:
         if claim is None or now < self._refused_until.get((host, claim), now):
             return self.common
         return self._operators if claim.is_operator else self._workers
+
+    def reserve(
+        self,
+        host: str,
+        claim: Claim | None,
+        sent: bytes,
+        *,
+        known_hosts: Mapping[str, bytes],
+        ticket_in: Callable[[bytes], Ticket | None],
+        is_foreign: Callable[[bytes], bool] = lambda authority: False,
+    ) -> tuple[UnauthenticatedConnections, HandshakeSlot]:
+        """Reserve a slot for a connection's address or for its ticket, or raise `HandshakeRefused`.
+
+        The ticket comes first if the address is new or has failed, because a flood could evict or delay such a slot.
+        """
+        pool, is_known, authority = self.choose(host, claim), host in known_hosts, known_hosts.get(host, b"")
+        by_address = partial(
+            pool.admit,
+            host,
+            is_known=is_known,
+            has_sent=bool(sent),
+            authority=authority,
+            is_foreign=is_foreign(authority),
+        )
+        if is_known and not pool.has_failed(host):
+            with suppress(HandshakeRefused):
+                return pool, by_address()
+        if (ticket := ticket_in(sent)) is not None:
+            issuer = ticket.authority
+            with suppress(HandshakeRefused):
+                return self.ticketed, self.ticketed.admit(
+                    ticket.account, is_known=True, has_sent=True, authority=issuer, is_foreign=is_foreign(issuer)
+                )
+        return pool, by_address()
 
     def on_refused(self, host: str, claim: Claim | None) -> None:
         """Record that a handshake with this role claim was refused.
@@ -375,10 +411,6 @@ class Listener:
     async def _bind(self) -> None:
         self._listeners = await self._port.enter_async_context(listening(self._listen_address))
         self.address = _address_text(self._listeners[0].extra(SocketAttribute.local_address))
-        if self._reads_claims and HAS_DEFERRED_ACCEPT:
-            # Linux then holds a connection back until its claim has arrived, for about a second at most.
-            for listener in self._listeners:
-                listener.extra(SocketAttribute.raw_socket).setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
 
     async def run(self, serve: Callable[[FramedConnection], Awaitable[None]], on_refused: OnRefused) -> None:
         """Accept connections until cancelled.
@@ -419,35 +451,27 @@ class Listener:
         address: tuple[str, int],
     ) -> None:
         """Start a connection's handshake, or reject the connection cheaply, before creating a task or stream."""
-        host, sent = address[0], first_bytes(accepted)
+        host, sent, endpoint = address[0], first_bytes(accepted), self._endpoint
         claim = claim_in(sent) if self._reads_claims else None
         try:
-            pool, slot = self._reserve(host, claim, sent)
+            pool, slot = self._pools.reserve(
+                host,
+                claim,
+                sent,
+                known_hosts=endpoint.known_hosts,
+                ticket_in=endpoint.ticket_in,
+                is_foreign=self._has_quota,
+            )
         except HandshakeRefused as refusal:
             self._refusals.note(host, str(refusal))
             if claim is not None:
-                with suppress(OSError):  # the client has left
-                    # Closing with unread bytes would reset the connection, and the alert might be lost.
-                    accepted.recv(HANDSHAKE_BYTES, socket.MSG_DONTWAIT)
-                    accepted.send(NO_ROOM_ALERT, socket.MSG_DONTWAIT)
+                send_last(accepted, NO_ROOM_ALERT)
             accepted.close()
         else:
             tasks.start_soon(authenticate, _Arrival(accepted, address, claim, pool, slot))
 
-    def _reserve(self, host: str, claim: Claim | None, sent: bytes) -> tuple[UnauthenticatedConnections, HandshakeSlot]:
-        """Reserve a slot for a connection's address or else for its ticket, or raise `HandshakeRefused`."""
-        pool, known = self._pools.choose(host, claim), self._endpoint.known_hosts
-        authority = known.get(host, b"")
-        is_foreign = self._reads_claims and self._endpoint.is_foreign(authority)
-        try:
-            return pool, pool.admit(
-                host, is_known=host in known, has_sent=bool(sent), authority=authority, is_foreign=is_foreign
-            )
-        except HandshakeRefused:
-            if (ticket := self._endpoint.ticket_in(sent)) is None:
-                raise
-        pool = self._pools.ticketed
-        return pool, pool.admit(ticket.digest.hex(), is_known=True, has_sent=True, authority=ticket.authority)
+    def _has_quota(self, authority: bytes) -> bool:
+        return self._reads_claims and self._endpoint.is_foreign(authority)
 
     async def _authenticate(
         self,
@@ -484,7 +508,7 @@ class Listener:
         if connection is not None:
             self._pools.on_authenticated(host, claim)
             grant = connection.peer.grant
-            if self._reads_claims and grant is not None and self._endpoint.is_foreign(grant.authority.encode()):
+            if grant is not None and self._has_quota(grant.authority.encode()):
                 self._quotas[slot.authority].charge(HANDSHAKE_S)
             await serve(connection)
 
@@ -511,6 +535,10 @@ async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
     listeners = [listener for listener in multi.listeners if isinstance(listener, SocketListener)]
     files = [close_in_children(listener.extra(SocketAttribute.raw_socket).fileno()) for listener in listeners]
     try:
+        if HAS_DEFERRED_ACCEPT:
+            # Linux then holds a connection back until its first bytes have arrived, for about a second at most.
+            for listener in listeners:
+                listener.extra(SocketAttribute.raw_socket).setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
         yield listeners
     finally:
         # Without the shield, cancellation would interrupt the first `await` and leave the other ports open.
@@ -522,7 +550,10 @@ async def listening(address: str) -> AsyncIterator[Sequence[SocketListener]]:
 
 
 async def accept_all(
-    listener: SocketListener, take: Callable[[socket.socket, tuple[str, int]], object], refusals: Refusals
+    listener: SocketListener,
+    take: Callable[[socket.socket, tuple[str, int]], object],
+    refusals: Refusals,
+    at_once: int = 1,
 ) -> None:
     """Accept connections until cancelled, and pass each socket and its address to `take`.
 
@@ -530,7 +561,7 @@ async def accept_all(
 
     While handshakes are failing, connections are accepted in rounds. The delay between rounds bounds CPU time, and the
     round size keeps the kernel's backlog short so that members are not stuck behind a flood. Otherwise connections are
-    accepted one at a time, so that handshakes finish and free their slots during a burst of clients.
+    accepted `at_once` at a time, so that handshakes finish and free their slots during a burst of clients.
 
     Errors do not end the loop: the client may have closed its connection already, or the process may be out of file
     descriptors. They are added to `refusals`.
@@ -545,7 +576,7 @@ async def accept_all(
             are_failing, failures = refusals.total > failures, refusals.total
             await anyio.sleep(ROUND_PAUSE_S if are_failing else 0)
             try:
-                for _ in range(ROUND_CONNECTIONS if are_failing else 1):
+                for _ in range(ROUND_CONNECTIONS if are_failing else at_once):
                     take(*port.accept())
             except (BlockingIOError, ConnectionAbortedError):
                 pass  # the queue is empty, or one client has left
@@ -563,6 +594,14 @@ def first_bytes(accepted: socket.socket) -> bytes:
         return accepted.recv(CLAIM_WITHIN_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except OSError:
         return b""
+
+
+def send_last(accepted: socket.socket, data: bytes) -> None:
+    """Send a few bytes, without waiting, on a new connection that the caller is about to close."""
+    with suppress(OSError):  # the client has left, or has sent nothing
+        # Closing with unread bytes would reset the connection, and the data might be lost.
+        accepted.recv(HANDSHAKE_BYTES, socket.MSG_DONTWAIT)
+        accepted.send(data, socket.MSG_DONTWAIT)
 
 
 async def stream_of(accepted: socket.socket) -> SocketStream:

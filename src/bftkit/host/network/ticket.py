@@ -2,19 +2,24 @@
 
 A ticket contains the authority's signature of a grant, and the holder's signature, because grants are public. It is
 sent in cleartext as ALPN protocol names (RFC 7301), so a listener can verify it before it keeps any state for the
-connection. A ticket grants no permissions: an eavesdropper that replays it only competes for that ticket's slots.
+connection. A ticket grants no permissions. The holder signs the time and the recipient, so a copy competes for the
+holder's slots only briefly, and only at that recipient.
 """
 
 import re
 from struct import Struct
+from time import time
 from typing import Final, NamedTuple
 
 from bftkit.core.authority import Authorities, Grant, grant_statement
+from bftkit.core.ids import canonical
 from bftkit.core.statement import PrivateKey, VerifySignature
 
-_FIELDS: Final = Struct("32s32s32s64s64s")
-_LABEL: Final = b"bftkit/ticket\x00"
-_NAMES: Final = re.compile(rb"bftkit/([0-9a-f]{224})\xe0([0-9a-f]{224})")
+VALID_S: Final = 300
+"""Maximum difference between the time in a ticket and the recipient's wall clock."""
+
+_FIELDS: Final = Struct(">32s32s32s64sq?64s")
+_NAMES: Final = re.compile(rb"bftkit/([0-9a-f]{233})\xe9([0-9a-f]{233})")
 """The two halves of a ticket, and the length byte between them. A protocol name has at most 255 bytes."""
 
 
@@ -22,23 +27,39 @@ class Ticket(NamedTuple):
     """A verified ticket."""
 
     authority: bytes
-    digest: bytes
-    """The digest of the grant."""
+    account: str
+    """The name under which the ticket's slots and failures are counted."""
 
 
-def ticket_names(grant: Grant, key: PrivateKey) -> list[str]:
-    """Return the protocol names that carry a ticket, given a grant and its private key."""
-    digest = grant.digest()
-    text = _FIELDS.pack(grant.issuer, grant.public_key, digest, grant.signature, key.sign(_LABEL + digest)).hex()
+def ticket_names(grant: Grant, key: PrivateKey, recipient: str = "") -> list[str]:
+    """Return the protocol names that carry a new ticket. Without a `recipient`, the ticket is valid at any node."""
+    digest, time_s = grant.digest(), int(time())
+    signature = key.sign(_statement(digest, time_s, recipient))
+    text = _FIELDS.pack(
+        grant.issuer, grant.public_key, digest, grant.signature, time_s, bool(recipient), signature
+    ).hex()
     return [f"bftkit/{text[: _FIELDS.size]}", text[_FIELDS.size :]]
 
 
-def ticket_in(first_bytes: bytes, cluster: str, authorities: Authorities, verify: VerifySignature) -> Ticket | None:
-    """Return the ticket in the first bytes of a connection, or None unless a current authority has issued it."""
+def ticket_in(
+    first_bytes: bytes, cluster: str, own_name: str, authorities: Authorities, verify: VerifySignature
+) -> Ticket | None:
+    """Return the ticket in the first bytes of a connection, or None unless it is valid here and now."""
     if (found := _NAMES.search(first_bytes)) is None:
         return None
-    issuer, key, digest, by_issuer, by_holder = _FIELDS.unpack(bytes.fromhex((found[1] + found[2]).decode()))
+    fields = bytes.fromhex((found[1] + found[2]).decode())
+    issuer, key, digest, by_issuer, time_s, is_addressed, by_holder = _FIELDS.unpack(fields)
     name = next((each.name for each in authorities if issuer in each.keys), None)
-    if name is None or not verify(issuer, grant_statement(cluster, key, digest), by_issuer):
+    if name is None or abs(time() - time_s) > VALID_S:
         return None
-    return Ticket(name.encode(), digest) if verify(key, _LABEL + digest, by_holder) else None
+    if not verify(issuer, grant_statement(cluster, key, digest), by_issuer):
+        return None
+    recipient = own_name if is_addressed else ""
+    if not verify(key, _statement(digest, time_s, recipient), by_holder):
+        return None
+    # Another authority can sign the same digest, and any node can copy a ticket that has no recipient.
+    return Ticket(name.encode(), f"{name}/{digest.hex()}/{recipient}")
+
+
+def _statement(digest: bytes, time_s: int, recipient: str) -> bytes:
+    return b"bftkit/ticket\x00" + canonical((digest, time_s, recipient))

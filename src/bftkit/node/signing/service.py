@@ -30,12 +30,14 @@ from bftkit.errors import (
     StorageLocked,
     UnsupportedFormat,
 )
+from bftkit.host.clock import SystemClock
 from bftkit.host.config.node_schema import DATA_DIR, UNIX
 from bftkit.host.config.signer_file import FIRST_KEY_FILE, TLS_DIR, load_signer_file
 from bftkit.host.log_lines import log_event
 from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.credentials import read_credentials, read_private_key, server_context
 from bftkit.host.network.listener import (
+    HandshakePools,
     HandshakeSlot,
     Refusals,
     UnauthenticatedConnections,
@@ -44,7 +46,7 @@ from bftkit.host.network.listener import (
     listening,
     stream_of,
 )
-from bftkit.host.network.ticket import ticket_in
+from bftkit.host.network.ticket import Ticket, ticket_in
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.interface import Storage
 from bftkit.host.systemd import feed_watchdog, ignoring_sighup, notify
@@ -132,8 +134,8 @@ class SignerService:
         self._guards: dict[int, GuardLog] = {}
         self._workers = {group: BlockingWorker(may_block=len(own.groups) == 1) for group in own.groups}
         self._connections = {group: deque[anyio.CancelScope]() for group in own.groups}
-        self._entrance, self._refusals = UnauthenticatedConnections(NetworkTuning()), Refusals()
-        self._known_host = ""
+        self._pools, self._refusals = HandshakePools(NetworkTuning(), SystemClock()), Refusals()
+        self._known_hosts: dict[str, bytes] = {}
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Serve signing requests until cancelled.
@@ -207,20 +209,24 @@ class SignerService:
     def _admit(self, tasks: TaskGroup, accepted: socket.socket, address: tuple[str, int]) -> None:
         host = address[0] if self._tls is not None else "127.0.0.1"
         try:
-            place = self._entrance.admit(host, is_known=host == self._known_host or self._has_ticket(accepted))
+            pool, place = self._pools.reserve(
+                host, None, first_bytes(accepted), known_hosts=self._known_hosts, ticket_in=self._ticket_in
+            )
         except HandshakeRefused as refusal:
             self._refusals.note(host, refusal.reason)
             accepted.close()
         else:
-            tasks.start_soon(self._serve, accepted, place)
+            tasks.start_soon(self._serve, accepted, host, pool, place)
 
-    def _has_ticket(self, accepted: socket.socket) -> bool:
+    def _ticket_in(self, sent: bytes) -> Ticket | None:
         if (files := self._files) is None:
-            return False
+            return None
         issuer = Authority(files.grant.authority, (files.grant.issuer,))
-        return ticket_in(first_bytes(accepted), files.cluster_id, (issuer,), verify) is not None
+        return ticket_in(sent, files.cluster_id, files.name, (issuer,), verify)
 
-    async def _serve(self, accepted: socket.socket, place: HandshakeSlot) -> None:
+    async def _serve(
+        self, accepted: socket.socket, host: str, pool: UnauthenticatedConnections, place: HandshakeSlot
+    ) -> None:
         hello: SignerHello | None = None
         try:
             stream = await stream_of(accepted)
@@ -228,17 +234,18 @@ class SignerService:
                 async with channel_on(stream, self._tls) as channel:
                     with anyio.fail_after(TIMEOUT_S):
                         hello = await channel.receive(_HELLOS)
-                    self._entrance.release(place, is_authenticated=True)
-                    self._known_host = place.host
+                    pool.release(place, is_authenticated=True)
+                    self._known_hosts = {host: b""}
                     await self._converse(channel, hello, place.scope)
         except (ChannelLost, HandshakeRefused) as error:
             if hello is None:
-                self._refusals.note(place.host, str(error))
-                self._log(logging.WARNING, "connection_refused", f"signer refused {place.host}: {error}")
+                self._refusals.note(host, str(error))
+                self._log(logging.WARNING, "connection_refused", f"signer refused {host}: {error}")
             else:
                 self._log(logging.DEBUG, "node_disconnected", f"a node disconnected from the signer: {error}")
         finally:
-            self._entrance.release(place)
+            if hello is None:
+                pool.release(place)
 
     async def _converse(self, channel: SignerChannel, hello: SignerHello, scope: anyio.CancelScope) -> None:
         if hello.member != self._own.member or hello.group not in self._guards:
