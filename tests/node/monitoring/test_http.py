@@ -16,6 +16,7 @@ from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, StateDiverged
 from bftkit.host.network.credentials import CERTIFICATE_DAYS
+from bftkit.host.network.listener import first_bytes
 from bftkit.node.from_files import node_parts
 from bftkit.node.monitoring.http import MAX_WAITING, MonitoringServer
 from bftkit.node.node import Node
@@ -89,6 +90,8 @@ async def test_only_the_three_paths_are_served(request_line: bytes, status: byte
 @pytest.mark.parametrize("sent", [b"", b"GET /", b"GET /metrics HTTP/1.1\r\n\r\n"])
 async def test_a_flood_takes_bounded_resources_and_probes_still_succeed(sent: bytes, monkeypatch) -> None:
     monkeypatch.setattr("bftkit.node.monitoring.http.SystemClock", Hands)
+    monkeypatch.setattr("bftkit.node.monitoring.http.TASK_S", 0)
+    monkeypatch.setattr("bftkit.host.network.listener.HAS_DEFERRED_ACCEPT", False)
     (port,), pages = choose_ports(0, 1), [b"page"] * 1_000
     async with anyio.create_task_group() as tasks:
         await tasks.start(MonitoringServer(f"127.0.0.1:{port}", pages.pop, lambda: "", lambda: "").run)
@@ -103,6 +106,23 @@ async def test_a_flood_takes_bounded_resources_and_probes_still_succeed(sent: by
     assert len(pages) > 990
 
 
+@pytest.mark.parametrize("sent", [b"x", b"GET /livez HTTP/1.1\r\n\r\n", b"GET /metrics HTTP/1.1\r\n\r\n"])
+async def test_a_probe_behind_a_flood_needs_few_iterations_of_a_busy_event_loop(sent: bytes) -> None:
+    (port,), iterations = choose_ports(0, 1), 0
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(_server(f"127.0.0.1:{port}").run)
+        with ExitStack() as flood:
+            for request in [sent] * 120 + [b"GET /livez HTTP/1.1\r\n\r\n"]:
+                (probe := flood.enter_context(socket.create_connection(("127.0.0.1", port)))).send(request)
+            while not first_bytes(probe):
+                iterations += 1
+                await anyio.lowlevel.checkpoint()
+            answer = probe.recv(100)
+        tasks.cancel_scope.cancel()
+    assert answer.startswith(b"HTTP/1.1 200")
+    assert iterations < 100
+
+
 async def test_the_error_names_an_address_in_use() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -113,7 +133,8 @@ async def test_the_error_names_an_address_in_use() -> None:
                 await tasks.start(_server(address).run)
 
 
-async def test_the_page_survives_a_lack_of_file_descriptors() -> None:
+async def test_the_page_survives_a_lack_of_file_descriptors(monkeypatch) -> None:
+    monkeypatch.setattr("bftkit.host.network.listener.HAS_DEFERRED_ACCEPT", False)
     (port,) = choose_ports(0, 1)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     async with anyio.create_task_group() as tasks:

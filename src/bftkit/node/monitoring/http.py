@@ -1,21 +1,33 @@
 """The HTTP endpoints for health probes and Prometheus: `/livez`, `/readyz` and `/metrics`."""
 
 import logging
+import re
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TypeVar
 
 import anyio
 from anyio import TASK_STATUS_IGNORED
-from anyio.abc import SocketStream, TaskStatus
+from anyio.abc import SocketStream, TaskGroup, TaskStatus
 
 from bftkit.host.clock import SystemClock
 from bftkit.host.log_lines import log_event
 from bftkit.host.network.authenticator import HANDSHAKE_BYTES, NoHandshake
 from bftkit.host.network.connection import close_stream
-from bftkit.host.network.listener import ADDRESS_POLL_S, AddressMissing, Refusals, accept_all, listening, stream_of
+from bftkit.host.network.listener import (
+    ADDRESS_POLL_S,
+    ROUND_CONNECTIONS,
+    AddressMissing,
+    Refusals,
+    accept_all,
+    first_bytes,
+    listening,
+    send_last,
+    stream_of,
+)
 from bftkit.host.network.quotas import TimeQuota
 from bftkit.host.network.socket_stream import DirectStream
 
@@ -35,13 +47,17 @@ MAX_WAITING = 64
 ANSWER_S = 0.01
 """Estimated cost of computing a response, which limits each path to 25 new responses per second."""
 
+TASK_S = 0.000_5
+"""Estimated cost of serving a connection in a task, which limits the port to 500 tasks per second."""
+
+_REQUEST = re.compile(rb"(GET|HEAD) ([^ ?]*)")
 _METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class MonitoringServer:
     """A minimal HTTP server for the monitoring endpoints.
 
-    The server handles one GET or HEAD request per connection. It refuses no connection during a flood, because a failed
+    The server handles one GET or HEAD request per connection. It refuses no probe during a flood, because a failed
     probe may restart the node. Instead, it closes waiting connections and repeats recent responses.
     """
 
@@ -64,7 +80,10 @@ class MonitoringServer:
         self._waiting: dict[anyio.CancelScope, str] = {}
         """The remote host of each waiting connection, oldest first."""
         self._quotas = {path: TimeQuota(SystemClock()) for path in (b"/metrics", *self._probes)}
-        self._latest = dict.fromkeys(self._quotas, _response("503 Service Unavailable", b"too many requests\n"))
+        self._busy = _response("503 Service Unavailable", b"too many requests\n")
+        # A node that serves this port is live until a check says otherwise.
+        self._latest = dict.fromkeys(self._quotas, self._busy) | {b"/livez": _response("200 OK", b"ok\n")}
+        self._task_quota, self._refusals = TimeQuota(SystemClock()), Refusals()
 
     async def run(self, *, task_status: TaskStatus[None] = TASK_STATUS_IGNORED) -> None:
         """Serve HTTP requests until cancelled.
@@ -79,9 +98,8 @@ class MonitoringServer:
             try:
                 async with listening(self._listen_address) as listeners, anyio.create_task_group() as tasks:
                     for listener in listeners:
-                        tasks.start_soon(
-                            accept_all, listener, lambda *one: tasks.start_soon(self._serve, *one), Refusals()
-                        )
+                        take = partial(self._admit, tasks)
+                        tasks.start_soon(accept_all, listener, take, self._refusals, ROUND_CONNECTIONS)
                     task_status.started()
             except AddressMissing as error:
                 if not is_waiting:
@@ -91,6 +109,38 @@ class MonitoringServer:
                 task_status.started()
                 is_waiting, task_status = True, TASK_STATUS_IGNORED
                 await anyio.sleep(ADDRESS_POLL_S)
+
+    def _admit(self, tasks: TaskGroup, accepted: socket.socket, address: tuple[str, int]) -> None:
+        """Serve a connection in a task or, during a flood, answer its first bytes immediately."""
+        if not self._task_quota.delay_s:
+            self._task_quota.charge(TASK_S)
+            tasks.start_soon(self._serve, accepted, address)
+            return
+        method, path = found.groups() if (found := _REQUEST.match(first_bytes(accepted))) else (b"", b"")
+        if path in self._quotas and self._may_compute(path):
+            tasks.start_soon(self._refresh_and_serve, path, accepted, address)
+            return
+        self._refusals.note(address[0], "too many connections")
+        header, body = self._latest[path] if path in self._probes else self._busy
+        send_last(accepted, header if method == b"HEAD" else header + body)
+        accepted.close()
+
+    def _may_compute(self, path: bytes) -> bool:
+        """Charge a path's quota for a new response, or return False if the quota is used up."""
+        if self._quotas[path].delay_s:
+            return False
+        self._quotas[path].charge(ANSWER_S)
+        return True
+
+    async def _refresh_and_serve(self, path: bytes, accepted: socket.socket, address: tuple[str, int]) -> None:
+        try:
+            # The request has used up the quota, so the response must be renewed even if the client has left.
+            with anyio.move_on_after(REQUEST_TIMEOUT_S):
+                self._latest[path] = await self._compute(path)
+        except BaseException:
+            accepted.close()
+            raise
+        await self._serve(accepted, address)
 
     async def _serve(self, accepted: socket.socket, address: tuple[str, int]) -> None:
         try:
@@ -138,10 +188,9 @@ class MonitoringServer:
         return header + body if words[0] == b"GET" else header
 
     async def _get(self, path: bytes) -> tuple[bytes, bytes]:
-        if (quota := self._quotas.get(path)) is None:
+        if path not in self._quotas:
             return _response("404 Not Found", b"not found; try /livez, /readyz or /metrics\n")
-        if not quota.delay_s:
-            quota.charge(ANSWER_S)
+        if self._may_compute(path):
             self._latest[path] = await self._compute(path)
         return self._latest[path]
 
