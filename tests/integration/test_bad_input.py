@@ -241,9 +241,11 @@ class _SaysAnything(Authenticator):
 
     true_cluster = ""
 
-    async def _secure(self, stream: Any, local: LocalIdentity, *, initiator: bool) -> tuple[TlsStream, ChannelIdentity]:
+    async def _secure(
+        self, stream: Any, local: LocalIdentity, expected_name: str | None, *, initiator: bool
+    ) -> tuple[TlsStream, ChannelIdentity]:
         return await super()._secure(
-            stream, msgspec.structs.replace(local, cluster=self.true_cluster), initiator=initiator
+            stream, msgspec.structs.replace(local, cluster=self.true_cluster), expected_name, initiator=initiator
         )
 
 
