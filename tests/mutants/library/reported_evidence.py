@@ -7,7 +7,7 @@ MUTANTS = tuple(
     Mutant(
         f"reported evidence: {name}",
         "A Byzantine member cannot make the tools accuse a correct member.",
-        "bftkit.client.status.evidence:equivocation_problem",
+        "bftkit.host.evidence:equivocation_problem",
         rewriting(old, new),
         fails(check, forgery),
     )

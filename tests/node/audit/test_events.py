@@ -21,7 +21,7 @@ MEMBER = GENESIS.config.members[0]
 ACCUSED = Actor("member", MEMBER.name, MEMBER.public_key.hex())
 
 
-def accusation_problem(evidence, *, epoch=0, actor=None, **details) -> str | None:
+def accusation_problem(evidence, *, epoch=0, actor=None, **details):
     history, event = History(), member_accused(SETTINGS.genesis.config, evidence)
     history.add_chain(SETTINGS.genesis, ())
     anchor, actors = replace(start_anchor(SETTINGS.genesis), epoch=epoch), (actor,) if actor else event.actors

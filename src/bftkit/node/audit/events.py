@@ -6,13 +6,13 @@ from typing import Any
 
 import msgspec
 
-from bftkit.client.status.evidence import equivocation_problem
 from bftkit.core.batch import BatchBody, batch_statement, decode_header
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.membership import sorted_by_name
 from bftkit.core.votes import Evidence
+from bftkit.host.evidence import equivocation_problem
 from bftkit.node.audit.entry import Actor, Anchor, AuditAction, Event
 from bftkit.protocol.reconfig.change import REQUEST_KIND
 from bftkit.protocol.reconfig.commands import (
