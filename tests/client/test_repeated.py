@@ -5,8 +5,9 @@ import msgspec
 import pytest
 
 from bftkit.app.execution.requests import Reason, RefusalCode, Reply
+from bftkit.batteries.counter import Counter
 from bftkit.client.config import ClientSettings
-from bftkit.client.repeated import EarlierSession, require_session_in_backup
+from bftkit.client.repeated import EarlierSession, RepeatedCommand, require_session_in_backup
 from bftkit.client.runtime import ClientRuntime
 from bftkit.client.session import NoAnswer, RunRefused
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, GENERATION_SPAN
@@ -42,6 +43,16 @@ def test_only_a_check_of_the_state_proves_that_the_original_never_ran():
         world.connect()
         world.settle()
         assert run.outcome == (RunRefused if code is RefusalCode.CHECKED else NoAnswer)("no")
+
+
+@pytest.mark.anyio
+async def test_a_schema_mismatch_says_nothing_about_the_original():
+    class Upgraded:
+        async def _require_schema(self, procedure, call, timeout):
+            raise Rejected("the command is retired")
+
+    with pytest.raises(OutcomeUnknown, match="retired"):
+        await RepeatedCommand(((1, 0), 1), None, Upgraded()).call(Counter.add, 1)
 
 
 @pytest.mark.anyio

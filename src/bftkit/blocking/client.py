@@ -9,7 +9,7 @@ from typing import Any, Self
 from bftkit.blocking.loop_thread import LoopThread
 from bftkit.client.client import Client
 from bftkit.client.ordered_reads import QueryResult
-from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.receipt import CommandId, Receipt, unknown_if_closed
 from bftkit.core.shard_router import ShardKey
 
 
@@ -135,7 +135,8 @@ class BlockingClient(LoopThread[Client]):
         Raises:
             OutcomeUnknown: There is still no result. If `is_final` is set, it can no longer be obtained.
         """
-        return self._call(lambda: self._opened.resubmit(command_id, timeout=timeout))
+        with unknown_if_closed(command_id):
+            return self._call(lambda: self._opened.resubmit(command_id, timeout=timeout))
 
     def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
         """Run a linearizable query, whose answer reflects every command acknowledged before the call.

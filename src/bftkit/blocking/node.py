@@ -9,7 +9,7 @@ import anyio
 
 from bftkit.app.typed.machine import Application
 from bftkit.blocking.loop_thread import LoopThread
-from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.receipt import CommandId, Receipt, unknown_if_closed
 from bftkit.client.status.node_status import NodeStatus
 from bftkit.errors import NotReady
 from bftkit.host.clock import Clock
@@ -106,7 +106,8 @@ class BlockingNode(LoopThread[Node]):
         Raises:
             OutcomeUnknown: There is still no result. If `is_final` is set, it can no longer be obtained.
         """
-        return self._call(lambda: self._opened.resubmit(command_id, timeout=timeout))
+        with unknown_if_closed(command_id):
+            return self._call(lambda: self._opened.resubmit(command_id, timeout=timeout))
 
     def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
         """Run a linearizable query, whose answer reflects every command acknowledged before the call.

@@ -30,7 +30,7 @@ from bftkit.client.connector import Connector
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.ordered_reads import QueryResult
-from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
+from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt, unknown_if_closed
 from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.replies import blame_slow_code
 from bftkit.client.runtime import ClientRuntime, reach_any
@@ -300,7 +300,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         if (group := self._for_id(command_id)) is not self:
             return await group.resubmit(command_id, timeout=timeout)
-        self._runtime.require_open()
+        with unknown_if_closed(command_id):
+            self._runtime.require_open()
         if self._spans is None:
             return await self._runtime.commands.resubmit(command_id, timeout)
         with self._spans.call("bftkit.resubmit"):
@@ -335,7 +336,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             with self._spans.call("bftkit.submit") as trace:
                 return await self._runtime.commands.repeat(((height, index), sequence), command, timeout, trace)
 
-        return RepeatedCommand(repeat, self)
+        return RepeatedCommand(command_id, repeat, self)
 
     async def query(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> bytes:
         """Run a linearizable query, whose answer reflects every command acknowledged before the call.

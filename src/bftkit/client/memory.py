@@ -86,7 +86,7 @@ class ClientMemory:
                 result = outcome.results[offset]
                 outcome = RunExecuted(outcome.height, (result,))
                 size += len(result.reason if isinstance(result, CommandFailure) else result)
-            single = CommandRun(run.session, run.first + offset, [], outcome=outcome)
+            single = CommandRun(run.session, run.first + offset, [], outcome=outcome, signed_in=run.signed_in)
             self._timed_out[command_id], self._outcomes[command_id] = (single, 0), size
             self.used += size
         self._delete_outcomes(0)

@@ -1,12 +1,15 @@
 """Receipts for executed commands, and the quorum certificates that nodes attach to them."""
 
 from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from bftkit.app.execution.requests import SessionId
 from bftkit.core.certificate import QuorumCertificate
+from bftkit.errors import NotReady, OutcomeUnknown
 
 if TYPE_CHECKING:
     from bftkit.replication.replica.outputs import Execute
@@ -16,6 +19,17 @@ SHOWN_BYTES = 40
 
 CommandId = tuple[SessionId, int]
 """A command's session id and its sequence number within that session."""
+
+
+@contextmanager
+def unknown_if_closed(command_id: CommandId) -> Iterator[None]:
+    """Report a closed client or node as `OutcomeUnknown`, because `NotReady` would say that the command never ran."""
+    try:
+        yield
+    except NotReady as error:
+        if not error.is_final:
+            raise
+        raise OutcomeUnknown(command_id, str(error), is_final=True, activity=error.activity) from None
 
 
 class CommandIdInGroup(tuple[SessionId, int]):

@@ -92,16 +92,23 @@ class RepeatedCommand(TypedCalls):
     """A handle that submits a command under the id that it had before a restore (see `Client.repeating`).
 
     Args:
+        command_id: The command's id in the original cluster.
         repeat: Submits a command under the original id, given a timeout in seconds.
         client: The client that checks calls against the schema.
     """
 
-    def __init__(self, repeat: Callable[[bytes, float], Awaitable[Receipt]], client: TypedCalls) -> None:
+    def __init__(
+        self, command_id: CommandId, repeat: Callable[[bytes, float], Awaitable[Receipt]], client: TypedCalls
+    ) -> None:
+        self._command_id = command_id
         self._repeat = repeat
         self._client = client
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
-        await self._client._require_schema(procedure, call, timeout)
+        try:
+            await self._client._require_schema(procedure, call, timeout)
+        except Rejected as error:  # the original may have run before an upgrade
+            raise cannot_repeat(self._command_id, error.reason) from None
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Execute the command unless the backup already includes it.

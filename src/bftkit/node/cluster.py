@@ -22,7 +22,7 @@ from bftkit.app.typed.routing import GroupAccess, in_all
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
-from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
+from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt, unknown_if_closed
 from bftkit.client.reconfigure import date_of
 from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.bounds import bounds_problem
@@ -33,7 +33,7 @@ from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import MAX_GROUPS, canonical
 from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Member
-from bftkit.errors import ConfigurationError, NotReady
+from bftkit.errors import ConfigurationError, NotReady, OutcomeUnknown
 from bftkit.host.clock import Clock
 from bftkit.host.embedding.home import Home
 from bftkit.host.embedding.lifetime import Openable
@@ -466,9 +466,15 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
         Returns:
             The receipt, which contains the command's result.
+
+        Raises:
+            OutcomeUnknown: The timeout expired again, or the node has stopped.
         """
         group = self.group(command_id.group) if isinstance(command_id, CommandIdInGroup) else self
-        return await group._first_node().resubmit(command_id, timeout=timeout)
+        if not any(node.runtime.is_running for node in group._nodes):
+            raise OutcomeUnknown(command_id, "no node of this cluster is running", is_final=True)
+        with unknown_if_closed(command_id):
+            return await group._first_node().resubmit(command_id, timeout=timeout)
 
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
         """Query the first running node.

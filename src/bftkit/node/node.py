@@ -14,7 +14,7 @@ from bftkit.app.typed.machine import Application, state_machine_of, typed_machin
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
-from bftkit.client.receipt import CommandId, Receipt
+from bftkit.client.receipt import CommandId, Receipt, unknown_if_closed
 from bftkit.client.status.node_status import NodeStatus
 from bftkit.host.clock import Clock
 from bftkit.host.embedding.lifetime import BackgroundNode
@@ -97,7 +97,8 @@ class EmbeddedNode(BackgroundNode, TypedCalls, RowProofs, Subscriptions):
             OutcomeUnknown: The timeout expired again. If `is_final` is set, the result can no longer be obtained, for
                 example because this node has restarted.
         """
-        return await self._local().resubmit(command_id, timeout)
+        with unknown_if_closed(command_id):
+            return await self._local().resubmit(command_id, timeout)
 
     def events(self) -> EventStream:
         """Subscribe to the node's events.

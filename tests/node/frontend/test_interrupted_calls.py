@@ -38,3 +38,23 @@ def test_an_explanation_keeps_the_failures():
         with pytest.raises(type(error), match="slow") as raised:
             blame_slow_code(error, Activity(ActivityCode.SLOW_APPLICATION, "slow"))
         assert raised.value.failures == {3: error}
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("through", ["cluster", "node"])
+async def test_resubmit_after_a_stop_does_not_deny_the_command(through):
+    async with Cluster.in_memory(1, Counter, engine="raft") as cluster:
+        caller = cluster if through == "cluster" else cluster.nodes[0]
+        receipt = await caller.submit(encode_call(Counter.add, 1), timeout=60)
+        await cluster.stop("n0")
+        with pytest.raises(OutcomeUnknown) as raised:
+            await caller.resubmit(receipt.command_id)
+        assert raised.value.is_final
+
+
+@pytest.mark.anyio
+async def test_resubmit_does_not_need_a_session():
+    async with Cluster.in_memory(2, Counter, engine="raft") as cluster:
+        await cluster.stop("n1")
+        with pytest.raises(OutcomeUnknown):
+            await cluster.resubmit(((1, 0), 1), timeout=0.01)

@@ -91,9 +91,11 @@ class LocalClient:
 
     async def resubmit(self, command_id: CommandId, timeout: float) -> Receipt:
         """Continue to wait for a command that timed out (see `Node.resubmit`)."""
+        if self._client is None:
+            await anyio.lowlevel.checkpoint()
+            raise OutcomeUnknown(command_id, "unknown command id: this node has sent no command", is_final=True)
         with self._explained():
-            client, timeout = await self._open(timeout)
-            return self._proofs.proven(await client.resubmit(command_id, timeout=timeout))
+            return self._proofs.proven(await self._client.resubmit(command_id, timeout=timeout))
 
     async def _open(self, timeout: float, spent: float = 0) -> tuple[Client, float]:
         """Open the client on first use and wait for its session.
