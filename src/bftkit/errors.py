@@ -312,8 +312,8 @@ class Rejected(ClientError):
     A state machine raises this exception to send the client a reason of up to 1,000 characters. The reason must be
     identical on every replica. When a command of a typed application raises, its changes are rolled back.
 
-    Replicas also raise it for commands that they refuse to execute. However, a Byzantine member can still get a command
-    ordered after a check rejected it. The command itself then determines the effect.
+    Replicas also raise it for commands that they refuse to execute. Such a command never runs, except that a signed
+    transaction stays valid until it expires.
 
     Args:
         reason: The explanation that the client receives.

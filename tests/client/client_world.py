@@ -121,7 +121,8 @@ class World:
         if replica in self.silent:
             return
         busy = self.busy[replica]
-        if busy is not None:
+        is_withdrawal = is_envelope and not decode_commands(request.commands)
+        if busy is not None and (busy[1] or not is_withdrawal):
             nonce = request.nonce if isinstance(request, ReadRequest) else b""
             self.to_client.append((replica, canonical(Busy(*place, *busy, nonce, count))))
             return
@@ -131,7 +132,7 @@ class World:
             if replica in self.byzantine:
                 lie = Reply(request.session, request.first, request.count, 1, (b"lie",) * request.count)
                 self.to_client.append((replica, canonical(lie)))
-            if any(command == BAD for command in decode_commands(request.commands)):
+            if any(command.startswith(BAD) for command in decode_commands(request.commands)):
                 self.to_client.append((replica, canonical(Busy(*place, Reason.invalid("a bad command"), count=count))))
                 return
             executor = self.executors[replica]

@@ -2,7 +2,7 @@
 
 from bftkit.app.execution.requests import OVERLOADED, Busy, Reason, Reply
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.client.session import REFUSED_IN_DOUBT, NoAnswer, NotAccepted, RunExecuted, RunRefused, Split
+from bftkit.client.session import NotAccepted, RunExecuted, RunRefused, Split
 from bftkit.core.quorum import FaultModel
 from tests.client.client_world import BAD, World, opened, outcome_of, reply_to
 
@@ -99,9 +99,9 @@ def test_a_late_refusal_of_an_envelope_does_not_refuse_its_first_command():
     assert isinstance(good.outcome, Split)
     assert world.sent[-1].replicas == (1,)
     reply_to(world, 1, Busy((1, 0), 1, Reason.invalid("a bad command"), count=2))
-    assert outcome_of(good, place)[0] is None
+    assert good.outcome.parts[place].rejection is None
     reply_to(world, 1, Busy((1, 0), 1, Reason.invalid("a bad command"), count=1))
-    assert outcome_of(good, place)[0] == NoAnswer(REFUSED_IN_DOUBT)
+    assert good.outcome.parts[place].rejection == "a bad command"
 
 
 FOR_EVER_MS = 2**53 - 1

@@ -5,7 +5,6 @@ import pytest
 
 from bftkit.client.memory import ITEM_BYTES
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.client.session import REFUSED_IN_DOUBT
 from bftkit.errors import OutcomeUnknown, Overloaded, Rejected
 from tests.client.client_world import BAD
 from tests.client.test_client import make
@@ -96,9 +95,9 @@ async def test_a_refused_command_among_those_that_timed_out():
         for command_id in ids:
             try:
                 outcomes.append((await client.resubmit(command_id)).result)
-            except OutcomeUnknown as refusal:
+            except Rejected as refusal:
                 outcomes.append(refusal.reason)
-        assert set(outcomes) == {b"0", REFUSED_IN_DOUBT}
+        assert set(outcomes) == {b"0", "a bad command"}
 
 
 async def test_a_command_keeps_its_id_when_it_times_out_again():

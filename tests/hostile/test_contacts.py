@@ -72,7 +72,7 @@ def test_no_refusals_deny_a_command_that_a_correct_member_has_accepted(fault_mod
         refusal = reason, 100 * reason.is_temporary
         ((run, _, _),) = world.session.submit([b"x"] * count)
         world.flush()
-        world.to_replicas.clear()  # the contact is ordering the run
+        (_, accepted), world.to_replicas = world.to_replicas[0], []  # the contact is ordering the run
         for _ in range(extra):
             reply_to(world, 1, Busy(world.session.id, 1, *refusal, count=count))
         world.busy = dict.fromkeys(world.busy, refusal)
@@ -81,4 +81,8 @@ def test_no_refusals_deny_a_command_that_a_correct_member_has_accepted(fault_mod
         for _ in range(2):
             world.settle()
             world.tick(10_000)
-        assert not isinstance(outcome_of(run, 0)[0], RunRefused | NotAccepted), (code, extra, count)
+        world.busy[0] = None
+        world.replica_takes(0, accepted)
+        world.execute(0)
+        is_denied = isinstance(outcome_of(run, 0)[0], RunRefused | NotAccepted)
+        assert not (is_denied and world.diaries[0].entries), (code, extra, count)

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 from bftkit.app.execution.requests import (
+    WITHDRAWN,
     Busy,
     CloseSession,
     Deferred,
@@ -55,9 +56,6 @@ MAX_RESUMED_RUNS = 32
 
 The number is limited because replicas may defer all but the first run again.
 """
-
-REFUSED_IN_DOUBT = "a check now rejects the command, but an unresponsive replica may have accepted it earlier"
-"""The reason reported when a check rejects a command run that another replica may already have accepted."""
 
 NO_SESSION: SessionId = (0, 0)
 """Placeholder id for a session that has not been opened yet."""
@@ -127,6 +125,8 @@ class CommandRun(RequestInFlight, eq=False):
     """Whether the command run holds a signed transaction, whose refusal must not affect other users' commands."""
     is_part: bool = False
     """Whether the command run was split from an envelope that a replica may still order as a whole."""
+    rejection: str | None = None
+    """Why the run's only command was refused, if a withdrawal is being sent in its place."""
     sent_at: int = 0
     """When the command run was first sent, or resent after being deferred."""
     acknowledged: int = 0
@@ -446,7 +446,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self._send(run, contact, now)
 
     def _signed(self, run: CommandRun) -> bytes:
-        encoded = canonical(run.commands)
+        encoded = canonical(run.commands if run.rejection is None else [])
         count = len(run.commands)
         statement = envelope_statement(self._domain, self.id, run.first, count, self.acknowledged, encoded)
         signature = self._key.sign(statement)
@@ -551,6 +551,8 @@ class ClientSession(RequestSender[CommandRun]):
         self._timer.record_latency(now - run.sent_at)
         self.contact.record_latency(self._route, now - run.sent_at, now, self.quorum)
         self._served = run.first, now
+        if run.rejection is not None and results == (WITHDRAWN,):
+            return self._finish(run, RunRefused(run.rejection), now)
         if TOO_EARLY in results:  # A Byzantine origin can hold back the agreed time of an idle group.
             self.replicas.avoid(run.sent_to, now)
         if len(results) < len(run.commands):
@@ -629,6 +631,8 @@ class ClientSession(RequestSender[CommandRun]):
             return []
         if busy.count not in (0, len(run.commands)):
             return []  # A late refusal of the envelope that this run was split from.
+        if run.rejection is not None and not busy.retry_after_ms:
+            return []  # A late refusal of the command that is being withdrawn.
         if not run.open_sends.get(replica):
             return []  # A replica can refuse only the copies that it was sent.
         run.refusals[replica], was_held = busy, replica in run.sent_to
@@ -649,18 +653,24 @@ class ClientSession(RequestSender[CommandRun]):
 
     def _on_refusal_quorum(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
         """Handle a permanent refusal by a correct replica, which does not stop a copy that another replica accepted."""
-        # Retransmitting helps against a check of the state, which replicas skip once a copy has been executed.
+        # If such a copy is executed after a split, the parts get no results. Retransmit for a while instead, because
+        # replicas skip their check of the state once a copy has been executed.
         is_checked = any(busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values())
-        if not _may_have_passed(run) or (len(run.commands) > 1 and not is_checked):
-            return self._reject(run, reason, now)
-        if (is_checked or run.sent_to) and now - run.sent_at < self._policy.longest_retry_ms:
+        is_recent = now - run.sent_at < self._policy.longest_retry_ms
+        if len(run.commands) > 1 and is_checked and is_recent and _may_have_passed(run):
             return []
-        return self._finish(run, NoAnswer(REFUSED_IN_DOUBT), now)
+        return self._reject(run, reason, now) if len(run.commands) == 1 else self._split(run, now)
 
     def _reject(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
-        """Reject a single-command run, or split a longer run to find out which command was refused."""
-        if len(run.commands) == 1:
+        """Reject a single command, or withdraw it first if a replica may still order it (decision 0131)."""
+        # Withdrawing a transaction would not stop a Byzantine replica, which can relay it in a session of its own.
+        if not _may_have_passed(run) and (self.quorum.weak == 1 or run.is_alone):
             return self._finish(run, RunRefused(reason), now)
+        run.rejection, run.refusals, run.sent_to = reason, {}, set()
+        return self._start(run, now)
+
+    def _split(self, run: CommandRun, now: int) -> list[Transmit]:
+        """Send each command of a run alone, to find out which one was refused."""
         del self._runs[run.first]
         # Each part keeps its sequence. If a replica orders the whole envelope too, only one of the two is executed.
         parts = tuple(

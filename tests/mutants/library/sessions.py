@@ -20,7 +20,7 @@ from tests.app.typed import test_limits
 from tests.client import test_deferred_commands, test_eviction, test_repeated, test_retry_policy, test_session_pool
 from tests.client.test_runtime import Rig
 from tests.client.test_session_pool import open_pool, receivers
-from tests.hostile import test_contacts
+from tests.hostile import test_contacts, test_denials
 from tests.mutants.library.dissemination import LOSSY
 from tests.mutants.library.schedules import AWAY, BUSY, BYZANTINE_REPLIES, CRASHES, CROWDED, POWER_CUTS, REPEATING
 from tests.mutants.runner import DirectCheck, Mutant, Schedules, answering, doing_nothing, fails, rewriting
@@ -572,12 +572,12 @@ MUTANTS = (
         "A command that a correct member has accepted is not reported as rejected.",
         "bftkit.client.session:ClientSession._on_busy",
         rewriting("run.open_sends[replica] -= 1", "run.open_sends.clear()"),
-        fails(test_contacts.test_no_refusals_deny_a_command_that_a_correct_member_has_accepted, FaultModel.BYZANTINE),
+        fails(test_contacts.test_no_refusals_deny_a_command_that_a_correct_member_has_accepted, FaultModel.CRASH),
     ),
     Mutant(
         "client: parts forget their envelope",
         "A part is not reported as rejected while its envelope may be executed.",
-        "bftkit.client.session:ClientSession._reject",
+        "bftkit.client.session:ClientSession._split",
         rewriting("part.open_sends[_WHOLE] = 1", "pass"),
         fails(test_contacts.test_no_refusals_deny_a_command_that_a_correct_member_has_accepted, FaultModel.CRASH),
     ),
@@ -608,6 +608,27 @@ MUTANTS = (
         "bftkit.client.repeated:generation_of",
         lambda original: lambda height: height,
         fails(test_repeated.test_only_a_session_that_the_restore_lost_is_rejected),
+    ),
+    Mutant(
+        "client: a Byzantine refusal is final",
+        "A rejected command is withdrawn, so that no member can order it later.",
+        "bftkit.client.session:ClientSession._reject",
+        rewriting("self.quorum.weak == 1", "True"),
+        fails(test_denials.test_no_replay_runs_a_rejected_command),
+    ),
+    Mutant(
+        "client: every withdrawal succeeds",
+        "A command that is ordered before its withdrawal returns its result.",
+        "bftkit.client.session:ClientSession._on_executed",
+        rewriting(" and results == (WITHDRAWN,)", ""),
+        fails(test_denials.test_no_replay_runs_a_rejected_command),
+    ),
+    Mutant(
+        "client: resubmit denies a command after closing",
+        "The caller would submit an executed command again.",
+        "bftkit.client.client:Client.resubmit",
+        rewriting("with unknown_if_closed(command_id):", "if True:"),
+        fails(test_denials.test_no_moment_of_closing_denies_an_executed_command),
     ),
 )
 """All of them."""

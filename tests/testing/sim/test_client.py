@@ -9,6 +9,7 @@ import pytest
 from bftkit.app.execution.requests import (
     OVERLOADED,
     UNKNOWN_SESSION,
+    WITHDRAWN,
     Busy,
     OpenSession,
     Reason,
@@ -249,6 +250,8 @@ def test_a_run_refused_for_good_is_split_and_each_part_concludes():
     assert [part.first for part in parts] == list(range(envelope.first, envelope.first + envelope.count))
     for member in (contact, (contact + 1) % 4):
         watched.client.receive(member, Busy(SESSION, envelope.first, Reason.invalid("one of them is bad")))
+    for member in (1, 3):
+        watched.client.receive(member, Reply(SESSION, envelope.first, 1, 9, (WITHDRAWN,)))
     (reply, versions) = watched.believed.pop()
     assert (reply, versions) == (
         Refusal(SESSION, envelope.first, 1, Reason.invalid("one of them is bad")),

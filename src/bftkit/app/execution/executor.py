@@ -31,6 +31,7 @@ from bftkit.app.execution.grants import IDLE_PERIOD_MS, SessionGrant, issuer_pro
 from bftkit.app.execution.library_rows import LibraryRows, progress_row
 from bftkit.app.execution.ordered_queries import OrderedQueries
 from bftkit.app.execution.requests import (
+    WITHDRAWN,
     AnyReply,
     AnyRequest,
     CloseSession,
@@ -87,8 +88,6 @@ from bftkit.protocol.reconfig.governance import Agenda, Governance
 from bftkit.protocol.state.rows import Rows
 from bftkit.protocol.state.stream import Trees
 from bftkit.protocol.state.tree import Tree
-
-_WRONG_COUNT = Reason.invalid("the envelope's command count does not match its contents")
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
@@ -485,7 +484,7 @@ class Executor:
                 return None
             batch.repeated.add((session.id, first, count))
             return Answer(session.public_key, earlier_reply, session.tag)
-        problem = contents_problem(envelope, commands, self._limits) if len(commands) == count else _WRONG_COUNT
+        problem = contents_problem(envelope, commands, self._limits)
         if problem is not None:
             # The sequences stay unused, so the client may send other commands with them.
             return Answer(session.public_key, Refusal(session.id, first, count, problem), session.tag)
@@ -509,12 +508,13 @@ class Executor:
 
         def runs() -> Iterator[ClientRun]:
             for index, session, envelope, commands in current.accepted:
-                start = len(results)
-                yield session.public_key, session.holder, commands, sessions.room(session, envelope.first)
-                own = tuple(results[start:])
+                start, room = len(results), sessions.room(session, envelope.first)
+                if commands:
+                    yield session.public_key, session.holder, commands, room
+                own = tuple(results[start:]) if commands or not room else (WITHDRAWN,)
                 reply = sessions.finish(session, envelope.first, envelope.count, envelope.acknowledged, height, own)
                 current.answers[index] = Answer(session.public_key, reply, session.tag)
-                if own:
+                if own and commands:
                     executed.extend(commands[: len(own)])
                     clients.append((session.public_key, len(own)))
                     holders.append(session.holder)

@@ -95,7 +95,11 @@ class SignedCommands(ClientRequest, frozen=True, tag=1):
     Replicas may delete those results.
     """
     commands: msgspec.Raw
-    """The encoded `Commands`, exactly as the client signed them."""
+    """The encoded `Commands`, exactly as the client signed them.
+
+    An envelope with a count of 1 and no commands is a *withdrawal*. It uses up its sequence number, so that a command
+    that was signed with the same number can no longer execute (decision 0131).
+    """
     signature: Signature
 
 
@@ -589,8 +593,14 @@ def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> 
     return opened if held == count else []
 
 
+WITHDRAWN = CommandFailure("", "the client has withdrawn the command")
+"""The result of a withdrawal that was ordered before the command."""
+
+
 def contents_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:
-    """Return a refusal reason if a command is too long or a transaction is not alone, and None otherwise."""
+    """Return a refusal reason if the count is wrong, a command is too long or a transaction is not alone."""
+    if (len(commands) or 1) != envelope.count:
+        return Reason.invalid(f"the request declares {envelope.count} commands, but contains {len(commands)}")
     # A batch is charged for one signature per request, and not for one per command.
     may_mix = envelope.count > 1 and TRANSACTION_LABEL in bytes(envelope.commands)
     if may_mix and any(command.startswith(TRANSACTION_LABEL) for command in commands):

@@ -420,8 +420,6 @@ class ClientRequests(ABC):
             commands = decode_commands(envelope.commands)
         except DECODE_ERRORS:
             return Reason.invalid("the commands are not a list of byte strings")
-        if len(commands) != envelope.count:
-            return Reason.invalid(f"the request declares {envelope.count} commands, but contains {len(commands)}")
         problem = contents_problem(envelope, commands, limits) or check_problem(self._check, commands)
         if problem:
             return problem

@@ -352,8 +352,6 @@ class SimulatedClient:
             return
         if isinstance(reply, Deferred):
             self._context.counters["envelopes deferred"] += 1
-        elif isinstance(reply, Busy) and reply.reason.code is RefusalCode.CHECKED and self._context.checkers.suspects:
-            self._copied.add(reply.first)  # a Byzantine member may refuse the run and still propose it
         payload = canonical(reply)
         was_open, earlier = session.is_open, session.id
         self._post(session.on_reply(member, cast(SessionReply, decode_reply(payload)), payload, self._now_ms))
@@ -378,6 +376,10 @@ class SimulatedClient:
                     self._refused(run, run.outcome.reason)
                 case RunRefused() if isinstance(reply, Busy):
                     self._refused(run, reply.reason)
+                case RunRefused() if isinstance(reply, Reply):
+                    self._context.counters["commands withdrawn"] += 1
+                    self._copied.discard(run.first)  # a withdrawal stops all copies
+                    self._refused(run, Reason.invalid(run.outcome.reason))
                 case _ if isinstance(reply, Reply) or (isinstance(reply, Refusal) and reply.reason.code not in _LOST):
                     self._answered(run, reply)
                 case _:

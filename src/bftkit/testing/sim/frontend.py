@@ -13,7 +13,7 @@ from bftkit.protocol.wire.framing import HEADER_BYTES
 from bftkit.replication.member import effects
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.member.reads import Read
-from bftkit.replication.member.requests import check_problem
+from bftkit.replication.member.requests import check_problem, request_id
 from bftkit.testing.byzantine.client_replies import false_replies
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.sim.client_links import ClientLinks, Line
@@ -75,6 +75,9 @@ class SimulatedFrontend:
         if node.honest and check is not None and isinstance(request := decode_request(data), SignedCommands):
             commands = tuple(decode_commands(request.commands))
             node.context.checkers.checked(node.index, commands, check_problem(check, commands))
+        if node.behaviour is not None and (reason := check_requests(self.executor, (data,))[0]):
+            # The member refuses the request as a correct one would, but `_run_checks` lets it pass.
+            self._links.answer(node.index, line.client, request_id(decode_request(data)).busy(reason, 0))
         byzantine = node.context.choices.byzantine
         if node.behaviour is not None and byzantine.chance("answers beforehand", node.index, PREMATURE_REPLIES):
             node.context.hits["invented answers"] += 1
@@ -120,7 +123,8 @@ class SimulatedFrontend:
         self._member.done(effects.Queried(effect.readers))
 
     def _run_checks(self, effect: effects.RunChecks) -> None:
-        self._member.done(effects.Checked(check_requests(self.executor, effect.requests)))
+        refusals = check_requests(self.executor, effect.requests)
+        self._member.done(effects.Checked(refusals if self._node.behaviour is None else [None] * len(refusals)))
 
     def _refuse_read(self, effect: effects.RefuseRead) -> None:
         client, number, _ = effect.reader
