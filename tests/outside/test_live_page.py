@@ -89,6 +89,7 @@ async def watch_the_tour(page, directory):
     await see(page, "#marks li", re.compile(r"n\d leads"))
     await see(page, "#marks li", re.compile(r"n\d is back"))
     await see(page, "#marks li", "n3 equivocated")
+    await see(page, "#headline", "Degraded: n3 is Byzantine")
     await see(page, "#evidence", "n0, n1 and n2 hold evidence that n3 is Byzantine")
     assert len(set(await page.locator("#evidence .content").all_text_contents())) == 2
     assert await page.locator(".member:has(.accused:visible) h3").all_text_contents() == ["n3"]
@@ -107,7 +108,7 @@ async def play(page):
     assert await page.evaluate("document.activeElement.ariaLabel") == "Stop n3"
     await press_button(page, "Stop n1")
     await confirm(page, "Stop n1")
-    await see(page, "#headline", "Degraded: tolerates no more failures")
+    await see(page, "#health", "3 of 4 members are voting")
     await press_button(page, "Stop n2")
     await see(page, "#warning", "no quorum")
     await confirm(page, "Stop n2")
@@ -119,7 +120,7 @@ async def play(page):
     for name in ("n1", "n2"):
         await press_button(page, f"Start {name}")
         await confirm(page, f"Start {name}")
-    await see(page, "#headline", "Healthy")
+    await see(page, "#health", "4 of 4 members are voting, and a quorum is 3.")
     await press_button(page, "Change engine…")
     await page.keyboard.press("ArrowDown")
     await see(page, "#warning", "With raft")

@@ -127,4 +127,16 @@ def test_an_equivocation_gets_one_mark_even_if_its_holders_miss_a_poll():
     overview = [recorder.add(time, survey(), (), each) for time, each in enumerate(([], found, [], found))][-1]
     assert [(mark.time, mark.title) for mark in overview.marks] == [(1, "n3 equivocated")]
     assert overview.equivocations == found
-    assert "Equivocation by n3" in overview.detail
+
+
+@pytest.mark.parametrize(
+    ("down", "health", "headline"),
+    [
+        ([], "degraded", "Degraded: n3 is Byzantine"),
+        (["n1"], "degraded", "Degraded: n3 is Byzantine"),
+        (["n1", "n2"], "no_quorum", "No quorum: nothing can be committed"),
+    ],
+)
+def test_a_cluster_with_a_proven_byzantine_member_is_not_healthy(down, health, headline):
+    overview = TimelineRecorder().add(0, survey(down), (), verified(n0=[signed(3)]))
+    assert (overview.health, overview.headline) == (health, headline)

@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from bftkit.client.status.causes import CATCHING_UP, Diagnosis, Survey, diagnose, tolerance_in
+from bftkit.client.status.causes import CATCHING_UP, Diagnosis, Survey, diagnose, listed, tolerance_in
 from bftkit.client.status.evidence import Equivocation
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.quorum import FaultModel
@@ -86,7 +86,7 @@ class ClusterOverview(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     can_decide: bool
     tolerates: int
-    """Number of additional member failures that the cluster tolerates."""
+    """Number of additional crashes after which a quorum remains, if all other members keep voting."""
     trust: list[str]
     """Sentences describing the current Byzantine fault tolerance, or empty if too few members respond."""
     trust_pending: bool
@@ -142,9 +142,7 @@ class TimelineRecorder:
         height = median_low(applied) if applied else last.height if last else 0
         members = list(self._rows(survey, diagnosis, height, killed))
         self._follow_leader(survey, members)
-        health, headline, detail = _health(survey, diagnosis)
-        if accused := ", ".join(each.member for each in equivocations):
-            detail = f"{detail.removesuffix('.')}. Equivocation by {accused} is not counted as a failure here."
+        health, headline, detail = _health(survey, diagnosis, [each.member for each in equivocations])
         tolerance = tolerance_in(statuses)
         now = ClusterOverview(
             time=time,
@@ -267,8 +265,14 @@ def _cut(text: str) -> str:
     return text if len(text) <= MAX_TEXT_LENGTH else text[: MAX_TEXT_LENGTH - 1] + "…"
 
 
-def _health(survey: Survey, diagnosis: Diagnosis) -> tuple[Literal["healthy", "degraded", "no_quorum"], str, str]:
-    """Return the cluster's health state, a headline and an explanation."""
+def _health(
+    survey: Survey, diagnosis: Diagnosis, accused: Sequence[str]
+) -> tuple[Literal["healthy", "degraded", "no_quorum"], str, str]:
+    """Return the cluster's health state, a headline and an explanation.
+
+    If there is evidence against a member, the headline promises no further tolerance, because that member may stop
+    voting at any time.
+    """
     if not diagnosis.can_decide:
         return "no_quorum", "No quorum: nothing can be committed", _capital(diagnosis.summary, survey.names)
     spare = diagnosis.tolerates
@@ -276,10 +280,12 @@ def _health(survey: Survey, diagnosis: Diagnosis) -> tuple[Literal["healthy", "d
     unable = {name for cause in diagnosis.causes for name in cause.members}
     voters = len(survey.running.keys() - unable) + len(survey.hidden)
     votes = f"{voters} of {len(survey.names)} members are voting, and a quorum is {survey.quorum}"
-    if not diagnosis.causes:
-        return "healthy", f"Healthy: tolerates {failures}", f"{votes}."
-    causes = "; ".join(cause.text for cause in diagnosis.causes)
-    return "degraded", f"Degraded: tolerates {failures}", f"{votes}; {causes}."
+    detail = "; ".join([votes, *(cause.text for cause in diagnosis.causes)]) + "."
+    if accused:
+        return "degraded", f"Degraded: {listed(accused)} {'is' if len(accused) == 1 else 'are'} Byzantine", detail
+    if diagnosis.causes:
+        return "degraded", f"Degraded: tolerates {failures}", detail
+    return "healthy", f"Healthy: tolerates {failures}", detail
 
 
 def _capital(text: str, names: Sequence[str]) -> str:
