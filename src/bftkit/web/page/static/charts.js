@@ -4,7 +4,7 @@ import { byId, clock, element, number, setText } from "./dom.js";
 import { MARKS } from "./marks.js";
 import uPlot from "./vendor/uplot.js";
 
-const SHORTEST_S = 40;
+const SHORTEST_S = 20;
 const AXIS_PX = 58;
 const LABEL_PX = 16;
 const FLAG_ROWS = [1, 0];
