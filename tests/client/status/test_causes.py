@@ -173,7 +173,7 @@ def test_a_member_that_catches_up_is_not_healthy():
     behind = replica("n3", activity=Activity(ActivityCode.FETCHING_SNAPSHOT, "it fetches a snapshot"))
     diagnosis = diagnose([*(replica(f"n{each}") for each in range(3)), behind])
     assert (diagnosis.can_decide, diagnosis.tolerates) == (True, 0)
-    assert diagnosis.summary.startswith("n3 is still catching up")
+    assert diagnosis.summary.startswith("n3 is behind")
 
 
 @pytest.mark.parametrize(

@@ -76,6 +76,11 @@ async def test_the_loop_ends_if_the_failure_handler_raises():
         await keep_connected(connect, None, on_failure, ManualClock(), DELAYS)
 
 
+async def test_a_closed_port_is_reported_as_refused(free_tcp_port):
+    with pytest.raises(NotDialled, match=r"cannot connect: connection refused$"):
+        await dial(SimpleNamespace(tuning=NetworkTuning()), f"127.0.0.1:{free_tcp_port}", None)
+
+
 async def test_a_name_that_the_event_loop_does_not_resolve_any_more_is_unreachable(monkeypatch):
     """After the end of the main thread, asyncio does nothing in its pool, while other threads may go on."""
 

@@ -245,7 +245,7 @@ def _catching_up(survey: Survey) -> Iterator[Cause]:
     """
     for name, status in survey.running.items():
         if status.activity is not None and status.activity.code in CATCHING_UP and not status.awaits_confirmation:
-            yield Cause(f"{name} is still catching up ({status.activity.text})", ())
+            yield Cause(f"{name} is behind ({status.activity.text})", ())
 
 
 def agreed_time_ahead(survey: Survey) -> Iterator[Cause]:

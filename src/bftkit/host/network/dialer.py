@@ -98,4 +98,6 @@ def _connect_reason(error: OSError) -> str:
     if isinstance(cause, BaseExceptionGroup):
         cause = cause.exceptions[0]
     system_error = cause if isinstance(cause, OSError) else error
+    if isinstance(system_error, ConnectionRefusedError):
+        return "connection refused"  # asyncio replaces this message with "Connect call failed"
     return system_error.strerror or str(system_error)
