@@ -63,7 +63,7 @@ def test_only_equal_modes_and_numbers_of_processes_are_compared():
     for other in ({"mode": "cluster", "processes": 1}, {"processes": 2}):
         with pytest.raises(ConfigurationError, match="nothing to compare"):
             compare(result(clients), result(entry([10, 11, 12], **other)))
-    assert describe_settings(clients) == "pbft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s"
+    assert describe_settings(clients) == "pbft, 4 replicas, 128 bytes, batch submission, 6,400 outstanding, 10 s"
     shared = entry([1], replicas=16, mode="cluster")
     assert describe_settings(shared).startswith("cluster, pbft, 16 replicas")
     assert describe_settings(shared).endswith("processes 4")
@@ -87,7 +87,7 @@ def test_too_few_repeats_give_no_verdict():
         (
             [entry([1])],
             [entry([1], engine="raft")],
-            "raft, 4 replicas, 128 bytes, batch, 6,400 outstanding, 10 s after",
+            "raft, 4 replicas, 128 bytes, batch submission, 6,400 outstanding, 10 s after",
         ),
         ([entry([1]), entry([2])], [entry([1])], "twice"),
     ],

@@ -9,7 +9,7 @@ from bftkit.bench.report.layout import comparison_layout, csv_of, layout_of
 from bftkit.bench.report.pages import comparison_page, result_page
 from bftkit.bench.report.plots import plots_of
 from bftkit.bench.report.summary import median_run, run_figures
-from bftkit.bench.results import Runs
+from bftkit.bench.results import Caveat, Runs
 from bftkit.cli.bench.output import as_text
 from tests.bench.report.measured import PLAN, entry, killed, result
 from tests.bench.report.test_summary import events
@@ -64,3 +64,12 @@ def test_twelve_engines_have_distinct_colours_and_legends_that_fit():
         legend = canvas.legends[0].get_window_extent()
         assert legend.width <= canvas.bbox.width
         assert canvas.bbox.height - legend.height >= 2 * canvas.dpi
+
+
+def test_an_overloaded_run_opens_with_the_offered_rate_and_a_lower_bound_on_latency():
+    run = run_figures(PLAN, events(), tls=True, fsync=True)
+    latency = replace(run.latency_ms, p50=900)
+    run = replace(run, rate=5000, throughput_tx_s=2000, latency_ms=latency, warnings=[Caveat.UNANSWERED])
+    headline, table, *_ = layout_of(result(run))
+    assert headline == "2,000 commands per second (5,000 offered), median latency at least 900.0 ms"
+    assert [*zip(table.columns, *table.rows, strict=True)][1:3] == [("offered", "5,000"), ("tx/s", "2,000")]

@@ -2,7 +2,7 @@
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from io import StringIO
 from statistics import mean
 from typing import Any, NamedTuple
@@ -26,11 +26,10 @@ from bftkit.bench.report.figures import (
     P999,
     PAUSE,
     THROUGHPUT,
-    Figure,
 )
 from bftkit.bench.report.settings import common_settings, describe_settings, settings_of
 from bftkit.bench.report.statistics import meaning_of
-from bftkit.bench.results import DemoResult, Result, Run, RunEvent, Runs, Sample, Saturation, SwapFigures, Swaps
+from bftkit.bench.results import Caveat, DemoResult, Result, Run, RunEvent, Runs, Sample, Saturation, SwapFigures, Swaps
 from bftkit.client.status.evidence import Equivocation
 
 
@@ -47,9 +46,7 @@ Block = ReportTable | str
 """An element of a report, either a table or a paragraph."""
 
 SPEED = {"tx/s": THROUGHPUT, "p50 ms": P50, "p99 ms": P99, "p99.9 ms": P999}
-COST_COLUMNS = dict(
-    zip(("cpu ms/ cmd", "cmds/ block", "msgs/ block", "signatures/ block", "syncs/ block"), COSTS, strict=True)
-)
+COST_COLUMNS = dict(zip(("cpu ms/cmd", "cmds/block", "msgs/block", "sigs/block", "syncs/block"), COSTS, strict=True))
 SWAP_PHASES = ("hand over", "first decision", "replies")
 """The names of the phases of a hot swap pause.
 
@@ -107,8 +104,8 @@ def summary_of(result: Runs) -> Iterator[Block]:
 
 
 def _headline(result: Runs) -> str:
-    def span(figure: Figure, digits: int) -> str:
-        values = sorted(value for run in result.runs if (value := figure.of(run)) is not None)
+    def span(figures: Iterable[float | None], digits: int) -> str:
+        values = sorted(value for value in figures if value is not None)
         return " to ".join(dict.fromkeys(number(each, digits) for each in values[:1] + values[-1:]))
 
     if not result.is_safe:
@@ -116,8 +113,12 @@ def _headline(result: Runs) -> str:
     if isinstance(result, Saturation):
         return _saturation_line(result)
     kind = "simulated, in virtual time: " if result.mode == "simulated" else ""
-    latency = f", median latency {span(P50, 1)} ms" if all(map(P50.of, result.runs)) else ""
-    return f"{kind}{span(THROUGHPUT, 0)} commands per second{latency}"
+    medians = [P50.of(run) for run in result.runs]
+    bound = "at least " if any(Caveat.UNANSWERED in run.warnings for run in result.runs) else ""
+    latency = f", median latency {bound}{span(medians, 1)} ms" if all(medians) else ""
+    rates = [run.rate for run in result.runs]
+    offered = f" ({span(rates, 0)} offered)" if all(rates) else ""
+    return f"{kind}{span(map(THROUGHPUT.of, result.runs), 0)} commands per second{offered}{latency}"
 
 
 def details_of(result: Runs) -> Iterator[Block]:
@@ -138,7 +139,7 @@ def details_of(result: Runs) -> Iterator[Block]:
         yield "costs of all members together:"
         yield _by_run(runs, {name: [each.text(each.of(run)) for run in runs] for name, each in costs.items()})
     if any(run.messages_per_decision for run in runs):
-        yield "sent between the members for each decision:"
+        yield "sent between the members for each decision, including heartbeats:"
         names = {each.name.replace("messages", "msgs").replace("ing", ""): each for each in (*MESSAGES, *BYTES)}
         yield _by_run(runs, {name: [each.text(each.of(run)) for run in runs] for name, each in names.items()})
     if any(run.events for run in runs):
@@ -203,7 +204,7 @@ def _history(run: Run, network: Topology | None) -> str:
 
 
 def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
-    """Return a table with one row per benchmark run, showing the settings that vary followed by `columns`."""
+    """Return a table with one row per benchmark run, showing the settings that vary, any offered rate and `columns`."""
     keys = {
         "engine": [run.engine for run in runs],
         "n": [f"{run.groups}x{run.replicas}" if run.groups > 1 else str(run.replicas) for run in runs],
@@ -213,8 +214,9 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
     else:
         keys["bytes"] = [str(run.payload_bytes) for run in runs]
     keys["in flight"] = [f"{run.outstanding:,}" for run in runs]
-    keys["rate"] = [number(run.rate, 0) for run in runs]
     keys = {name: cells for name, cells in keys.items() if name == "engine" or len(set(cells)) > 1}
+    if any(run.rate for run in runs):
+        keys["offered"] = [number(run.rate, 0) for run in runs]
     return ReportTable([*keys, *columns], list(zip(*keys.values(), *columns.values(), strict=True)), len(keys))
 
 

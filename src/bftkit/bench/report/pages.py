@@ -59,7 +59,7 @@ def _blocks(blocks: Iterable[Block | Plot]) -> str:
             caption = _tag("figcaption", f"Figure {number}. {block.caption}")
             parts.append(f'<figure><div class="scroll"><svg{drawing}</div>{caption}</figure>')
         elif isinstance(block, ReportTable):
-            head = "".join(_tag("th", name.replace("/ ", "/")) for name in block.columns)
+            head = "".join(_tag("th", name) for name in block.columns)
             rows = "".join(f"<tr>{''.join(_tag('td', cell) for cell in row)}</tr>" for row in block.rows)
             parts.append(f'<div class="scroll"><table><thead><tr>{head}</tr></thead>{rows}</table></div>')
         elif block.endswith(":"):

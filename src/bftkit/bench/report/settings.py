@@ -21,7 +21,7 @@ WORDS = {
     "replicas": "{} replicas",
     "groups": "{} groups",
     "payload_bytes": "{:,} bytes",
-    "submit": "{}",
+    "submit": "{} submission",
     "outstanding": "{:,} outstanding",
     "callers": "{:,} callers",
     "rate": "{:,g} commands/s offered",
