@@ -146,7 +146,8 @@ def _text(result: "CampaignResult") -> str:
     if result.failpoints_hit:
         lines.append(f"failpoints never hit: {', '.join(result.failpoints_not_hit) or 'none'}")
     if result.behaviours_hit:
-        lines.append(f"Byzantine behaviours never used: {', '.join(result.behaviours_not_hit) or 'none'}")
+        used, unused = len(result.behaviours_hit), len(result.behaviours_not_hit)
+        lines.append(f"Byzantine behaviours used: {used} of {used + unused}; --json lists the rest")
     # Findings are not wrapped, so that their replay commands can be copied.
     lines = wrapped(lines)
     if figures.findings:
