@@ -193,10 +193,11 @@ class NodeProcess:
         """
         parent = [] if self._detached else ["--parent", str(os.getpid())]
         return subprocess.Popen(
-            [sys.executable, "-m", self._program.__name__, *parent, *self._arguments],
+            [sys.executable, "-P", "-m", self._program.__name__, *parent, *self._arguments],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=log,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
             start_new_session=True,
         )
 

@@ -36,7 +36,7 @@ class LoadProcess:
             run = partial(load.main, [encoded])
             self._process: ForkedProcess | subprocess.Popen[bytes] = ForkedProcess(run, stdout=writing, stderr=2)
         else:
-            command = [sys.executable, "-m", "bftkit.bench.load.generator", encoded]
+            command = [sys.executable, "-P", "-m", "bftkit.bench.load.generator", encoded]
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=writing, start_new_session=True)
         # Only the child may hold this end, or `_read` would never see the end of the stream.
         os.close(writing)

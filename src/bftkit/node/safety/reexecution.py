@@ -225,7 +225,7 @@ async def find_first_difference(bundle: str) -> FirstDifference:
     """
     try:
         # The output of the application goes to the standard error of this process.
-        done = await anyio.run_process([sys.executable, "-m", __name__, bundle], check=False, stderr=None)
+        done = await anyio.run_process([sys.executable, "-P", "-m", __name__, bundle], check=False, stderr=None)
     except OSError as error:
         return FirstDifference(outcome="unknown", problem=f"cannot start the replay process: {error}")
     try:
