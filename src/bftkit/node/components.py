@@ -135,10 +135,10 @@ class NodeComponents(msgspec.Struct, kw_only=True):
 
     The callback receives the epoch's configuration and the node's key in that epoch.
     """
-    on_offer: Callable[[OfferEpochs], None] = lambda offer: None
+    on_offer: Callable[[OfferEpochs, bool], None] = lambda offer, is_own: None
     """Called with an epoch chain from an operator, which may show that the group has moved to other machines.
 
-    May raise Rejected or NotReady.
+    The second argument is true if the operator is from this node's organization. May raise Rejected or NotReady.
     """
     present_program: Callable[[str, bytes], None] = lambda name, first_schema: None
     """Called once, before any connection is made, with the application's name and initial schema."""

@@ -2,6 +2,7 @@
 
 from tests.mutants.runner import Mutant, fails, rewriting
 from tests.node.groups import test_arrival as arrival
+from tests.replication.replica.epochs import test_vetoes
 
 _PLACE = "bftkit.node.groups.arrival:GroupPlacement."
 
@@ -61,5 +62,19 @@ MUTANTS = (
         "bftkit.node.groups.arrival:GroupPlacement.on_entered",
         rewriting("len(links) > self._stored_epoch", "False"),
         fails(arrival.test_only_a_continuation_of_the_entered_epochs_takes_the_log),
+    ),
+    Mutant(
+        "moves: one confirmation stops a removed member",
+        "A faulty member keeps the only handoff, and the group stops.",
+        "bftkit.replication.replica.epochs.transition:NextEpoch._leave_group",
+        rewriting("> context.settings.membership.quorum.faults", "> 0"),
+        fails(test_vetoes.test_a_removed_member_stays_while_only_a_faulty_member_has_the_handoff, "scripted", 5, 0),
+    ),
+    Mutant(
+        "moves: any organization dismisses a node at once",
+        "A hostile operator stops a member whose handoff vote is still needed.",
+        "bftkit.node.groups.arrival:GroupPlacement.dismisses",
+        rewriting("is_own or", "True or"),
+        fails(arrival.test_another_organization_must_prove_that_the_group_has_gone_on),
     ),
 )

@@ -27,7 +27,7 @@ from bftkit.node.from_files import is_placed, node_parts
 from bftkit.node.groups.arrival import GroupPlacement, _Standby
 from bftkit.plugins import load_engines
 from bftkit.protocol.reconfig.epoch_chain import MAX_LINKS, EpochTransition
-from tests.replication.replica.epochs.changes import OPERATOR, change_of, link_from
+from tests.replication.replica.epochs.changes import OPERATOR, Journey, change_of, link_from
 from tests.replication.replica.parts import KEYS
 
 N3 = Member("n3", KEYS[3].public_key, authority="main")
@@ -207,3 +207,25 @@ def test_only_a_continuation_of_the_entered_epochs_takes_the_log():
                     assert not dismisses(prefix)
                     with pytest.raises(Rejected, match="does not follow"):
                         dismisses(fork)
+
+
+def test_another_organization_must_prove_that_the_group_has_gone_on():
+    with told() as story:
+        story.links, story.newest = story.links[:LEFT], story.links[LEFT - 1].genesis()
+        story.append(with_leader_share(story.newest.config, "n0", 2))
+        assert story.place().admits(story.offer(LEARNS))
+        running, replica = story.place(), Journey()[0].replica
+        for offered in range(LEFT + 2):
+            for epoch in (LEARNS, VOTES):
+                assert running.dismisses(story.offer(offered), epoch, is_own=False) == (offered > LEFT)
+            running.on_stopped(story.first, replica)
+            assert is_placed(story.config()) == (offered <= LEFT)
+
+
+def test_a_repeated_offer_is_not_written_again():
+    with told() as story:
+        place = story.place()
+        place.admits(story.offer(LEFT))
+        (story.data / "absent.json").unlink()
+        place.admits(story.offer(LEFT))
+        assert not (story.data / "absent.json").exists()

@@ -211,7 +211,7 @@ class AdminHandler:
             case admin_messages.PauseGoverning():
                 return node.changes.pause_governing(operation.duration_ms, asker)
             case admin_messages.OfferEpochs():
-                return node.changes.take_offer(operation)
+                return node.changes.take_offer(operation, asker)
             case admin_messages.TryChange():
                 delays, authority = node.driver.finality_delays_ms, "" if asker is None else asker.authority
                 return msgspec.json.encode(

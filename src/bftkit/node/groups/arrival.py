@@ -109,6 +109,7 @@ class GroupPlacement:
         """The longest epoch chain verified so far."""
         self._stored_epoch = len(self.chain.links)
         """An epoch that the files prove, and after which the node has never voted."""
+        self._is_dismissed = False
         self.keys: KeyFiles | SignerLink = own_keys(config)
 
     async def wait_until_placed(self, on_standby: Callable[[], object] = lambda: None) -> None:
@@ -149,7 +150,9 @@ class GroupPlacement:
         if not offer.is_last:
             return False
         if name not in config.names():
-            write_json(self._data / ABSENT_FILE, self.chain)
+            if config.epoch > self._stored_epoch:  # a sync for every repeated offer would stall the worker's groups
+                write_json(self._data / ABSENT_FILE, self.chain)
+                self._stored_epoch = config.epoch
             return False
         if name in keys_of(config.members):
             raise Rejected(
@@ -164,14 +167,21 @@ class GroupPlacement:
         log_event(_LOGGER, logging.INFO, name, "group_arrived", f"the group moved here in epoch {config.epoch}")
         return True
 
-    def dismisses(self, offer: OfferEpochs, epoch: int) -> bool:
+    def dismisses(self, offer: OfferEpochs, epoch: int, *, is_own: bool = True) -> bool:
         """Return whether an offered epoch chain shows that the node was removed after `epoch`.
+
+        The members may need this node's vote until they have entered an epoch without it. The node's own operator
+        (`is_own`) waits for that. Another organization must prove it with a transition signed in such an epoch.
 
         Raises:
             Rejected: The chain is invalid.
         """
         self._extend(offer)
-        return offer.is_last and self._has_left(epoch)
+        links, name = self.chain.links, self._config.node.name
+        is_settled = is_own or (len(links) > epoch + 1 and name not in links[-2].config.names())
+        is_dismissed = offer.is_last and is_settled and self._has_left(epoch)
+        self._is_dismissed |= is_dismissed
+        return is_dismissed
 
     def on_entered(self, first: Genesis, links: tuple[EpochTransition, ...]) -> None:
         """Durably record the node's epoch chain, before the node votes in the last epoch.
@@ -190,7 +200,8 @@ class GroupPlacement:
         """Record the departure durably if the node stopped because it left the group."""
         if replica.halted and replica.next_epoch.removal:
             self.chain = ChainFile(first, (*replica.transitions, *replica.next_epoch.removal))
-        if self._has_left(replica.settings.epoch):
+            self._is_dismissed = True
+        if self._is_dismissed and self._has_left(replica.settings.epoch):
             write_json(self._data / ABSENT_FILE, self.chain)
 
     def _has_left(self, epoch: int) -> bool:

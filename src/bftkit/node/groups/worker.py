@@ -151,8 +151,8 @@ class _Worker:
         await anyio.sleep_forever()
 
     async def _run_node(self, group: int, placement: GroupPlacement) -> None:
-        def on_offer(offer: OfferEpochs) -> None:
-            if placement.dismisses(offer, node.runtime.settings.epoch):
+        def on_offer(offer: OfferEpochs, is_own: bool) -> None:
+            if placement.dismisses(offer, node.runtime.settings.epoch, is_own=is_own):
                 node.stop()
                 raise NotReady("the node is stopping: try again later")
 

@@ -196,20 +196,23 @@ class Changes:
         Raises:
             Rejected: The operator belongs to another organization.
         """
-        settings = self.replica.settings
-        if asker is not None and asker.authority != settings.membership.replicas[settings.own].authority:
+        if not self._is_own(asker):
             raise Rejected("cannot pause this member: it accepts the request only from its own organization")
         self._handle(GoverningPaused(self._parts.clock.now_ms(), duration_ms))
         return b""
 
-    def take_offer(self, offer: OfferEpochs) -> bytes:
+    def take_offer(self, offer: OfferEpochs, asker: ClientConnection | None) -> bytes:
         """Pass an operator's epoch chain to the worker that runs this node.
 
         Returns:
             The response body, which names this machine's failure domain.
         """
-        self._parts.on_offer(offer)
+        self._parts.on_offer(offer, self._is_own(asker))
         return self._parts.failure_domain.encode()
+
+    def _is_own(self, asker: ClientConnection | None) -> bool:
+        settings = self.replica.settings
+        return asker is None or asker.authority == settings.membership.replicas[settings.own].authority
 
     def _require_effect(self, command: OperatorsCommand, asker: ClientConnection | None = None) -> None:
         problem = self.problem(command)

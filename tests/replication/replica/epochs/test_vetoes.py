@@ -75,3 +75,26 @@ def test_a_valid_change_completes_whenever_a_member_falls_silent(edit, silent, f
     net.decide(seals[0], by=range(5))
     net.tick(3)
     assert net.epochs[:3] == [1] * 3
+
+
+@pytest.mark.parametrize("faulty", [0, 1])
+@pytest.mark.parametrize(("engine", "size"), [("scripted", 5), ("trusting", 4)])
+def test_a_removed_member_stays_while_only_a_faulty_member_has_the_handoff(engine, size, faulty):
+    net, leaving = Journey(size, engine=engine), size - 1
+
+    def is_lost(sender, to, message):
+        if sender == leaving and net[to].epoch:  # the receiver has closed the connection
+            return True
+        is_handoff = isinstance(bare(message), TransitionVote | EpochTransitions)
+        return (is_handoff or net[sender].epoch) and sender in cut_off and to not in cut_off
+
+    net.lose, cut_off = is_lost, {faulty, leaving}
+    net.change(config=without_member(net.genesis.config, f"n{leaving}"))
+    assert net[leaving].replica.next_epoch.removal
+    net[leaving].now += 3_600_000
+    net.tick(3)
+    assert sum(net.epochs) == 1
+    cut_off.remove(leaving)
+    net.tick(12)
+    assert sum(net.epochs) == size - 1
+    assert net[leaving].replica.halted

@@ -66,12 +66,6 @@ from bftkit.replication.replica.sync.checkpoints import Checkpoints, report_dive
 from bftkit.replication.replica.sync.commit_log import CommitLog
 from bftkit.replication.replica.sync.timers import arm_sync
 
-LEAVE_TIMEOUT_MS = 10_000
-"""Milliseconds after which one member's confirmation is enough for a removed replica to stop.
-
-The other members may already have disconnected the replica.
-"""
-
 
 @dataclass(eq=False)
 class NextEpoch:
@@ -114,8 +108,7 @@ class NextEpoch:
         """Certified transitions after this epoch, received from peers."""
         self._announced_by = 0
         """Bit mask of the members that have sent certified transitions to later epochs."""
-        self._removed_since: int | None = None
-        """Time at which this replica learned that it had been removed from the group."""
+        self._is_removed = False
 
     @property
     def known(self) -> tuple[EpochTransition, ...]:
@@ -125,12 +118,12 @@ class NextEpoch:
     @property
     def removal(self) -> tuple[EpochTransition, ...]:
         """Return the certified transitions after this epoch if they remove this replica, or an empty tuple."""
-        return () if self._removed_since is None else self.proven
+        return self.proven if self._is_removed else ()
 
     def on_timer(self) -> None:
         """Resend the votes for the current reconfiguration phase, in case they were lost."""
         self._context.disarm(EPOCH_TIMER)
-        if self._removed_since is not None:
+        if self._is_removed:
             self._leave_group(self.proven, again=True)
         if self.genesis is not None:
             self._vote(self.genesis)
@@ -138,7 +131,7 @@ class NextEpoch:
             self._readiness.on_timer()
         self._fallback.on_timer()
         awaited = self._readiness.is_preparing or self._fallback.genesis() is not None
-        if self._epoch_end.position is not None or self._removed_since is not None or awaited:
+        if self._epoch_end.position is not None or self._is_removed or awaited:
             arm_epoch_timer(self._context)
 
     def resume(self) -> None:
@@ -320,7 +313,7 @@ class NextEpoch:
         if self.proven and all(index_after(self._context.settings, link) is None for link in self.proven):
             self._leave_group(self.proven)
             return False
-        self._removed_since = None  # a later transition makes this replica a member again
+        self._is_removed = False  # a later transition makes this replica a member again
         return is_news
 
     def on_chain_given(self, event: ChainProvided) -> None:
@@ -379,16 +372,16 @@ class NextEpoch:
         self._leave_group(known)
 
     def _leave_group(self, links: Sequence[EpochTransition], *, again: bool = False) -> None:
-        """Stop this replica once an honest member has confirmed its removal from the group.
+        """Stop this replica once a correct member has confirmed its removal from the group.
 
-        Until then, other members may still need this replica's transition vote or certificate.
+        Until then, other members may still need this replica's transition vote or certificate. No timeout may replace
+        the confirmation: if only a faulty member has the certificate, the group could never enter the next epoch.
         """
         context = self._context
-        if self._removed_since is None:
-            self._removed_since, self.proven = context.now, tuple(links)
+        if not self._is_removed:
+            self._is_removed, self.proven = True, tuple(links)
             again = True
-        is_late = self._announced_by and context.now - self._removed_since >= LEAVE_TIMEOUT_MS
-        if is_late or self._announced_by.bit_count() >= context.settings.membership.quorum.weak:
+        if self._announced_by.bit_count() > context.settings.membership.quorum.faults:
             if not context.halted:
                 context.stop(LeftReport(f"this replica is not a member of epoch {context.settings.epoch + 1}"))
             return
