@@ -150,3 +150,12 @@ def test_the_chain_must_begin_with_the_same_genesis(tmp_path):
     write_chain(file.with_name("chain.json"), other, ())
     with pytest.raises(ConfigurationError, match=r"does not begin with the genesis in .*genesis\.toml"):
         node_parts(str(file))
+
+
+@pytest.mark.parametrize(("written", "edited"), [("pbft", "raft"), ("raft", "pbft")])
+def test_a_cluster_starts_only_with_the_fault_model_that_verifiers_expect(tmp_path, written, edited):
+    write_testnet(tmp_path, NewCluster(base_port=0, engine=written))
+    file = tmp_path / "n0/genesis.toml"
+    file.write_text(file.read_text().replace(f'engine = "{written}"', f'engine = "{edited}"'))
+    with pytest.raises(ConfigurationError, match=f"{edited} needs first_fault_model"):
+        node_parts(tmp_path / "n0")

@@ -251,10 +251,12 @@ def write_genesis(
         AuthoritySection(name=each.name, keys=(each.authority_key,), operators=each.operator_keys)
         for each in organizations
     )
+    spec = load_engine(cluster.engine)
     genesis = GenesisConfig(
         cluster=ClusterSection(
             id=organizations[0].cluster,
             engine=cluster.engine,
+            first_fault_model=spec.fault_model.value,
             application=cluster.application,
             application_name=name_at(cluster.application),
             application_governs=cluster.application_governs,
@@ -267,7 +269,6 @@ def write_genesis(
         members=members,
         groups=_groups(cluster, [member.name for member in members]),
     )
-    spec = load_engine(cluster.engine)
     if cluster.initial_state is None:
         governed = epoch_config(group_genesis(genesis, 0), spec, 0) if cluster.application_governs else None
         try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits(), governed)

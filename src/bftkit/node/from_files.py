@@ -158,7 +158,19 @@ def checked_start(config: NodeConfig) -> GenesisConfig:
     if config.node.chain and links_until_joined(own_chain(config), config):
         return config.genesis
     _require_own_key(config, _first_settings(config), key)
-    return config.genesis if _first_start(config).is_allowed() else _genesis_in_force(config)
+    if not _first_start(config).is_allowed():
+        return _genesis_in_force(config)
+    _require_first_fault_model(config)
+    return config.genesis
+
+
+def _require_first_fault_model(config: NodeConfig) -> None:
+    cluster = config.genesis.cluster
+    if (model := _engine(cluster.engine).fault_model.value) != cluster.first_fault_model:
+        raise ConfigurationError(
+            f'fault model mismatch in {config.node.genesis}: {cluster.engine} needs first_fault_model = "{model}" in '
+            "[cluster]; set it in every copy of the file if no member has started yet, or restore the first engine"
+        )
 
 
 def is_placed(config: NodeConfig) -> bool:
@@ -368,6 +380,7 @@ def _first_genesis(config: NodeConfig, first_start: FirstStart) -> GenesisConfig
     """
     kept = Path(config.node.data) / FIRST_GENESIS_FILE
     if first_start.is_allowed():
+        _require_first_fault_model(config)
         try:
             # Write it durably before the first start is recorded: every later start reads it.
             replace_file(FileStorage(kept.parent), kept.name, [Path(config.node.genesis).read_bytes()])

@@ -157,7 +157,10 @@ class NodeSetup(msgspec.Struct, frozen=True, kw_only=True):
             peers=dict(self.addresses),
             genesis=GenesisConfig(
                 cluster=ClusterSection(
-                    id=self.cluster, engine=self.engine, application_governs=self.application_governs
+                    id=self.cluster,
+                    engine=self.engine,
+                    first_fault_model=load_engine(self.engine).fault_model.value,
+                    application_governs=self.application_governs,
                 ),
                 engine_options=options,
                 genesis_arguments=dict(self.genesis_arguments),

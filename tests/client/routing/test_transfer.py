@@ -66,7 +66,8 @@ async def test_a_transfer_is_paid_once_however_often_it_is_proved():
 async def test_forged_proofs_move_no_money():
     cluster, impostor = bank(), bank()
     # Its members have other keys, and sign that they belong to the true cluster.
-    impostor.group(0).genesis = msgspec.structs.replace(impostor.genesis, groups=cluster.genesis.groups)
+    config = msgspec.structs.replace(cluster.genesis.config, members=impostor.genesis.config.members)
+    impostor.group(0).genesis = msgspec.structs.replace(cluster.genesis, config=config)
     async with cluster, impostor:
         transfer, proof = await sent_by(cluster, 30)
         _, foreign = await sent_by(impostor, 99)

@@ -1,13 +1,18 @@
 """The files of a sharded cluster give each group its own members, ports, directory and genesis."""
 
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
+from msgspec.structs import asdict, replace
 
 from bftkit import Client, ConfigurationError, Node
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.app.execution.shard import Shard
 from bftkit.batteries.counter import Counter
+from bftkit.core.epoch import Fallback, Governed
+from bftkit.host.config import chain_file
 from bftkit.host.config.addresses import own_addresses
 from bftkit.host.config.chain_file import first_genesis_problem
 from bftkit.host.config.genesis_schema import StartSection
@@ -88,3 +93,30 @@ async def test_a_group_runs_without_the_others(tmp_path: Path):
     async with Node.open(tmp_path / "n0", Counter(), group=1), Client.open(tmp_path, group=1) as client:
         assert await client.newest_height(timeout=60) > 0
     assert [each.name for each in (tmp_path / "n0/data").iterdir()] == ["group-1"]
+
+
+def test_no_claim_in_a_first_genesis_lowers_what_a_forger_needs():
+    """Alter each field of the configuration; a field may pass only if it is known not to affect any signature check."""
+    harmless = {"engine", "engine_version", "options", "application", "application_version", "first_turn", "limits"}
+    with TemporaryDirectory() as name:
+        shapes = {"own": NewCluster(replicas=5, groups=2, replication=5), "other": NewCluster(engine="raft")}
+        first, other = (
+            first_genesis(group_genesis(write_testnet(Path(name, where), shape), 0), load_engines()[shape.engine])
+            for where, shape in shapes.items()
+        )
+        file, shard = Path(name, "own/genesis.toml"), Shard.of(first)
+        file.write_text(file.read_text().replace('engine = "pbft"', 'engine = "raft"'))  # requests a hot swap
+        assert shard.has_group(first)
+        assert chain_file.first_genesis_problem(first, file) is None
+        claims = asdict(other.config) | {
+            "cluster": "other",
+            "group": 2,
+            "epoch": 1,
+            "fallback": Fallback("raft", "1", other.config.fault_model, b""),
+            "learners": (replace(other.config.members[0], name="stranger"),),
+            "governed": Governed(),
+        }
+        for field in claims.keys() - harmless:
+            claimed = replace(first, config=replace(first.config, **{field: claims[field]}))
+            assert not shard.has_group(claimed), field
+            assert chain_file.first_genesis_problem(claimed, file), field

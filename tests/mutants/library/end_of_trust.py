@@ -276,12 +276,5 @@ MUTANTS = (
         rewriting("write_json(path, chain)", "write_json(path, replace(chain, links=()))"),
         (Forgery("forged"),),
     ),
-    Mutant(
-        "trust: the genesis file fixes the first fault model",
-        "A majority of the first keys forges proofs, while the status asks for no anchor.",
-        "bftkit.protocol.reconfig.tolerance:tolerance_of",
-        rewriting("earlier[:1]", "()"),
-        fails(tolerance.test_the_genesis_suffices_only_if_no_claimed_fault_model_gives_the_hostile_keys_a_quorum),
-    ),
 )
 """All of them."""

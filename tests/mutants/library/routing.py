@@ -3,11 +3,26 @@
 from bftkit.app.execution.shard import Shard
 from tests.batteries import test_ledger
 from tests.client.routing import test_members, test_transfer
+from tests.host.config import test_groups
 from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
 
 _REJECTS = fails(test_members.test_a_group_rejects_the_keys_of_another)
 
 MUTANTS = (
+    Mutant(
+        "routing: a proof chooses its fault model in a command",
+        "A majority of the first keys forges rows of another group.",
+        "bftkit.app.execution.shard:_signing_rules",
+        rewriting("config.fault_model", "None"),
+        fails(test_groups.test_no_claim_in_a_first_genesis_lowers_what_a_forger_needs),
+    ),
+    Mutant(
+        "routing: a proof chooses its fault model against a file",
+        "A majority of the first keys forges proofs, while the status asks for no anchor.",
+        "bftkit.host.config.chain_file:first_genesis_problem",
+        rewriting("file.cluster.first_fault_model", "genesis.config.fault_model"),
+        fails(test_groups.test_no_claim_in_a_first_genesis_lowers_what_a_forger_needs),
+    ),
     Mutant(
         "routing: any group executes a call",
         "A write lands where no reader looks.",

@@ -1,13 +1,10 @@
 """When a group tolerates the Byzantine members of its newest epoch."""
 
-from itertools import product
-
 import pytest
 from msgspec.structs import replace
 
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
-from bftkit.protocol.reconfig import tolerance
 from bftkit.protocol.reconfig.lease import LEASE_MS
 from bftkit.protocol.reconfig.tolerance import Tolerance, tolerance_of, with_signers
 from tests.replication.replica.epochs.changes import SPECS, chain_from, governed
@@ -67,11 +64,3 @@ def test_a_member_that_is_down_has_left_if_it_has_signed_a_later_handoff():
         links = chain_from(first, length)
         sightings = with_signers(first.config, links, {"n0": [(length, 0)]}, "n0")
         assert tolerance_of([first.config, *(link.config for link in links)], sightings, LEASE_MS).now == tolerated
-
-
-def test_the_genesis_suffices_only_if_no_claimed_fault_model_gives_the_hostile_keys_a_quorum():
-    for size, replaced in product(range(4, 14), range(1, 5)):
-        epochs = configs(*((BYZANTINE, range(first, first + size)) for first in range(replaced + 1)))
-        hostile = replaced + epochs[-1].quorum.faults
-        can_forge = any(hostile >= replace(epochs[0], fault_model=claimed).quorum.quorum for claimed in FaultModel)
-        assert bool(tolerance.tolerance_of(epochs, {}, 0).anchor_epoch) == can_forge

@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Self
 
-from bftkit.core.epoch import Genesis
+from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.shard_router import ShardKey, ShardRouter
 from bftkit.errors import Rejected
 
@@ -18,9 +18,10 @@ class Shard:
     Args:
         group: The zero-based group number.
         digests: The cluster digest of every group, or an empty tuple without sharding.
+        config: The configuration of this group's first epoch. Without it, no proof is accepted.
     """
 
-    def __init__(self, group: int = 0, digests: tuple[bytes, ...] = ()) -> None:
+    def __init__(self, group: int = 0, digests: tuple[bytes, ...] = (), config: EpochConfig | None = None) -> None:
         self.group: int = group
         """The zero-based number of this group."""
         self.groups: int = len(digests) or 1
@@ -28,6 +29,7 @@ class Shard:
         self.digests: tuple[bytes, ...] = digests
         """Digests that identify each group's initial members, for `RowProof.verify`, or empty without sharding."""
         self._router = ShardRouter(self.groups)
+        self._signing_rules = config and _signing_rules(config)
 
     @classmethod
     def of(cls, first: Genesis) -> Self:
@@ -39,22 +41,25 @@ class Shard:
         Returns:
             The group, or group 0 of 1 if the cluster is not sharded.
         """
-        return cls(first.config.group, first.groups) if first.groups else cls()
+        return cls(first.config.group, first.groups, first.config) if first.groups else cls()
 
     def has_group(self, first: Genesis) -> bool:
         """Check whether an untrusted genesis belongs to one of this cluster's groups.
 
-        Comparing the initial members is sufficient while every majority of them includes a correct member, which never
-        signs for a different genesis.
+        A digest covers only a group's members. The rules for who must sign are the same in the first epoch of all
+        groups, so they are compared with this group's own.
 
         Args:
             first: The claimed genesis of a group's first epoch.
 
         Returns:
-            True if the genesis has the initial members of one of the groups.
+            True if the genesis has the initial members and signing rules of one of the groups.
         """
         return (
-            first.groups == self.digests and not first.first_epoch_problem() and first.cluster_digest() in self.digests
+            first.groups == self.digests
+            and _signing_rules(first.config) == self._signing_rules
+            and not first.first_epoch_problem()
+            and first.cluster_digest() in self.digests
         )
 
     def group_of(self, key: ShardKey) -> int:
@@ -92,6 +97,11 @@ class Shard:
             raise Rejected(
                 f"wrong group: the key belongs to group {self.group_of(key)}, but this is group {self.group}"
             )
+
+
+def _signing_rules(config: EpochConfig) -> tuple[object, ...]:
+    authorities = config.in_order().authorities
+    return config.fault_model, config.operators, authorities, config.is_governed, config.fallback, config.learners
 
 
 current_shard: ContextVar[Shard | None] = ContextVar("bftkit_shard", default=None)

@@ -230,8 +230,8 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
         groups = len(file.groups)
         if 0 <= genesis.config.group < groups:
             file = group_genesis(file, genesis.config.group)
-        # Ignore the engine, because an operator may have edited the file to request a hot swap. This is safe: members
-        # never sign under a genesis whose engine differs from their own.
+        # Ignore the engine, because an operator may have edited the file to request a hot swap. Everything that
+        # determines who must sign is compared.
         described = {
             "cluster": file.cluster.id,
             "group": file.cluster.group,
@@ -239,6 +239,10 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
             "limits": file.limits.limits(),
             "operators": file.operators.operators(),
             "authorities": file.first_authorities(),
+            "fault_model": file.cluster.first_fault_model,
+            "is_governed": file.cluster.application_governs,
+            "fallback": None,
+            "learners": (),
         }
     except (OSError, ValueError) as error:
         raise ConfigurationError(f"cannot load genesis file {path}: {error}") from error

@@ -2,7 +2,7 @@
 
 import re
 from datetime import UTC, datetime, timedelta
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -75,6 +75,14 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     id: Annotated[str, key("Name of the cluster. Every signature covers it.", CLUSTER_CHANGE, name_problem)]
     group: Annotated[int, key("Number of this group within the cluster.", CLUSTER_CHANGE, ge=0, le=65_535)] = 0
     engine: Annotated[str, key("Consensus engine, as listed by `bftkit engine list`.", CLUSTER_CHANGE)] = "pbft"
+    first_fault_model: Annotated[
+        Literal["byzantine", "crash"],
+        key(
+            "Fault model of the engine that the cluster first starts with. Verifiers of proofs rely on it, so it stays "
+            "the same after a hot swap.",
+            CLUSTER_CHANGE,
+        ),
+    ] = "byzantine"
     application: Annotated[
         str,
         key(

@@ -14,7 +14,7 @@ import msgspec
 from bftkit.core.bounds import Number
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.membership import Names
-from bftkit.core.quorum import FaultModel, Quorum
+from bftkit.core.quorum import FaultModel
 from bftkit.protocol.reconfig.change import retained_members
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.reconfig.lease import LEASE_MS
@@ -77,20 +77,13 @@ def tolerance_of(configs: Sequence[EpochConfig], sightings: Sightings, now: int)
     distinct = {(each.members, each.learners, each.fault_model): each for each in earlier}.values()
     target = newest.quorum.weak - 1
     waits = [[_wait(old, newest, faults, sightings, now) for old in distinct] for faults in range(target + 1)]
-    forgeable = [old for old in distinct if hostile_keys(old, newest) >= old.quorum.quorum]
-    # Neither a genesis file nor a group's digest fixes the first engine, so a forger can claim a crash-tolerant one.
-    forgeable += (
-        first
-        for first in earlier[:1]
-        if hostile_keys(first, newest) >= Quorum.of(FaultModel.CRASH, len(first.members)).quorum
-    )
     return Tolerance(
         newest.epoch,
         target,
         max((faults for faults, each in enumerate(waits) if not any(ms for ms, _ in each)), default=0),
         tuple(sorted({name for _, names in waits[target] for name in names})),
         max((ms for ms, _ in waits[target]), default=0),
-        max((old.epoch + 1 for old in forgeable), default=0),
+        max((old.epoch + 1 for old in distinct if hostile_keys(old, newest) >= old.quorum.quorum), default=0),
     )
 
 
