@@ -80,3 +80,12 @@ def test_a_day_of_requests_causes_few_rebuilds_even_if_each_fails():
         replica.context.now += 60_000
         replica.checkpointing.on_fetch_state(1, FetchState(0, needs_new=True))
     assert 0 < sum(isinstance(output, SaveSnapshot) for output in replica.context.take_outputs()) < 25
+
+
+def test_occasional_requests_do_not_lengthen_a_peers_wait():
+    world = World(1, RARE_SNAPSHOTS, engine="pbft", workload=Workload(RootedSum))
+    world.start()
+    replica = world.nodes[0].replica
+    for pause_ms in (2 * 24 * 3_600_000, 1_000) * 20:
+        replica.context.now += pause_ms
+        assert replica.checkpointing._grants_snapshot(1)

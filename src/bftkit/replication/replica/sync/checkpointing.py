@@ -29,6 +29,9 @@ from bftkit.replication.replica.sync.serving import SyncServer
 from bftkit.replication.replica.sync.state_transfer import NEW_SNAPSHOT_TICKS
 from bftkit.replication.replica.sync.timers import arm_progress
 
+BACKOFF_RESET_MS = 24 * 3_600_000
+"""Time without a request, after a peer's wait for a snapshot has ended, that resets the peer's backoff."""
+
 
 @dataclass(eq=False)
 class Checkpointing:
@@ -226,6 +229,8 @@ class Checkpointing:
     def _grants_snapshot(self, peer: ReplicaIndex) -> bool:
         context, name = self._context, self._context.settings.membership.name(peer)
         count, allowed_at = self._requested.get(name, (0, context.now))
+        if context.now >= allowed_at + BACKOFF_RESET_MS:
+            count = 0
         # Back off exponentially: a Byzantine peer could otherwise replace each snapshot that a correct one is fetching.
         if context.now >= allowed_at:
             self._requested[name] = count + 1, context.now + (context.settings.tuning.sync_grace_ms << count)
