@@ -644,22 +644,12 @@ class ClientSession(RequestSender[CommandRun]):
             if len(self._unknown_session_at) >= self.quorum.quorum:
                 return self._lose(now)
         if self.is_open and not busy.retry_after_ms and has_refusal_quorum(run.refusals, self.quorum):
-            return self._on_refusal_quorum(run, busy.reason.text, now)
+            return self._reject(run, busy.reason.text, now) if len(run.commands) == 1 else self._split(run, now)
         # A repeated refusal must not extend the pause before the next attempt.
         if run.sent_to or not (was_held or self._is_unaccepted(run)):
             return []
         contact = self._next_contact(run)
         return self._reroute(run, contact, now) if contact else self._on_all_busy(run, now)
-
-    def _on_refusal_quorum(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
-        """Handle a permanent refusal by a correct replica, which does not stop a copy that another replica accepted."""
-        # If such a copy is executed after a split, the parts get no results. Retransmit for a while instead, because
-        # replicas skip their check of the state once a copy has been executed.
-        is_checked = any(busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values())
-        is_recent = now - run.sent_at < self._policy.longest_retry_ms
-        if len(run.commands) > 1 and is_checked and is_recent and _may_have_passed(run):
-            return []
-        return self._reject(run, reason, now) if len(run.commands) == 1 else self._split(run, now)
 
     def _reject(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
         """Reject a single command, or withdraw it first if a replica may still order it (decision 0131)."""

@@ -103,8 +103,8 @@ async def test_a_client_that_keeps_its_key_repeats_commands_exactly_once(tmp_pat
     session, sequence = origin.alone.command_id
     async with running(net), Client.open(net.directory, open_timeout_s=60) as client:
         assert await client.repeating((session, sequence)).submit(add(b"n", 1), timeout=60) == origin.alone
-        with pytest.raises(OutcomeUnknown, match="executed in another envelope"):
-            await client.repeating(origin.together[1].command_id).submit(add(b"n", 1), timeout=60)
+        part = origin.together[1]
+        assert await client.repeating(part.command_id).submit(add(b"n", 1), timeout=60) == part
         for _ in range(2):  # this one is not in the backup
             receipt = await client.repeating((session, sequence + 1)).submit(add(b"n", 1), timeout=60)
             assert result(receipt.result).value == b"4"

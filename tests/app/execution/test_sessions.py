@@ -66,11 +66,12 @@ def test_more_sequences_than_the_window_are_refused():
     assert not refusal.executed
 
 
-def test_part_of_what_was_executed_is_refused():
+def test_an_overlap_is_refused_unless_it_is_a_single_command():
     sessions = table()
     session = sessions.open(b"k", b"n", 1, 0)
     run(sessions, session, 3, (b"a", b"b"))
-    for first, count in [(3, 1), (4, 1), (2, 2), (4, 2), (2, 4), (3, 3)]:
+    assert [sessions.admit(session, first, 1, 0).results for first in (3, 4)] == [(b"a",), (b"b",)]
+    for first, count in [(2, 2), (4, 2), (2, 4), (3, 3)]:
         assert isinstance(sessions.admit(session, first, count, 0), Refusal), (first, count)
     for first, count in [(1, 2), (5, 1), (2, 1)]:
         assert sessions.admit(session, first, count, 0) is None, (first, count)
@@ -318,6 +319,9 @@ def test_every_sequence_executes_at_most_once_and_replies_stay_equal(operations,
             replies[which, first, count] = sessions.finish(session, first, count, acknowledged, step, results[:ran])
             executed[which].update(dict.fromkeys(sequences[:ran], (first, count)))
             lows[which] = max(lows[which], min(acknowledged, first - 1))
+        elif isinstance(answer, Reply) and count == 1:
+            whole = replies[which, *executed[which][first]]
+            assert answer == Reply(session.id, first, 1, whole.height, (b"%02d" % first,))
         elif isinstance(answer, Reply):
             assert answer == replies[which, first, count]
         else:

@@ -617,6 +617,13 @@ MUTANTS = (
         fails(test_denials.test_no_replay_runs_a_rejected_command),
     ),
     Mutant(
+        "sessions: a split envelope loses its results",
+        "Each part gets its result if a member orders the whole envelope first.",
+        "bftkit.app.execution.sessions:SessionTable.admit",
+        rewriting("if count == 1:", "if False:"),
+        fails(test_denials.test_no_replay_runs_a_rejected_command),
+    ),
+    Mutant(
         "client: every withdrawal succeeds",
         "A command that is ordered before its withdrawal returns its result.",
         "bftkit.client.session:ClientSession._on_executed",

@@ -14,7 +14,7 @@ A closed session is deleted entirely. An evicted session leaves a *tombstone*, w
 never ran, so that the client may send those commands in another session (decision 0070).
 """
 
-from bisect import insort
+from bisect import bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
@@ -442,6 +442,11 @@ class SessionTable:
                 f"the sequences are beyond the session's window: {ahead:,}, and session_window is {window:,}"
             )
         elif session.executed >> (first - session.low - 1) & ((1 << count) - 1):
+            # A client splits a refused envelope into single commands, but a member may still order the whole.
+            if count == 1:
+                start = session.kept_order[bisect_right(session.kept_order, first) - 1]
+                whole = session.kept[start]
+                return Reply(session.id, first, 1, whole.height, (whole.results[first - start],))
             reason = Reason.invalid("some of the sequence numbers were executed in another envelope")
         else:
             return None

@@ -415,7 +415,12 @@ class SimulatedClient:
         """
         if run.is_part and isinstance(reply, Refusal) and not reply.executed:
             return
-        self._context.checkers.acknowledged(reply, tuple(self._versions[run.first, len(run.commands)]))
+        versions = self._versions[run.first, len(run.commands)]
+        if self._others and isinstance(reply, Reply) and reply.count == 1:
+            # The result of a single command may come from any envelope that includes its sequence number.
+            sent = ((run.first - first, each) for (first, _), known in self._versions.items() for each in known)
+            versions = sorted({each[offset : offset + 1] for offset, each in sent if 0 <= offset < len(each)})
+        self._context.checkers.acknowledged(reply, tuple(versions))
         self._context.trace("a", self._number, reply.first, reply.count)
         if (sent_us := self._sent_us.pop(run.first, None)) is not None:
             self.latencies_us.append(self._context.events.now_us - sent_us)
