@@ -1,11 +1,19 @@
 """The disk of a signer: the library, broken on purpose."""
 
+from bftkit.testing.faults.disk_files import CrashMode
 from tests.mutants.runner import Mutant, fails, rewriting
-from tests.node.signing import test_link, test_service
+from tests.node.signing import test_guard_log, test_link, test_service
 
 _DURABLE = fails(test_service.test_the_disk_has_a_vote_and_a_run_before_the_node)
 
 MUTANTS = (
+    Mutant(
+        "signer process: a damaged last record looks like a torn write",
+        "After a crash and disk damage it signs another content for the slot.",
+        "bftkit.node.signing.guard_log:GuardLog.persist",
+        rewriting("self._update_tally()", "pass"),
+        fails(test_guard_log.check_crashes, [(1_000, CrashMode.NOTHING)], 1),
+    ),
     Mutant(
         "signer process: it answers before its guard is durable",
         "After a crash it signs another content for the slot.",

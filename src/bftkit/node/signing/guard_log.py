@@ -2,6 +2,9 @@
 
 The state consists of a double-signing guard log for each group and a counter for certified node runs.
 
+A second log, the *tally*, gets an empty record after each record of the guard is durable. Without the tally, damage to
+the guard's last record would look like a torn write after a crash, and the signer would forget a vote.
+
 Only `create_guards` creates these files. A signer that recreated them automatically could contradict its earlier
 signatures.
 """
@@ -9,6 +12,7 @@ signatures.
 import threading
 import time
 from collections.abc import Container, Mapping
+from contextlib import ExitStack
 from hashlib import sha256
 
 import msgspec
@@ -32,8 +36,8 @@ def _identity(member: str, group: int | None) -> bytes:
     return sha256(b"bftkit/signer\x00" + canonical((member, group))).digest()
 
 
-def _open(storage: Storage, member: str, group: int, *, create: bool) -> Log:
-    return Log.open(storage, f"guard-{group}", _identity(member, group), segment_bytes=SEGMENT_BYTES, create=create)
+def _open(storage: Storage, name: str, member: str, group: int, *, create: bool) -> Log:
+    return Log.open(storage, f"{name}-{group}", _identity(member, group), segment_bytes=SEGMENT_BYTES, create=create)
 
 
 def create_guards(storage: Storage, member: str, records: Mapping[int, SignerRecord]) -> None:
@@ -43,9 +47,10 @@ def create_guards(storage: Storage, member: str, records: Mapping[int, SignerRec
         StorageError: The files cannot be written.
     """
     for group, record in records.items():
-        with _open(storage, member, group, create=True) as log:
-            log.append(_RECORD, 0, canonical(record))
-            log.flush_and_sync()
+        for name, payload in (("guard", canonical(record)), ("tally", b"")):
+            with _open(storage, name, member, group, create=True) as log:
+                log.append(_RECORD, 0, payload)
+                log.flush_and_sync()
     # Start from the current time, because peers may have seen run numbers from this member's previous signer.
     DurableMark(storage, "", _RUNS, _identity(member, None)).write_both((time.time_ns() // 1_000_000).to_bytes(8))
 
@@ -57,16 +62,19 @@ class GuardLog:
     """
 
     def __init__(self, storage: Storage, member: str, group: int, keys: Container[bytes]) -> None:
-        self._log = _open(storage, member, group, create=False)
         self._is_durable = True
-        try:
-            records = [msgspec.msgpack.decode(each.payload, type=SignerRecord) for each in self._log.records()]
-            self.machine: SignerMachine = SignerMachine(member, records, keys, load_engine, verify)
-        except BaseException as error:
-            self._log.close()
-            if isinstance(error, DECODE_ERRORS):
+        with ExitStack() as opened:
+            self._log = opened.enter_context(_open(storage, "guard", member, group, create=False))
+            self._tally = opened.enter_context(_open(storage, "tally", member, group, create=False))
+            if self._log.next_index < self._tally.next_index:
+                raise CorruptLog(f"the double-signing guard for group {group} has lost record {self._log.next_index}")
+            try:
+                records = [msgspec.msgpack.decode(each.payload, type=SignerRecord) for each in self._log.records()]
+                self.machine: SignerMachine = SignerMachine(member, records, keys, load_engine, verify)
+            except DECODE_ERRORS as error:
                 raise CorruptLog(f"cannot read the double-signing guard for group {group}: {error}") from error
-            raise
+            self._update_tally()  # a request that a crash has interrupted is signed without a new record
+            self._opened = opened.pop_all()
 
     def handle(self, request: SignRequest) -> SignerVerdict:
         """Decide whether to sign a request, persist the decision, and return the verdict."""
@@ -84,12 +92,19 @@ class GuardLog:
         """Write a record durably and trim any earlier records that it supersedes."""
         index = self._log.append(_RECORD, 0, canonical(record))
         self._log.flush_and_sync()
+        self._update_tally()
         if record.replaces_earlier:
             self._log.trim(index)
+            self._tally.trim(index)
+
+    def _update_tally(self) -> None:
+        while self._tally.next_index <= self._log.durable_index:
+            self._tally.append(_RECORD, 0, b"")
+        self._tally.flush_and_sync()
 
     def close(self) -> None:
-        """Close and unlock the log."""
-        self._log.close()
+        """Close and unlock the logs."""
+        self._opened.close()
 
 
 class RunNumbers:
