@@ -72,6 +72,20 @@ def _waiting_for_all(original: Any) -> Any:
 
 MUTANTS = (
     Mutant(
+        "marks: only checkpoints log them",
+        "After its peers have restarted, a restored disk votes.",
+        "bftkit.replication.replica.rollback.detector:RollbackDetector.on_timer",
+        rewriting("self._context.append_incarnations()", "pass"),
+        fails(epochs.check_history, []),
+    ),
+    Mutant(
+        "marks: the first may come from an ended epoch",
+        "A machine that learns late of its removal never finds witnesses for its new log.",
+        "bftkit.replication.replica.rollback.detector:RollbackDetector._store_mark",
+        rewriting("mark.epoch < self._context.settings.epoch", "False"),
+        fails(epochs.check_history, ["leave_and_return"]),
+    ),
+    Mutant(
         "marks: those from before a return count",
         "A Byzantine member freezes every machine that returns to a group.",
         "bftkit.replication.replica.rollback.detector:RollbackDetector.on_peer_status",

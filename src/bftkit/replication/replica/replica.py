@@ -79,7 +79,7 @@ from bftkit.replication.replica.reports import (
     EpochReport,
     HaltedReport,
 )
-from bftkit.replication.replica.rollback.detector import RollbackDetector
+from bftkit.replication.replica.rollback.detector import MARKS_TIMER, RollbackDetector
 from bftkit.replication.replica.rollback.tracker import IncarnationTracker
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.replication.replica.signing_guard import SigningGuard
@@ -372,6 +372,7 @@ class Replica:
             FETCH_TIMER: self.dissemination.on_fetch_timeout,
             EPOCH_TIMER: self.next_epoch.on_timer,
             PROGRESS_TIMER: self.peers.on_timer,
+            MARKS_TIMER: self.detector.on_timer,
             SYNC_TIMER: self.catch_up.on_timer,
             CHUNKS_TIMER: self.serving.send_chunks,
             GOVERNING_TIMER: self.governing.on_timer,

@@ -10,6 +10,7 @@ from bftkit.protocol.wire.auth import SignatureVerifier, SigningKey
 from bftkit.replication.replica.inputs import EngineLoaded, LinkUp
 from bftkit.replication.replica.message_validation import validate_message
 from bftkit.replication.replica.messages import PeerStatus
+from bftkit.replication.replica.rollback.detector import MARKS_TIMER, RECORDS_PER_POSITION
 from bftkit.replication.replica.rollback.incarnation import RUN_BYTES, ProgressMark, with_signed_mark
 from tests.replication.replica.epochs.changes import (
     SPECS,
@@ -98,18 +99,38 @@ class Pair:
     def catch_up(self):
         self.enter(self.witness)
 
+    def delayed_mark(self):
+        self.tell(self.witness, 3, mark=self.marks[-1])
+
+    def wait(self):
+        if MARKS_TIMER in self.witness.timers:
+            self.witness.fire(MARKS_TIMER)
+
     def restart_witness(self):
+        self.wait()
+        before = self.echo()
         self.witness = self.started(Traveller(self.witness.first, records=self.witness.records))
+        assert self.echo() == before, "a restart changes the witness's mark"
 
 
-STEPS = ("exchange", "swap", "rotate", "replace_disk_and_key", "leave_and_return", "catch_up", "restart_witness")
+STEPS = (
+    "exchange",
+    "swap",
+    "rotate",
+    "replace_disk_and_key",
+    "leave_and_return",
+    "catch_up",
+    "delayed_mark",
+    "restart_witness",
+)
 
 
 def check_history(steps):
     """Check that no mark stops the intact n3, and that no earlier copy of its disk may vote."""
     pair, copies = Pair(), []
-    for step in (*steps, "catch_up", "exchange"):
-        copies.append((pair.member, list(pair.member.records)))
+    for step in (*steps, "catch_up", "delayed_mark", "exchange", "restart_witness"):
+        if step != "restart_witness":
+            copies.append((pair.member, list(pair.member.records)))
         getattr(pair, step)()
     assert pair.echo() == pair.marks[-1], "the witness keeps an obsolete mark"
     for host, records in copies:
@@ -130,6 +151,19 @@ def check_history(steps):
 @example(["replace_disk_and_key", "catch_up", "restart_witness"])
 def test_marks_stop_restored_disks_and_no_others(steps):
     check_history(steps)
+
+
+def test_endless_marks_do_not_grow_the_log_of_an_idle_witness():
+    pair = Pair()
+    for peer in (1, 2):
+        pair.witness.hear(peer, PeerStatus(0, 0, 0, receiver_mark=pair.witness.replica.incarnations.mark(0)))
+    for _ in range(2):
+        before = len(pair.witness.records)
+        for _ in range(RECORDS_PER_POSITION + 2):
+            pair.exchange()
+            pair.wait()
+        assert len(pair.witness.records) - before == RECORDS_PER_POSITION
+        pair.witness.commit()
 
 
 def test_a_witness_keeps_the_mark_of_a_member_that_stays():

@@ -22,6 +22,15 @@ from bftkit.replication.replica.sync.peers import Peers
 AWAITS_WITNESSES = "confirmations that this is its first log"
 """Status text for a replica that started with an empty log and is waiting for witnesses."""
 
+MARKS_TIMER = "replica/marks"
+"""Timer that logs the peers' newest progress marks."""
+
+RECORDS_PER_POSITION = 8
+"""Maximum number of records that `MARKS_TIMER` logs between two decisions.
+
+A Byzantine member can sign new marks forever, and an idle group never trims its log.
+"""
+
 
 @dataclass(eq=False)
 class RollbackDetector:
@@ -33,6 +42,10 @@ class RollbackDetector:
     _checkpoints: Checkpoints
     _peers: Peers
     _next_epoch: NextEpoch
+
+    def __post_init__(self) -> None:
+        self._position = self._records = 0
+        """The position at which `MARKS_TIMER` last fired, and how many records it has logged there."""
 
     def on_peer_status(self, sender: ReplicaIndex, message: PeerStatus) -> None:
         """Check the progress marks in a peer's status, then pass the status to `Peers`."""
@@ -67,6 +80,8 @@ class RollbackDetector:
         Reply immediately if the mark is new or contradicts the stored mark.
         """
         is_first = name not in self._incarnations.peer_marks
+        if is_first and mark.epoch < self._context.settings.epoch:
+            return  # the sender may have missed its removal, and this mark would contradict the log of its return
         if not self._incarnations.store_mark(name, mark):
             # The sender's disk was emptied or rolled back: return the stored mark, so that the sender stops.
             self._peers.send_status(sender)
@@ -74,6 +89,16 @@ class RollbackDetector:
             # The sender counts this replica as a witness when it gets the mark back, so no crash may lose it.
             self._context.append_incarnations(barrier=True)
             self._peers.send_status(sender)
+        elif self._incarnations.has_unlogged_marks:
+            self._context.arm(MARKS_TIMER, self._context.settings.tuning.progress_ms)
+
+    def on_timer(self) -> None:
+        """Log the peers' newest progress marks, so that this replica still has them after a restart."""
+        if (position := self._peers.own_status().position) != self._position:
+            self._position, self._records = position, 0
+        if self._incarnations.has_unlogged_marks and self._records < RECORDS_PER_POSITION:
+            self._records += 1
+            self._context.append_incarnations()
 
     def resume(self) -> None:
         """Resume rollback detection at startup.

@@ -46,6 +46,7 @@ class IncarnationTracker:
         "awaits_marks",
         "current",
         "earlier",
+        "has_unlogged_marks",
         "index",
         "is_witnessed",
         "last_barrier",
@@ -65,6 +66,8 @@ class IncarnationTracker:
         """The current incarnation, or None if rollback detection is off."""
         self.peer_marks: dict[str, ProgressMark] = dict(record.peer_marks)
         """Each peer's newest progress mark, by peer name."""
+        self.has_unlogged_marks: bool = False
+        """Whether a peer's progress mark has changed since the newest `IncarnationsRecord`."""
         self.lost_mark: ProgressMark | None = record.lost_mark
         """The progress mark that proves that this replica's disk was rolled back, if any."""
         self.log: bytes = record.log
@@ -153,8 +156,8 @@ class IncarnationTracker:
         known = self.peer_marks.get(name)
         if known is not None and not known.precedes(mark):
             return False
-        # Only the first mark of each run is logged soon. Later ones follow with the next stable checkpoint (decision
-        # 0034).
+        self.has_unlogged_marks |= mark != known
+        # Only the first mark of each run is logged before the next vote. Later ones follow on a timer (decision 0034).
         self._has_news |= known is None or known.number != mark.number
         self.peer_marks[name] = mark
         return True
@@ -198,6 +201,7 @@ class IncarnationTracker:
     def record(self, index: int) -> IncarnationsRecord:
         """Return a record of this replica's incarnations and its peers' progress marks, to be logged at `index`."""
         self._is_recorded, self._has_news, self.index = True, False, index
+        self.has_unlogged_marks = False
         runs = self.earlier if self.current is None else (*self.earlier, self.current)
         marks = tuple(self.peer_marks.items())
         return IncarnationsRecord(runs[-INCARNATIONS_KEPT:], marks, self.lost_mark, self.log, self.is_witnessed)
