@@ -6,6 +6,7 @@ import json
 import logging
 import subprocess
 import sys
+from ipaddress import ip_address
 
 import pytest
 
@@ -86,3 +87,12 @@ def test_repeated_lines_are_counted_and_hide_no_other(capfd):
     counts = [sum(line.startswith(words) for line in lines) for words in ("lost db-1", "lost db-2", "epoch", "turn")]
     assert counts == [2 * MAX_REPEATS, 1, 50, 50]
     assert [line for line in lines if "more" in line] == [f"{n} more times: lost db-1 after N ms" for n in (40, 3)]
+
+
+@pytest.mark.parametrize("first", ["192.0.2.0", "2001:db8::a000", "fd00:1:2:3:4:5:6:a000", "::ffff:c000:200"])
+def test_many_addresses_do_not_defeat_the_rate_limit(capfd, first):
+    with log_to_stderr(JsonLines()):
+        for number in range(50):
+            text = f"refused {ip_address(first) + number}: closed"
+            LOGGER.handle(logging.makeLogRecord({"levelno": logging.WARNING, "msg": text, "created": 100}))
+    assert len(capfd.readouterr().err.splitlines()) == MAX_REPEATS + 1

@@ -23,7 +23,8 @@ Additional repeats are only counted.
 MAX_DISTINCT = 1_000
 """Maximum number of distinct messages that the rate limiter tracks."""
 
-_NUMBER = re.compile(r"(?<![\w-])\d+")
+_NUMBER = re.compile(r"(?<![\w-])(?:(?:[\da-f]{0,4}:){2,7}[\da-f]{0,4}|\d+)")
+"""Matches an IPv6 address or a decimal number."""
 _ATTRIBUTES = {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName"}
 """The standard attributes of a log record.
 
@@ -100,7 +101,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
             self.handleError(record)
             return
         if record.levelno > logging.DEBUG:
-            # Warnings that differ only in a port or a duration are repeats. In info messages, the numbers matter.
+            # Warnings that differ only in an address or a duration are repeats. In info messages, the numbers matter.
             text = _NUMBER.sub("N", text) if record.levelno >= logging.WARNING else text
             kind = record.name, record.levelno, str(getattr(record, "group", "")), text[:1_000]
             self._counts[kind] += 1
