@@ -71,6 +71,13 @@ def test_a_seed_leaves_its_file_only_once_the_token_signs_with_it(token, tmp_pat
     assert TokenKey(token.uri("n0")).public_key == key.public_key
 
 
+def test_a_seed_does_not_stay_behind_in_a_hard_link(token, tmp_path):
+    write_signing_key(tmp_path / "key", SigningKey.generate())
+    (tmp_path / "link").hardlink_to(tmp_path / "key")
+    with pytest.raises(ConfigurationError, match="other hard links"):
+        move_key_to_token(tmp_path / "key", token.uri("n0"))
+
+
 def test_a_wrong_label_is_answered_with_those_that_exist(token):
     with pytest.raises(KeyUnavailable, match=r"token matching the URI, found 0; available tokens: '.+'"):
         create_token_key(token.uri("n0").replace("token=", "token=other"))

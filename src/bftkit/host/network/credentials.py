@@ -406,6 +406,8 @@ def move_key_to_token(path: Path, uri: str) -> TokenKey:
     key = read_private_key(path)
     if isinstance(key, TokenKey):
         raise ConfigurationError(f"cannot move the key in {path}: it is already in a token")
+    if path.stat().st_nlink > 1:
+        raise ConfigurationError(f"{path} has other hard links, so the key would stay on disk: remove them first")
     moved = create_token_key(uri, key.seed())
     replace_file(path, _key_text(moved))
     return moved
