@@ -16,7 +16,8 @@ from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import FrameDecoder, FrameType, frame_header
 from bftkit.protocol.wire.handshake import ChannelIdentity, Handshake, LocalIdentity
 from bftkit.replication.replica.messages import FetchCommits
-from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
+from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, fails, rewriting
+from tests.protocol.wire import test_auth
 from tests.protocol.wire.test_auth import GROUP_ORDER
 
 
@@ -215,6 +216,13 @@ MUTANTS = (
         "bftkit.protocol.wire.auth:verify",
         _reducing_s,
         (DirectCheck(_look_at_a_large_s),),
+    ),
+    Mutant(
+        "auth: the cache ignores where a signature ends",
+        "A cached signature is accepted for a statement that its key has not signed.",
+        "bftkit.protocol.wire.auth:_claim_digest",
+        rewriting("len(signature)", "0"),
+        fails(test_auth.test_a_cached_signature_is_not_valid_when_its_bytes_are_split_differently),
     ),
 )
 """All of them."""

@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import tracemalloc
 from pkgutil import get_data
 
 import pytest
@@ -127,6 +128,25 @@ def test_the_verifier_caches_only_valid_signatures():
     assert [verifier.verify(*claim) for claim in [good, bad, other_statement, good]] == [True, False, False, True]
     assert len(verifier) == 1
     assert not verifier.verify(*bad)
+
+
+def test_a_cached_signature_is_not_valid_when_its_bytes_are_split_differently():
+    verifier, joined = SignatureVerifier(), KEY.public_key + SIGNATURE + STATEMENT
+    assert verifier.verify(KEY.public_key, STATEMENT, SIGNATURE)
+    for key_end, signature_end in ((31, 95), (31, 96), (32, 95), (32, 97)):
+        assert not verifier.verify(joined[:key_end], joined[signature_end:], joined[key_end:signature_end])
+
+
+def test_a_cached_signature_takes_less_than_150_bytes():
+    verifier = SignatureVerifier(capacity=4_096)
+    tracemalloc.start()
+    try:
+        for number in range(4_096):
+            verifier.add(KEY.public_key, STATEMENT, number.to_bytes(64))
+        traces = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, auth.__file__)]).traces
+    finally:
+        tracemalloc.stop()
+    assert 32 < sum(trace.size for trace in traces) / len(verifier) < 150
 
 
 def test_a_signature_verified_elsewhere_is_not_verified_again():

@@ -126,6 +126,14 @@ def check_signature_rules() -> None:
             )
 
 
+def _claim_digest(public_key: bytes, statement: bytes, signature: bytes) -> bytes:
+    """Return the cache entry for a signature.
+
+    The digest covers the lengths, so that moving bytes from one part to the next yields a different entry.
+    """
+    return sha256(b"%d %d %b%b%b" % (len(public_key), len(signature), public_key, signature, statement)).digest()
+
+
 class SignatureVerifier:
     """Verifies signatures and caches valid ones, so that known votes in a certificate are not verified again.
 
@@ -133,14 +141,14 @@ class SignatureVerifier:
     generations. When the younger generation is full, the older one is dropped.
 
     Args:
-        capacity: Maximum number of cached signatures.
+        capacity: Maximum number of cached signatures. Each takes about 140 bytes.
     """
 
     __slots__ = ("_old", "_young", "_young_limit", "average_us", "hits", "misses")
 
     def __init__(self, capacity: int = 65_536) -> None:
-        self._young: set[SignedBytes] = set()
-        self._old: set[SignedBytes] = set()
+        self._young: set[bytes] = set()
+        self._old: set[bytes] = set()
         self._young_limit = max(1, capacity // 2)
         self.hits: int = 0
         """Number of signatures found in the cache."""
@@ -166,8 +174,7 @@ class SignatureVerifier:
         Returns:
             Whether the signature is valid.
         """
-        # Cache the statement's digest so that the size of an entry does not depend on the statement.
-        claim = (public_key, sha256(statement).digest(), signature)
+        claim = _claim_digest(public_key, statement, signature)
         if self._is_cached(claim):
             self.hits += 1
             return True
@@ -191,7 +198,7 @@ class SignatureVerifier:
         Returns:
             The claims that are not in the cache.
         """
-        return [claim for claim in claims if not self._is_cached((claim[0], sha256(claim[1]).digest(), claim[2]))]
+        return [claim for claim in claims if not self._is_cached(_claim_digest(*claim))]
 
     def add(self, public_key: bytes, statement: bytes, signature: bytes) -> None:
         """Cache a signature as valid without verifying it.
@@ -203,12 +210,12 @@ class SignatureVerifier:
             statement: The signed bytes.
             signature: The signature to cache.
         """
-        self._cache((public_key, sha256(statement).digest(), signature))
+        self._cache(_claim_digest(public_key, statement, signature))
 
-    def _is_cached(self, claim: SignedBytes) -> bool:
+    def _is_cached(self, claim: bytes) -> bool:
         return claim in self._young or claim in self._old
 
-    def _cache(self, claim: SignedBytes) -> None:
+    def _cache(self, claim: bytes) -> None:
         # Unlike an LRU cache, dropping a whole generation needs no per-entry bookkeeping.
         if len(self._young) >= self._young_limit:
             self._old, self._young = self._young, set()
