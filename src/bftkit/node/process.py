@@ -200,7 +200,7 @@ def freeze_heap() -> None:
     """Exclude all existing objects from garbage collection, since they live as long as the process."""
     gc.collect()
     gc.freeze()
-    # Collections are rare, so the older generations must not wait for many of them: a closed connection is a cycle, and
+    # Collections are rare, so the older generations must not wait for many of them: a cancelled task is a cycle, and
     # has often outlived one. CPython still examines the oldest generation only when that has grown by a quarter.
     gc.set_threshold(GC_THRESHOLD, 0, 0)
 

@@ -2,8 +2,10 @@
 
 import asyncio
 import contextvars
+import gc
 import sys
 import time
+import weakref
 from contextlib import asynccontextmanager
 
 import anyio
@@ -66,7 +68,7 @@ async def linked(cluster, tuning=QUICK, *, other_tuning=None, other_clock=None, 
             dialled = await dial(ends["n0"], listener.address, "n1")
             tasks.start_soon(dialled.run)
             await arrived.wait()
-            yield dialled, accepted[0]
+            yield dialled, accepted.pop()
             tasks.cancel_scope.cancel()
 
 
@@ -449,3 +451,19 @@ async def test_a_silent_peer_is_disconnected_and_dialled_again(cluster):
                 for member in members:
                     await member.seen.until(lambda member=member: len(member.seen.ups) > len(member.seen.downs))
             tasks.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])  # under trio, anyio leaves a cancelled read in a cycle
+@pytest.mark.parametrize("tell", [False, True])
+async def test_a_closed_connection_is_freed_without_a_garbage_collection(cluster, tell):
+    gc.disable()
+    try:
+        async with linked(cluster) as (dialled, accepted):
+            reference = weakref.ref(accepted)
+            del accepted
+            await anyio.wait_all_tasks_blocked()
+            dialled.close("done", tell=tell)
+            while reference() is not None:
+                await anyio.sleep(0.005)
+    finally:
+        gc.enable()

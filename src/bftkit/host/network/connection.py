@@ -2,14 +2,14 @@
 
 import math
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import anyio
 import msgspec
-from anyio.abc import AsyncResource
+from anyio.abc import AsyncResource, TaskGroup
 
 from bftkit.core.channel import CLIENTS, CONTROL
 from bftkit.errors import HandshakeRefused, MalformedMessage, WireError
@@ -323,7 +323,7 @@ class FramedConnection:
         last = self.outbox.take() if finish else b""
         self._farewell = last + refuse_frame(reason, key) if tell else last
         self.outbox.close()
-        # Free the buffer of a partial frame now: the garbage collector may take long to find this connection.
+        # Free the buffer of a partial frame now: the owner may keep this connection for a long time.
         self._decoder.end(WireError(reason))
         self._arrived, self._unread, self._largest_bytes = [], b"", 0
         self._charge_memory()
@@ -347,14 +347,15 @@ class FramedConnection:
         self._on_frames, self._on_addresses = on_frames or self._keep, on_addresses
         try:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._write)
-                tasks.start_soon(self._watch)
-                tasks.start_soon(self._read)
+                scopes = [_start_in_scope(tasks, each) for each in (self._write, self._watch, self._read)]
                 await self._ended.wait()
-                tasks.cancel_scope.cancel()
+                for scope in scopes:
+                    scope.cancel()
         finally:
             # This has an effect only if the task was cancelled. Otherwise the connection has its reason already.
             self.close("this side has stopped")
+            # The callbacks refer to this connection. The cycle would keep its TLS buffers until a garbage collection.
+            self._on_frames, self._on_addresses = lambda frames: None, None
             with anyio.CancelScope(shield=True):
                 await self._close_stream()
         if self._failure is not None:
@@ -553,6 +554,21 @@ class FramedConnection:
                 await self._stream.send(self._farewell)
                 await linger(self._stream)
         await close_stream(self._stream)
+
+
+def _start_in_scope(tasks: TaskGroup, function: Callable[[], Awaitable[None]]) -> anyio.CancelScope:
+    """Start a task that returns normally when the returned scope is cancelled.
+
+    If a task ends with a cancellation error instead, anyio leaves the task's frames in a reference cycle.
+    """
+
+    async def run() -> None:
+        with scope:
+            await function()
+
+    scope = anyio.CancelScope()
+    tasks.start_soon(run, name=function.__qualname__)
+    return scope
 
 
 async def close_stream(stream: AsyncResource | ByteStream) -> None:
