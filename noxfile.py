@@ -66,7 +66,6 @@ BROKEN = {
     "SESSIONS_LEFT_BEHIND": (),
     "FIRST_LINK_ONLY": (),
     "LEAP_BEFORE_STATE": (),
-    "GIVEN_UP_AFTER_A_VOTE": (),
 }
 """Flags that each break one rule, with any other flags that they require. Each must produce a counterexample."""
 TRUST_MODEL = MODEL.with_name("trust.pml")

@@ -51,13 +51,6 @@
 #define REMEMBERED_FROM(m) 0 /* app/execution/sessions.py: the table is part of the state that is handed over */
 #endif
 
-/* Whether it may sign that its epoch ends where it began, because it decides nothing. */
-#ifdef GIVEN_UP_AFTER_A_VOTE
-#define HAS_NO_PART(m) true
-#else
-#define HAS_NO_PART(m) (VOTE(epoch[m], 0, m) == 0 && VOTE(epoch[m], 1, m) == 0) /* replication/replica/epochs/fallback.py, _may_sign */
-#endif
-
 /* -- what there is --------------------------------------------------------------------------------------------- */
 
 mtype = { X, Y, SEAL };
@@ -163,13 +156,6 @@ inline sign_handoff(cut) {
     certify(epoch[m], cut)
 }
 
-/* replication/replica/epochs/fallback.py, join: the epoch ends where it began, and this member votes in it no more. */
-inline abandon() {
-    printf("n%d gives epoch %d up at height %d\n", m, epoch[m], genesis[epoch[m]]);
-    HANDOFF(epoch[m], m) = genesis[epoch[m]];
-    certify(epoch[m], genesis[epoch[m]])
-}
-
 /* replication/replica/epochs/transition.py, try_enter: behind the HANDOFF record, which holds the cut and the epoch. */
 inline enter(next) {
     epoch[m] = next;
@@ -270,10 +256,6 @@ end:
 #ifdef EPOCH_APART
     :: d_step { apart[m] -> apart[m] = 0 }
 #endif
-
-    /* The second epoch may be given up: an earlier one has no engine to go back to. */
-    :: d_step { epoch[m] == 1 && !HANDOFF(1, m) && executed[m] == genesis[1] && HAS_NO_PART(m) -> abandon() }
-    :: d_step { epoch[m] == 1 && executed[m] == genesis[1] && genesis[2] == genesis[1] -> enter(2) }
 
     :: d_step { epoch[m] == 0 && executed[m] < genesis[1] -> leap(1) }
     :: d_step { epoch[m] == 0 && executed[m] < genesis[2] -> leap(2) }

@@ -38,7 +38,6 @@ from bftkit.testing.engines.twins_scenarios import parse_scenario
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import Outcome, finish, run_schedule
-from tests.testing.faults.mute_engine import mute
 
 ENOUGH_S = 60.0
 """A mutant that is not found within so long counts as a survivor."""
@@ -74,13 +73,11 @@ class Schedules(msgspec.Struct, frozen=True):
     """Behaviour of one member, if any: its index goes round with the seeds."""
     speak: Callable[[int, Any], list[tuple[int, Any]]] | None = None
     """What that member makes of its messages instead, where no behaviour of the library does it."""
-    silent_ms: int = 0
-    """For how long engines say nothing in epochs that may be given up."""
 
     def describe(self) -> str:
         """Say where it looks."""
         name = self.profile if isinstance(self.profile, str) else "chosen faults"
-        besides = (f", one {self.behaviour}" if self.behaviour else "") + (", dumb engines" if self.silent_ms else "")
+        besides = f", one {self.behaviour}" if self.behaviour else ""
         return f"{self.engine}, {self.replicas} members, {name}{besides}"
 
     def run(self, until: float) -> str | None:
@@ -91,7 +88,7 @@ class Schedules(msgspec.Struct, frozen=True):
         how = self.speak or self.behaviour
         return run_schedule(
             seed,
-            engine=mute(self.engine, self.silent_ms) if self.silent_ms else self.engine,
+            engine=self.engine,
             replicas=self.replicas,
             profile=self.profile,
             settings=self.settings,

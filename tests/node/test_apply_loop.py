@@ -562,7 +562,7 @@ def test_no_commit_passes_the_end_of_an_epoch_before_its_state_is_saved():
     """After a crash of all members, none could give that state to the new ones."""
     rig = filled(4, machine=Lasting())
     older = SaveSnapshot(rig.certificate(4))
-    rig.executor.enter_epoch(1)  # as the last batch of an epoch does
+    rig.executor.changes.restart(replace(rig.executor.changes.state, epoch=1))  # as the last batch of an epoch does
     rig.stage.work([rig.job(5, roots=True, snapshot=True)])
     final = SaveSnapshot(rig.certificate(5))
     rig.stage.work([replace(rig.job(6), epoch=1), older])

@@ -196,7 +196,7 @@ class Schedule:
         for number, step in enumerate(steps, 1):
             genesis, replicas = self._genesis, self._genesis.config.membership().replicas
             spec = load_engine(step if isinstance(step, str) else genesis.config.engine)
-            config = config_after(genesis.config, spec, default_options(spec), None)
+            config = config_after(genesis.config, spec, default_options(spec))
             if isinstance(step, int):
                 config = replace(config, members=replicas[:step], learners=config.learners[1:])
             if number == len(steps) and random.random() < 0.8:

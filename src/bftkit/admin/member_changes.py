@@ -167,8 +167,6 @@ def next_epoch(config: EpochConfig, members: tuple[Member, ...]) -> EpochConfig:
         epoch=config.epoch + 1,
         members=sorted_by_name(members),
         learners=tuple(learner for learner in config.learners if learner.name not in names),
-        # No fallback is needed: the current engine proves that it works by committing this change.
-        fallback=None,
     )
 
 

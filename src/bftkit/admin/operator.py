@@ -92,7 +92,7 @@ NO_KEY = f"there is no operator key in the cluster's {OPERATOR_DIR} directory"
 
 def next_engine(request: SwapRequest) -> NextConfig:
     """Return a function that applies a swap request to an epoch configuration."""
-    return lambda config: with_engine(config, load_engine(request.engine), request.options, request.fall_back_after_s)
+    return lambda config: with_engine(config, load_engine(request.engine), request.options)
 
 
 class Operator:

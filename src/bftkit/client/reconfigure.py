@@ -21,7 +21,6 @@ from bftkit.protocol.reconfig.change import (
     ChangeRequest,
     cancel_statement,
     config_after,
-    current_engine_fallback,
 )
 from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
@@ -37,8 +36,6 @@ LAST_HEIGHT = 10**15
 
 Genesis files have the same limit.
 """
-LONGEST_WAIT_S = 365 * 86_400
-"""Maximum value of `SwapRequest.fall_back_after_s`."""
 
 
 # -- what is requested ---------------------------------------------------------------------------
@@ -73,11 +70,6 @@ class SwapRequest(ChangeConditions, frozen=True, kw_only=True):
 
     engine: str
     options: Mapping[str, Any] = {}
-    fall_back_after_s: float = 0.0
-    """Seconds without a decision after which the group reverts to the previous engine, or 0 to disable the fallback.
-
-    Only a swap to a crash-tolerant engine can have a fallback.
-    """
 
 
 NextConfig = Callable[[EpochConfig], EpochConfig]
@@ -92,23 +84,18 @@ class AlreadyDone(Rejected):
     """Raised when the group has already made the requested change."""
 
 
-def with_engine(
-    config: EpochConfig, spec: EngineSpec, options: Mapping[str, Any] | None = None, fall_back_after_s: float = 0.0
-) -> EpochConfig:
+def with_engine(config: EpochConfig, spec: EngineSpec, options: Mapping[str, Any] | None = None) -> EpochConfig:
     """Return the next epoch's configuration with a different engine or different engine options.
 
     Raises:
-        Rejected: The options are invalid or the fallback timeout is out of range.
+        Rejected: The options are invalid.
     """
-    if not 0 <= fall_back_after_s <= LONGEST_WAIT_S:
-        raise Rejected(f"the fallback timeout must be between 0 and {LONGEST_WAIT_S:,} s, not {fall_back_after_s}")
     try:
         # Options from the command line are text, which `strict=False` converts to numbers.
         chosen = msgspec.convert(dict(options or {}), spec.options_type, strict=False)
     except msgspec.ValidationError as error:
         raise Rejected(f"invalid options for {spec.name}: {error}") from error
-    fallback = current_engine_fallback(config, round(1_000 * fall_back_after_s)) if fall_back_after_s else None
-    return config_after(config, spec, chosen, fallback)
+    return config_after(config, spec, chosen)
 
 
 def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
@@ -123,8 +110,7 @@ def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
             f"cannot upgrade to version {version}: the group already runs application version "
             f"{config.application_version}"
         )
-    # No fallback is needed: the engine stays the same, and ordering this change shows that it works.
-    return msgspec.structs.replace(config, epoch=config.epoch + 1, application_version=version, fallback=None)
+    return msgspec.structs.replace(config, epoch=config.epoch + 1, application_version=version)
 
 
 def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
@@ -142,7 +128,7 @@ def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
     raised = msgspec.structs.replace(config.limits, **limits)
     if raised == config.limits:
         raise AlreadyDone("nothing to change: the group already has these limits")
-    return msgspec.structs.replace(config, epoch=config.epoch + 1, limits=raised, fallback=None)
+    return msgspec.structs.replace(config, epoch=config.epoch + 1, limits=raised)
 
 
 def allows_missing(old: EpochConfig, new: EpochConfig) -> bool:
@@ -265,8 +251,6 @@ class EpochRecord(msgspec.Struct, frozen=True, kw_only=True):
     """
     signers: tuple[str, ...] = ()
     """Members of the previous epoch that have signed the transition."""
-    given_up: bool = False
-    """Whether the group abandoned this epoch and fell back to another engine because nothing was decided."""
 
 
 PAUSE_KNOWN_S = 10.0
@@ -299,8 +283,6 @@ def epoch_records(
     for link in links:
         members = config.membership()
         signers = tuple(members.name(index) for index in link.certificate.signers)
-        # Only the transition to the next epoch shows whether the group gave up this one.
-        records[-1] = msgspec.structs.replace(records[-1], given_up=link.fell_back)
         config = link.config
         records.append(epoch_record(config, link.start.height, pauses.get(config.epoch, ()), signers=signers))
     return records

@@ -61,8 +61,7 @@ class EngineStatus(msgspec.Struct, frozen=True):
     has_voted: bool = True
     """Whether a vote of this member may have contributed to a decision in this epoch, even before a restart.
 
-    A member may abandon a stalled crash-tolerant epoch only if this is False. Otherwise, a decision could be lost.
-    With any engine, the conformance tests use the value to check that each decision has a quorum.
+    The conformance tests use the value to check that each decision has a quorum.
     """
 
 

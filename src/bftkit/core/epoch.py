@@ -68,18 +68,6 @@ class Operators(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     threshold: Number = 1
 
 
-class Fallback(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The engine that takes over if an epoch decides nothing."""
-
-    engine: Name
-    engine_version: Name
-    fault_model: FaultModel
-    options: Payload
-    """The engine's options Struct in canonical msgpack."""
-    after_ms: Number = 15_000
-    """How long members wait for a decision before they abandon the epoch, in milliseconds."""
-
-
 class Governed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The permission for the application to change the members and the engine."""
 
@@ -101,8 +89,6 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     members: Members
     limits: Limits = Limits()
     operators: Operators = Operators()
-    fallback: Fallback | None = None
-    """The engine that takes over if this epoch decides nothing, or None to keep trying with the current engine."""
     # Raft thesis §4.2.1: a new member without the log would increase the quorum size without being able to vote
     # (decision 0025).
     learners: Members = ()
@@ -132,7 +118,7 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def can_change(self) -> bool:
         """Return whether another epoch can follow this one."""
-        return bool(self.operators.keys) or self.is_governed or self.fallback is not None
+        return bool(self.operators.keys) or self.is_governed
 
     @property
     def quorum(self) -> Quorum:
@@ -215,33 +201,6 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         # Operators may list the replicas in any order. Indices follow the names, so the same group must have the same
         # digest.
         return digest_of("config", self.in_order())
-
-
-def fallback_config(config: EpochConfig) -> EpochConfig:
-    """Build the configuration that takes over if an epoch decides nothing.
-
-    Args:
-        config: The stalled epoch's configuration.
-
-    Returns:
-        The next epoch's configuration, which runs the fallback engine.
-
-    Raises:
-        ValueError: `config` has no fallback engine.
-    """
-    fallback = config.fallback
-    if fallback is None:
-        raise ValueError(f"no fallback engine is configured for epoch {config.epoch}")
-    # Clear `fallback`, or the group could keep falling back to the engine that it already runs.
-    return msgspec.structs.replace(
-        config,
-        epoch=config.epoch + 1,
-        engine=fallback.engine,
-        engine_version=fallback.engine_version,
-        fault_model=fallback.fault_model,
-        options=fallback.options,
-        fallback=None,
-    )
 
 
 class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

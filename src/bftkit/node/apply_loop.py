@@ -450,7 +450,6 @@ class ApplyLoop:
             if body is None:
                 raise StorageError(f"cannot execute the batch at height {height}: its body is missing from the log")
             self._hit("application.before_apply")
-            self.executor.enter_epoch(job.epoch)
             before = self.executor.changes.state
             answers = self._run_entry(height, BATCH, job, ref, body[1])
             if answers:

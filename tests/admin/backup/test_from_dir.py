@@ -10,7 +10,8 @@ from bftkit.admin.backup.from_members import save_backup
 from bftkit.admin.backup.restore import restore_backup
 from bftkit.admin.operator import Operator
 from bftkit.client.reconfigure import SwapRequest
-from bftkit.errors import ConfigurationError, Rejected
+from bftkit.errors import ClientError, ConfigurationError, Rejected
+from bftkit_hotstuff.engine import HotStuffEngine
 from tests.admin.backup.clusters import PATIENT, contents, count, counted, new_net, restored_net, running
 from tests.machines import add
 
@@ -73,3 +74,32 @@ async def test_a_replay_that_ends_at_a_damaged_batch_says_so(tmp_path):
     for segment in (net.directory / "n0/data/log").iterdir():
         segment.write_bytes(segment.read_bytes().replace(b"intact", b"rotten"))
     assert "after a missing or damaged batch" in replay_dir(net.directory / "n0", tmp_path / "backup")[0].source
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["raft", "pbft"])
+async def test_no_acknowledged_command_is_lost_after_a_swap_to_an_engine_that_never_commits(
+    tmp_path, monkeypatch, engine
+):
+    monkeypatch.setattr(HotStuffEngine, "step", lambda self, event: [])
+    net = new_net(tmp_path / "net", engine, 4)
+    async with running(net):
+        await count(net, 11)
+        async with Operator.open(net.directory) as operator:
+            swapped = await operator.swap(SwapRequest(engine="hotstuff"))
+        await net.until_epoch(1)
+        with pytest.raises(ClientError):
+            async with Client.open(net.directory, open_timeout_s=0.5) as client:
+                await client.submit(add(b"n", 1), timeout=0.5)
+        async with Operator.open(net.directory) as operator:
+            await operator.refresh()
+            assert operator.history()[-1].sealed_at == swapped.sealed_at
+            certified = operator.genesis.start.state_root.hex()
+
+    for name in net.names:
+        saved, _ = replay_dir(net.directory / name, tmp_path / name)
+        assert (saved.height, saved.state_root) == (swapped.sealed_at, certified)
+    async with running(restored_net(tmp_path / "n0", tmp_path / "rescue", engine, 4)) as new:
+        assert await counted(new) == 11
+        await count(new)
+        assert await counted(new) == 12

@@ -21,12 +21,11 @@ def test_a_block_has_the_hash_of_its_parent_and_the_name_of_its_origin():
     assert chain.call(Agenda.last) == (2, UNIX_EPOCH + timedelta(seconds=5), parent, "n3")
 
 
-def test_origins_have_the_names_of_their_epoch_also_after_an_abandoned_one():
+def test_origins_have_the_names_of_their_epoch():
     chain, config = Chain(), genesis_of().config
     chain.executor.changes.restart(
         ChangeState.at_start(replace(config, epoch=1, members=genesis_of(5).config.members[1:]))
     )
-    chain.executor.enter_epoch(2)
     chain.block(origin=0)
     assert chain.executor.last_block.header.origin == "n1"
 

@@ -386,13 +386,6 @@ def test_a_state_of_a_later_version_is_refused_before_the_application_sees_it():
         Executor(application, GENESIS, verify).restore(snapshot)
 
 
-def test_abandoned_epochs_keep_the_version_of_the_application():
-    upgraded = msgspec.structs.replace(GENESIS, config=msgspec.structs.replace(GENESIS.config, application_version=2))
-    executor = Executor(Journal(), upgraded, verify)
-    executor.enter_epoch(1)
-    assert executor.application_version == 2
-
-
 @pytest.mark.parametrize("data", [b"", b"\x93\x01\xc4\x00\xc4\x00", b"\x93\x01\xc4\x01\x90\xc4\x01\x01", b"junk"])
 def test_what_is_no_snapshot_is_refused(data):
     with pytest.raises((StorageError, ApplicationError)):
@@ -513,7 +506,7 @@ def test_a_result_of_bytes_that_is_too_large_becomes_a_failure_with_size_and_lim
     assert runner.application.commands == [b"c"]
 
 
-def test_raised_limits_come_with_a_snapshot_and_outlast_an_abandoned_epoch():
+def test_raised_limits_come_with_a_snapshot():
     runner, restored = Runner(), Runner()
     session = runner.session()
     raised = msgspec.structs.replace(LIMITS, max_command_bytes=100, session_reply_bytes=1_000)
@@ -521,7 +514,6 @@ def test_raised_limits_come_with_a_snapshot_and_outlast_an_abandoned_epoch():
         ChangeState.at_start(msgspec.structs.replace(GENESIS.config, epoch=1, limits=raised))
     )
     restored.executor.restore(runner.executor.snapshot())
-    restored.executor.enter_epoch(2)
     (answer,) = restored.run(envelope(session, 1, [bytes(100)] * 5))
     assert isinstance(answer.reply, Reply)
     assert len(answer.reply.results) == 5

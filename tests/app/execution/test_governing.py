@@ -20,7 +20,7 @@ from bftkit.core.epoch import Genesis, Governed
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
 from bftkit.protocol.reconfig.admission import ADMISSION_MS, sign_admission
-from bftkit.protocol.reconfig.change import Change, ChangeRequest, current_engine_fallback, request_statement
+from bftkit.protocol.reconfig.change import Change, ChangeRequest, request_statement
 from bftkit.protocol.reconfig.commands import (
     AnyControl,
     CancelChange,
@@ -197,18 +197,14 @@ def test_only_a_new_admission_brings_back_a_removed_key():
     for moves in product(("admit", "leave", "step", "expel"), repeat=3):
         group, listed = Group(replace(genesis, config=first), Club()), []
         group.executor.sessions.open(open_session().public_key, bytes(16), 1, 0)  # without a grant
-        for move in ("admit", "step", *moves, "step", "step", "step", "expel", "fall back", "admit", "step"):
+        for move in ("admit", "step", *moves, "step", "step", "step", "expel", "admit", "step"):
             config = group.executor.changes.state.governance.config or first
             if move == "admit":
                 group.call(Club.admit, member, admission)
             elif move == "leave":
                 group.call(Club.change, [], [member.name])
             elif move == "expel":
-                group.carry_out(
-                    Change(replace(first, epoch=config.epoch + 1, fallback=current_engine_fallback(first, 1)), 1_000)
-                )
-            elif move == "fall back":
-                group.executor.enter_epoch(config.epoch + 1)
+                group.carry_out(Change(replace(first, epoch=config.epoch + 1), 1_000))
             elif group.change is not None:
                 group.carry_out()
             listed.append(member.name in group.executor.changes.state.names)
@@ -284,11 +280,9 @@ def test_a_request_for_exactly_the_cancelled_change_does_not_hold_up_others():
     assert (group.outcomes, group.change) == (["the operators cancelled the request"] * 2, None)
 
 
-def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():
+def test_a_request_outlasts_a_change_of_the_operators():
     group = Group()
-    theirs = change_of(
-        group.genesis, next_config(group.genesis, fallback=current_engine_fallback(group.genesis.config, 1_000))
-    )
+    theirs = change_of(group.genesis, next_config(group.genesis))
     group.call(Council.change, [], ["n4"])
     first = group.change
     group.propose(theirs)
@@ -297,10 +291,6 @@ def test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch():
     assert group.change not in (None, first), "the log has closed the first digest permanently"
     group.order(CommitChange(0, theirs, replace(UNSIGNED, statement=ready_statement(prepared_at, theirs.digest()))))
     assert (group.change.config.epoch, group.change.config.engine) == (2, "other")
-    group.executor.enter_epoch(2)
-    group.block()
-    assert group.change is not None
-    assert (group.change.config.epoch, group.change.config.engine, group.outcomes) == (3, "scripted", [])
     group.carry_out()
     assert group.outcomes == ["done with 4"]
 

@@ -283,7 +283,6 @@ def test_removing_a_key_or_an_authority_ends_its_sessions_and_revocations():
     assert group.open_ids() == {kept} and group.sessions.tombstone(old)
     assert not group.sessions.grants.revocations() and b"evil" not in group.sessions.dump()
     assert refused(group.run(group.opening("evil/x"))[0], "current key")
-    group.executor.enter_epoch(2)
     assert group.executor.grant_problem(group.opening("evil/x"))
 
 

@@ -11,7 +11,6 @@ EPOCH = {
     "sealed_at": 640,
     "pause_ms": 31,
     "signers": ["n0", "n2"],
-    "given_up": False,
 }
 
 
@@ -19,6 +18,5 @@ def test_each_epoch_is_one_line():
     assert _line(EPOCH) == "   1  hotstuff     after height 640  pause 31 ms  signed by n0, n2"
     upgraded = _line({**EPOCH, "application_version": 2})
     assert upgraded.startswith("   1  hotstuff     after height 640  application version 2  pause")
-    assert _line({**EPOCH, "given_up": True}).endswith("signed by n0, n2  decided nothing")
     first = {**EPOCH, "epoch": 0, "engine": "pbft", "sealed_at": 0, "pause_ms": None, "signers": []}
     assert _line(first) == "   0  pbft         after height 0"

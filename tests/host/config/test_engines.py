@@ -31,7 +31,6 @@ def test_a_schedule_loads_as_it_stands(directory):
 @pytest.mark.parametrize(
     ("engine", "more", "key", "word", "severity"),
     [
-        ("pbft", "fall_back_after_s = 15", "epochs[0].fall_back_after_s", "cannot have a fallback", "error"),
         ("raft", "", "epochs[0].engine", "tolerates only crashes", "error"),
         ("rafd", "", "epochs[0].engine", "will stop at height 100", "warning"),
         ("pbft", "engine_options = {timeout = 1}", "epochs[0].engine_options.timeout", "unknown key", "error"),

@@ -11,7 +11,7 @@ from bftkit import Client, ConfigurationError, Node
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.app.execution.shard import Shard
 from bftkit.batteries.counter import Counter
-from bftkit.core.epoch import Fallback, Governed
+from bftkit.core.epoch import Governed
 from bftkit.host.config import chain_file
 from bftkit.host.config.addresses import own_addresses
 from bftkit.host.config.chain_file import first_genesis_problem
@@ -112,7 +112,6 @@ def test_no_claim_in_a_first_genesis_lowers_what_a_forger_needs():
             "cluster": "other",
             "group": 2,
             "epoch": 1,
-            "fallback": Fallback("raft", "1", other.config.fault_model, b""),
             "learners": (replace(other.config.members[0], name="stranger"),),
             "governed": Governed(),
         }

@@ -18,7 +18,7 @@ from bftkit.protocol.reconfig.commands import CommitChange, ProposeChange, encod
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, Thresholds, verify_epoch_chain
 from bftkit.replication.replica.inputs import EngineLoaded
 from bftkit.replication.replica.message_validation import validate_message
-from bftkit.replication.replica.messages import Commits, NoProgress, ReadyVote, StallPhase
+from bftkit.replication.replica.messages import Commits, Probe, ReadyVote
 from bftkit.replication.replica.outputs import LoadEngine
 from bftkit.testing.byzantine.members import tolerated_byzantine
 from bftkit.testing.engine_specs import default_options, spec_of
@@ -76,7 +76,7 @@ def _look_at_a_learner_that_votes() -> str | None:
     learning = msgspec.structs.replace(config, members=config.members[:-1], learners=config.members[-1:])
     genesis = msgspec.structs.replace(settings.genesis, config=learning)
     try:
-        validate_message(settings.after(genesis, settings.spec), lambda *claim: True, 4, NoProgress(StallPhase.PAUSED))
+        validate_message(settings.after(genesis, settings.spec), lambda *claim: True, 4, Probe(0))
     except MalformedMessage:
         return None
     return "a learner is heard like a member"

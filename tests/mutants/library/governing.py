@@ -121,7 +121,7 @@ MUTANTS = (
         _BLOCK + "_follow",
         "before.open is not None",
         "False",
-        by_the_log.test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch,
+        by_the_log.test_a_request_outlasts_a_change_of_the_operators,
     ),
     _mutant(
         "signatures for another change count",
@@ -138,22 +138,6 @@ MUTANTS = (
         "case ProposeChange(_, request):",
         "case ProposeChange(_, request) if False:",
         _QUORUM,
-    ),
-    _mutant(
-        "an abandoned epoch drops requests",
-        "Requests that wait are lost in a fallback.",
-        "bftkit.app.execution.executor:Executor.enter_epoch",
-        "kept.requests",
-        "()",
-        by_the_log.test_a_request_outlasts_a_change_of_the_operators_and_an_abandoned_epoch,
-    ),
-    _mutant(
-        "no block follows an abandoned epoch",
-        "After a fallback, a request waits for the next command of a client.",
-        "bftkit.replication.replica.epochs.governing:Governing._lacks_block",
-        "return is_outdated",
-        "return False",
-        by_members.test_a_request_gets_a_block_after_an_abandoned_epoch,
     ),
     _mutant(
         "evidence runs twice",

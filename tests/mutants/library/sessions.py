@@ -413,7 +413,7 @@ MUTANTS = (
         "A member that has run since then defers other commands than one that has joined later.",
         "bftkit.app.execution.sessions:SessionTable.use_limits",
         doing_nothing,
-        fails(test_executor.test_raised_limits_come_with_a_snapshot_and_outlast_an_abandoned_epoch),
+        fails(test_executor.test_raised_limits_come_with_a_snapshot),
     ),
     Mutant(
         "tables: the result is measured after the transaction",

@@ -68,12 +68,12 @@ def _any_session_has_an_owner(original: Any) -> Any:
 
 
 def _by_epoch(original: Any) -> Any:
-    def enter_epoch(self: Executor, epoch: int) -> None:
-        original(self, epoch)
-        if epoch:
+    def execute(self: Executor, *arguments: Any, **options: Any) -> Any:
+        if epoch := self.changes.state.epoch:
             self.domain = sha256(canonical(epoch)).digest()
+        return original(self, *arguments, **options)
 
-    return enter_epoch
+    return execute
 
 
 def _by_name(original: Any) -> Any:
@@ -110,7 +110,7 @@ MUTANTS = (
     Mutant(
         "requests: signatures are bound to the current epoch",
         "A client's signature stays valid when the epoch changes (decision 0054).",
-        "bftkit.app.execution.executor:Executor.enter_epoch",
+        "bftkit.app.execution.executor:Executor.execute",
         _by_epoch,
         (Schedules(profile=CHANGING),),
     ),

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import anyio
 import pytest
-from msgspec.structs import replace
 
 from bftkit.admin import SwapRequest, swap_engine
 from bftkit.client.admin_messages import ChangePhase, ChangeStep
@@ -26,7 +24,6 @@ from bftkit.protocol.reconfig.commands import ChangeStateMachine, ProposeChange
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.replica.settings import ReplicaTuning
 from bftkit.testing.sim.workload import Sum
-from tests.testing.faults.mute_engine import mute
 
 pytestmark = pytest.mark.anyio
 
@@ -67,24 +64,6 @@ async def together(cluster: Cluster, epoch: int) -> None:
 
 
 # --- Successful changes ----------------------------------------------------------------------------------------------
-
-
-async def test_a_group_whose_next_engine_decides_nothing_returns_to_the_previous_one():
-    cluster = group_of()
-    cluster.tuning = ReplicaTuning(progress_ms=100, snapshot_positions=8)
-    cluster.adapt = lambda parts: replace(parts, find_engine=mute)
-    async with cluster:
-        node = cluster.nodes[0]
-        await node.submit(b"1")
-        with pytest.raises(Rejected, match="a swap to hotstuff cannot have a fallback"):
-            await swap(node, "hotstuff", fall_back_after_s=1.0)
-        report = await swap(node, "raft", fall_back_after_s=1.0)
-        assert report.engine == "raft"
-        assert int((await node.submit(b"1", timeout=60)).result) == 2
-        await together(cluster, 2)
-        assert [each.engine for each in node.runtime.changes.history()] == ["pbft", "raft", "pbft"]
-        await swap(node, "raft")
-        assert int((await node.submit(b"1")).result) == 3
 
 
 @pytest.mark.full
@@ -327,8 +306,6 @@ async def test_a_change_that_a_member_is_not_ready_for_is_taken_back_in_time(mon
         for at in (0, datetime.now(UTC) + timedelta(hours=1)):
             with pytest.raises(Rejected, match="members to be ready for epoch 1: n3; the change was cancelled"):
                 await swap(node, "hotstuff", timeout=0.2, at=at)
-        with pytest.raises(Rejected, match="fallback timeout must be between 0 and"):
-            await swap(node, "hotstuff", fall_back_after_s=math.inf)
         assert node.runtime.changes.phase() is None
         await swap(node, "hotstuff", timeout=20, allow_missing=True)
         assert node.runtime.settings.spec.name == "hotstuff"

@@ -60,7 +60,7 @@ def bundle_of(faulty: KeyValue, *, votes: Sequence[int] = (), state_at: int = 0)
         if height <= state_at:
             agreed, state = roots(right), b"".join(right.snapshot())
         else:
-            batches.append(canonical(LoggedBatch(0, height, body.ref, bytes(body.blob))))
+            batches.append(canonical(LoggedBatch(height, body.ref, bytes(body.blob))))
     report = DivergenceReport(
         node="n3",
         cluster="test",

@@ -82,7 +82,7 @@ def test_an_idle_group_offers_a_snapshot_to_a_member_that_needs_the_lost_batch()
 
 def schedule_swap(world: World) -> None:
     settings, spec = world.nodes[0].replica.settings, load_engine("pbft")
-    config = config_after(settings.genesis.config, spec, default_options(spec), None)
+    config = config_after(settings.genesis.config, spec, default_options(spec))
     world.operators.request(settings.genesis, Change(config, expires=500, at=40))
     serve(world)
     assert world.nodes[0].replica.changes.open.ends_at == 40

@@ -103,7 +103,7 @@ def test_rebuilds_change_neither_the_state_nor_a_later_snapshot(machine, steps):
     rig, certificates, batches = Rig(machine=machine()), {}, []
     for position, step in enumerate(["keep", "save", "keep", *steps], 1):
         rig.stage.work([job := rig.job(position, roots=True, snapshot=True)])
-        batches.append((job.refs[0], 0, False))
+        batches.append((job.refs[0], False))
         certificates[position] = rig.certificate(position)
         if step != "keep":
             base = max(rig.snapshots.heights(), default=0)

@@ -14,7 +14,6 @@ from bftkit.protocol.reconfig.change import (
     authorization_problem,
     cancel_statement,
     change_problem,
-    current_engine_fallback,
 )
 from bftkit.protocol.wire.auth import SigningKey
 from tests.replication.replica.epochs.changes import (
@@ -23,7 +22,6 @@ from tests.replication.replica.epochs.changes import (
     governed,
     next_config,
     request_of,
-    with_fallback,
 )
 from tests.replication.replica.parts import KEYS
 
@@ -81,23 +79,6 @@ def test_the_version_of_the_application_can_only_rise():
     for version, reason in ((1, "the group runs version 2 of its application"), (2, None), (3, None)):
         problem = change_problem(upgraded, change_of(upgraded, next_config(upgraded, application_version=version)))
         assert problem is None if reason is None else reason in (problem or "")
-
-
-@pytest.mark.parametrize("before", FaultModel)
-@pytest.mark.parametrize("after", FaultModel)
-def test_only_a_crash_tolerant_epoch_can_have_a_fallback(before, after):
-    genesis = governed(4, before)
-    config = next_config(genesis, fault_model=after, fallback=current_engine_fallback(genesis.config, 5_000))
-    problem = change_problem(genesis, change_of(genesis, config, allow_downgrade=True))
-    assert problem is None if after is FaultModel.CRASH else "cannot have a fallback" in str(problem)
-
-
-@pytest.mark.parametrize(
-    ("members", "after_s", "reason"), [(3, 5, "invalid fallback engine: 3 members"), (4, 0.01, "at least 1000 ms")]
-)
-def test_a_fallback_needs_enough_members_and_patience(members, after_s, reason):
-    config = replace(with_fallback(GENESIS, after_s), members=MEMBERS[:members])
-    assert reason in str(change_problem(GENESIS, change_of(GENESIS, config, allow_downgrade=True)))
 
 
 @pytest.mark.parametrize("time_ms", [-1, 1 << 48, 1 << 63])

@@ -10,12 +10,10 @@ from bftkit.core.checkpoint import Checkpoint
 from bftkit.core.epoch import Genesis
 from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
-from bftkit.protocol.reconfig.change import current_engine_fallback
 from bftkit.protocol.reconfig.epoch_chain import (
     BrokenChain,
     EpochTransition,
     epoch_at,
-    fallback_request,
     thresholds,
     transition_statement,
     verify_epoch_chain,
@@ -31,7 +29,6 @@ from tests.replication.replica.epochs.changes import (
     next_config,
     request_of,
     signed,
-    with_fallback,
 )
 from tests.replication.replica.parts import KEYS, SIGNATURE
 
@@ -186,56 +183,3 @@ def test_the_digest_of_a_genesis_covers_its_start_and_its_parent():
     assert len({each.digest() for each in (genesis, *others)}) == 3
     assert isinstance(genesis, Genesis)
     assert genesis.domain() != FIRST.domain()
-
-
-# --- Epochs that decided nothing --------------------------------------------------------------------------------------
-
-
-WITH_A_WAY_BACK = with_fallback(FIRST)
-DEAD = link_from(FIRST, change_of(FIRST, WITH_A_WAY_BACK, allow_downgrade=True))
-
-
-def given_up(**fields: object) -> EpochTransition:
-    """The link behind an epoch that decided nothing, signed by all members as it stands."""
-    dead = DEAD.genesis()
-    link = EpochTransition(DEAD.request, dead.start, dead.digest(), DEAD.certificate, fell_back=True)
-    link = replace(link, **fields)
-    votes = signed(dead, dead.config, transition_statement(link.genesis().digest()))
-    return replace(link, certificate=votes, request=fields.get("request", fallback_request(dead.config, votes)))
-
-
-def test_an_epoch_that_decided_nothing_is_followed_by_its_fallback():
-    reached = verify_epoch_chain(FIRST, [DEAD, given_up()], verify)
-    assert (reached.config.epoch, reached.config.engine, reached.config.fallback) == (2, "scripted", None)
-    assert reached.start == DEAD.start
-    assert epoch_at([DEAD, given_up()], DEAD.start.position) == 0
-    assert epoch_at([DEAD, given_up()], DEAD.start.position + 1) == 2
-    assert verify_epoch_chain(FIRST, [DEAD, given_up(), link_from(reached)], verify).config.epoch == 3
-
-
-OTHER_CONFIG = replace(WITH_A_WAY_BACK, fallback=current_engine_fallback(FIRST.config, 6_000))
-NOT_GIVEN_UP = {
-    "fields that no signature covers": ({"request": DEAD.request}, "does not match the abandoned"),
-    "another start": ({"start": replace(DEAD.start, position=11)}, "same checkpoint"),
-    "another request": ({"request": request_of(FIRST, change_of(FIRST, OTHER_CONFIG))}, "does not match the abandoned"),
-}
-
-
-@pytest.mark.parametrize(("fields", "reason"), NOT_GIVEN_UP.values(), ids=NOT_GIVEN_UP.keys())
-def test_no_other_configuration_follows_an_abandoned_epoch(fields, reason):
-    with pytest.raises(BrokenChain, match=reason):
-        verify_epoch_chain(FIRST, [DEAD, given_up(**fields)], verify)
-
-
-def test_fewer_than_a_quorum_cannot_abandon_an_epoch():
-    link = given_up()
-    few = signed(DEAD.genesis(), DEAD.config, link.certificate.statement, (0, 1))
-    with pytest.raises(BrokenChain, match="2 signatures, but needs 3"):
-        verify_epoch_chain(
-            FIRST, [DEAD, replace(link, certificate=few, request=fallback_request(DEAD.config, few))], verify
-        )
-
-
-def test_an_epoch_without_a_fallback_cannot_be_abandoned():
-    with pytest.raises(ValueError, match="no fallback engine"):
-        replace(LINK, fell_back=True)

@@ -213,7 +213,6 @@ class Driven:
 
     def execute(self, job: outputs.Execute) -> None:
         """Execute a position; the member gets the result in its next turn."""
-        self.executor.enter_epoch(job.epoch)
         batches = [
             effects.BatchAnswers(
                 self.executor.execute(ref, self.bodies[ref.digest].blob, job.first_height + offset),

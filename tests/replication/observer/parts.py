@@ -29,7 +29,7 @@ def swap(overlay: Overlay, engine: str, **changes) -> None:
     """Run until member 0 is in the next epoch, which has this engine and these other fields."""
     world, spec = overlay.world, load_engine(engine)
     genesis = world.nodes[0].replica.settings.genesis
-    config = replace(config_after(genesis.config, spec, default_options(spec), None), **changes)
+    config = replace(config_after(genesis.config, spec, default_options(spec)), **changes)
     world.operators.request(genesis, Change(config, expires=max(overlay.blocks) + 500, allow_downgrade=True))
     until_us = world.events.now_us + 20_000_000
     assert world.events.run(until_us, lambda: world.nodes[0].member.context.settings.epoch == config.epoch)

@@ -15,7 +15,6 @@ from bftkit.core.log import CommitEntry
 from bftkit.replication.member.gossip.messages import TO_OBSERVER, CommitRun, Supply
 from bftkit.replication.replica.messages import SnapshotChunk
 from bftkit.replication.replica.sync.state_transfer import WRONG_CHUNK
-from bftkit.testing.faults.reconfigurations import MIN_FALLBACK_MS, current_engine_fallback
 from bftkit.testing.sim.workload import Workload
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish
@@ -23,7 +22,6 @@ from tests.replication.observer.parts import ENGINES, expect_every_block, run, s
 from tests.replication.observer.simulated.faulty import OBSERVER_FAULTS, make_faulty
 from tests.replication.observer.simulated.links import LinkEnd
 from tests.replication.observer.simulated.overlay import Overlay
-from tests.testing.faults.mute_engine import mute
 
 MEMBERS = [f"n{index:02}" for index in range(4)]
 TYPED = Workload(counter.Counter, command_maker_of(counter.Counter))
@@ -183,18 +181,6 @@ def test_an_observer_that_a_former_raft_member_has_deceived_takes_the_certified_
     observer.start()
     overlay.settle([observer], 1_000)
     assert observer.reports["caught up"] == 1
-
-
-@pytest.mark.full
-def test_an_observer_follows_a_fallback():
-    overlay = started(mute("raft"))
-    observer = overlay.add("n00", discovers=False)
-    run(overlay, 500)
-    swap(overlay, "raft", fallback=current_engine_fallback(overlay.world.settings.genesis.config, MIN_FALLBACK_MS))
-    run(overlay, MIN_FALLBACK_MS + 6_000)
-    expect_every_block(overlay, [observer])
-    assert observer.machine.chain.transitions[-1].fell_back
-    assert observer.executor.height > observer.machine.chain.newest.start.height
 
 
 @pytest.mark.full

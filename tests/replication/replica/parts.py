@@ -413,7 +413,6 @@ class Host:
         """Do one job of the application; return what the replica is to be told."""
         match job:
             case Execute():
-                self.executor.enter_epoch(job.epoch)
                 for offset, ref in enumerate(job.refs):
                     blob = self.bodies[ref.digest].blob
                     self.answers += self.executor.execute(ref, blob, job.first_height + offset)

@@ -19,9 +19,6 @@ from bftkit.protocol.reconfig.change import CANCEL_KIND, CHANGE_KIND
 from bftkit.protocol.reconfig.commands import UNGUARDED_KINDS
 from bftkit.protocol.reconfig.epoch_chain import (
     HANDOFF_KIND,
-    EpochTransition,
-    fallback_request,
-    fallen_back_genesis,
     transition_statement,
 )
 from bftkit.protocol.wire.auth import SignatureVerifier
@@ -37,7 +34,6 @@ from tests.replication.replica.epochs.changes import (
     link_from,
     next_config,
     signed,
-    with_fallback,
 )
 from tests.replication.replica.parts import KEYS, SIGNATURE
 
@@ -226,19 +222,6 @@ def test_it_says_why_it_can_sign_nothing_and_goes_on_once_the_engine_is_installe
     assert "other 2 is installed" in signer.ask(vote).problem
     signer.engines["other"] = spec
     assert (signer.signs("leave", 1, 0), signer.signs("vote", 0, 11)) == (True, False)
-
-
-def test_it_follows_a_fallback():
-    link = link_from(FIRST, change_of(FIRST, with_fallback(FIRST), allow_downgrade=True))
-    stuck = link.genesis()
-    signer, after = Signer(stuck), fallen_back_genesis(stuck)
-    assert signer.signs("handoff", 0, 0, after.digest())
-    certificate = signed(stuck, stuck.config, transition_statement(after.digest()))
-    back = EpochTransition(
-        fallback_request(link.config, certificate), after.start, after.parent, certificate, fell_back=True
-    )
-    assert signer.ask(at=after, links=[back]).problem == ""
-    assert signer.signs("vote", 0, 12, B)
 
 
 # --- Bounds ----------------------------------------------------------------------------------------------------------

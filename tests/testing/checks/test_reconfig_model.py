@@ -7,7 +7,6 @@ import re
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.testing.checks import reconfig_model as change_model
@@ -18,7 +17,6 @@ from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import run, run_schedule
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import applied, load_mutants
-from tests.testing.faults.mute_engine import mute
 
 FOUR = Group(4, is_byzantine=True)
 LOG = (
@@ -154,7 +152,7 @@ def test_the_model_imports_no_code_under_test():
     assert not any(isinstance(node, ast.Import) for node in ast.walk(tree))
 
 
-@pytest.mark.parametrize(("seed", "judged"), [(100, True), (101, False)])
+@pytest.mark.parametrize(("seed", "judged"), [(200, True), (201, False)])
 def test_one_schedule_of_a_hundred_is_judged(seed, judged):
     world = World(seed, CHANGING)
     run(world)
@@ -190,29 +188,3 @@ def test_the_model_finds_by_itself_what_checkers_find(broken, reason, monkeypatc
             except Violation as violation:
                 if "reference model" in str(violation):  # else an engine's own rules were quicker
                     raise
-
-
-def test_an_epoch_without_decisions_may_be_abandoned():
-    world = World(200, replace(CHANGING, swaps=3), engine=mute("raft"))
-    run(world)
-    assert isinstance(world.checkers, TracingCheckers)
-    assert {"gives up", "hands over"} <= {step.what for step in world.checkers.trace.steps}
-
-
-LOST = [ModelStep(member, "gives up", 1, genesis="h") for member in MEMBERS]
-BACK = {"height": 5, "change": "x", "genesis": "h", "signers": MEMBERS, "group": FOUR, "given_up": True}
-
-
-def test_the_epoch_after_an_abandoned_one_starts_at_the_same_height():
-    log = (*LOG[:2], Command(7, "prepare", 2, "z", expires=40))
-    trace = [*BEFORE, *entering(), *LOST, ModelStep(0, "enters", 2, **BACK), ModelStep(0, "prepares", 2, 7, "z")]
-    assert refusal(trace, log, FOUR) is None
-    assert "after height 5" in (
-        refusal([*trace[:-2], ModelStep(0, "enters", 2, **{**BACK, "height": 6})], log, FOUR) or ""
-    )
-    alive = [*BEFORE, *entering(), ModelStep(0, "executes", 1, 6), *LOST[1:]]
-    assert "it has executed up to 6" in (refusal([*alive, LOST[0]], log, FOUR) or "")
-    assert "a member has executed" in (refusal([*alive, ModelStep(1, "enters", 2, **BACK)], log, FOUR) or "")
-    assert "handed that epoch over" in (
-        refusal([*BEFORE, *entering(), *LOST, ModelStep(0, "votes", 1)], log, FOUR) or ""
-    )

@@ -7,8 +7,7 @@ from bftkit.protocol.reconfig.change import Change
 from bftkit.replication.member.signing import PROBE_MS, SILENT_MS
 from bftkit.testing import Profile, World, run_schedule
 from bftkit.testing.faults.profile import profile_of
-from bftkit.testing.simulation import _advance, finish, settle
-from tests.testing.faults.mute_engine import mute
+from bftkit.testing.simulation import _advance, settle
 
 ENGINES = ("pbft", "hotstuff", "raft")
 TWINS = Profile(signers=1, signer_faults=0.02, byzantine=1, twins=True, partitions=2, duration_ms=600, think_ms=20)
@@ -124,13 +123,3 @@ def test_a_group_needs_its_member_again_after_a_long_outage_under_load(engine, g
     assert status.refusals == 0
     assert status.dropped or gone == 4 or engine == "raft"
     settle(world)
-
-
-@pytest.mark.slow
-def test_signers_follow_their_group_through_a_fallback():
-    for seed in range(20):
-        world = World(seed, replace(TROUBLED, signer_faults=0.01), engine=mute("raft", 10**9))
-        assert finish(world).violations == ()
-        if any(link.fell_back for link in world.nodes[0].replica.transitions):
-            return
-    pytest.fail("no epoch was abandoned")

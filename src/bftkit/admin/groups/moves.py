@@ -400,7 +400,7 @@ def _led(next_config: NextConfig, leader: str, config: EpochConfig) -> EpochConf
 
 
 def _with_leader(leader: str, config: EpochConfig) -> EpochConfig:
-    return msgspec.structs.replace(config, epoch=config.epoch + 1, fallback=None).led_by(leader)
+    return msgspec.structs.replace(config, epoch=config.epoch + 1).led_by(leader)
 
 
 async def _is_led_by(operator: Operator, leader: str) -> bool:

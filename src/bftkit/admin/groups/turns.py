@@ -100,7 +100,7 @@ class GroupTurns:
             The results of `work` by group.
 
         Raises:
-            Rejected: A group rejects the operation or falls back to its previous engine, or no group has `member`.
+            Rejected: A group rejects the operation, or no group has `member`.
             NotReady: A group is unreachable.
         """
         results, failures, is_known = {}, [], False
@@ -112,14 +112,8 @@ class GroupTurns:
                     is_known = True
                     if timeout:
                         await operator.wait_until_idle(timeout)
-                    known = len(operator.links)
                     if next_config is None or not _is_done(operator.genesis.config, next_config):
                         results[group] = await work(operator)
-                    if any(link.fell_back for link in operator.links[known:]):
-                        raise Rejected(
-                            "hot swap failed: the new engine decided nothing, so the group fell back to the previous "
-                            "engine"
-                        )
             except (NotReady, Rejected) as error:
                 if not keep_going:
                     raise
@@ -131,8 +125,6 @@ class GroupTurns:
 
 def _is_done(config: EpochConfig, next_config: NextConfig) -> bool:
     try:
-        return (
-            replace(next_config(config), epoch=config.epoch, fallback=config.fallback).in_order() == config.in_order()
-        )
+        return replace(next_config(config), epoch=config.epoch).in_order() == config.in_order()
     except AlreadyDone:
         return True

@@ -69,7 +69,7 @@ from bftkit.app.execution.state_machine import (
 from bftkit.app.execution.user_code import ClientRun, CommandRunner, ReportFailure, call
 from bftkit.core.authority import Authorities
 from bftkit.core.batch import BatchRef, CommittedBatch
-from bftkit.core.epoch import EpochConfig, Genesis, Limits, fallback_config
+from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES, canonical
 from bftkit.core.merkle import merkle_root_of
 from bftkit.core.public_key import public_key_problem
@@ -84,7 +84,7 @@ from bftkit.protocol.reconfig.commands import (
     ReportEvidence,
     decode_control,
 )
-from bftkit.protocol.reconfig.governance import Agenda, Governance
+from bftkit.protocol.reconfig.governance import Agenda
 from bftkit.protocol.state.rows import Rows
 from bftkit.protocol.state.stream import Trees
 from bftkit.protocol.state.tree import Tree
@@ -271,25 +271,6 @@ class Executor:
                 f"unsupported application version: the state requires version {needed} of {name}, but this program "
                 f"supports only version {supported}"
             )
-
-    def enter_epoch(self, epoch: int) -> None:
-        """Advance to `epoch`, skipping any epochs that were abandoned without a decision."""
-        # Abandoned epochs have no height of their own, so `execute` cannot notice their end. The fallback changes the
-        # engine alone.
-        if epoch > self.changes.state.epoch:
-            names = self.changes.state.names or self._first_names
-            state = ChangeState(
-                epoch,
-                application_version=self.application_version,
-                limits=self.limits,
-                group=names,
-                authorities=self.authorities,
-            )
-            if (config := self._governed_config()) is not None:
-                kept = self.changes.state.governance
-                group = Governance(names, fallback_config(config), kept.requests, removals=kept.removals)
-                state = msgspec.structs.replace(state, group=group)
-            self.changes = ChangeStateMachine(state)
 
     def execute(
         self, ref: BatchRef, blob: bytes | memoryview, height: int, *, is_verified: bool = False

@@ -101,7 +101,7 @@ class Shard:
 
 def _signing_rules(config: EpochConfig) -> tuple[object, ...]:
     authorities = config.in_order().authorities
-    return config.fault_model, config.operators, authorities, config.is_governed, config.fallback, config.learners
+    return config.fault_model, config.operators, authorities, config.is_governed, config.learners
 
 
 current_shard: ContextVar[Shard | None] = ContextVar("bftkit_shard", default=None)

@@ -30,11 +30,10 @@ def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as
 def _line(epoch: dict[str, Any]) -> str:
     pause = "" if epoch["pause_ms"] is None else f"  pause {epoch['pause_ms']} ms"
     signers = f"  signed by {', '.join(epoch['signers'])}" if epoch["signers"] else ""
-    outcome = "  decided nothing" if epoch["given_up"] else ""
     version = epoch["application_version"]
     application = f"  application version {version}" if version > 1 else ""
     begins = f"{epoch['epoch']:>4}  {epoch['engine']:<12} after height {epoch['sealed_at']}"
-    return f"{begins}{application}{pause}{signers}{outcome}"
+    return f"{begins}{application}{pause}{signers}"
 
 
 async def _history(cluster: ClusterLocation, file: Path | None, operator: "Operator") -> Printed:

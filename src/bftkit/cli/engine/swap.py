@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 import rich_click as click
 
-from bftkit.cli.options import LARGEST_INTEGER, Number, Pairs, named_values
+from bftkit.cli.options import LARGEST_INTEGER, Pairs, named_values
 from bftkit.cli.reconfiguration import EpochChange, reconfiguration_command, swap_text
 
 if TYPE_CHECKING:
@@ -46,17 +46,8 @@ def _moment(_: click.Context, __: click.Parameter, value: str | None) -> dict[st
 )
 @click.option("--at", "moment", callback=_moment, metavar="HEIGHT|+N|TIME", help="When to end the current epoch.")
 @click.option("--allow-downgrade", is_flag=True, help="Allow an engine that does not tolerate Byzantine faults.")
-@click.option(
-    "--fall-back-after",
-    default=0.0,
-    type=Number(0),
-    metavar="SECONDS",
-    help="Revert to the current engine if the new, crash-tolerant engine commits nothing for this long.",
-)
 @reconfiguration_command
-def swap_engine(
-    engine: str, options: Pairs, moment: dict[str, Any], allow_downgrade: bool, fall_back_after: float
-) -> EpochChange:
+def swap_engine(engine: str, options: Pairs, moment: dict[str, Any], allow_downgrade: bool) -> EpochChange:
     """Hot-swap the running cluster to ENGINE, or change the current engine's options.
 
     State, clients and pending commands are preserved. The request is signed with the operator key in the cluster
@@ -70,7 +61,7 @@ def swap_engine(
     from bftkit.plugins import load_engine
 
     load_engine(engine)  # Report a mistyped name before connecting.
-    request = SwapRequest(engine=engine, options=dict(options), fall_back_after_s=fall_back_after)
+    request = SwapRequest(engine=engine, options=dict(options))
     return _Swap(engine, next_engine(request), **moment, allow_downgrade=allow_downgrade)
 
 

@@ -241,7 +241,6 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
             "authorities": file.first_authorities(),
             "fault_model": file.cluster.first_fault_model,
             "is_governed": file.cluster.application_governs,
-            "fallback": None,
             "learners": (),
         }
     except (OSError, ValueError) as error:

@@ -12,7 +12,6 @@ from bftkit.host.config.errors import did_you_mean
 from bftkit.host.config.genesis_schema import ClusterSection, SlotsSection
 from bftkit.host.config.toml_file import ConfigFile, Values
 from bftkit.host.config.toml_positions import KeyPath
-from bftkit.protocol.reconfig.change import abandoning_problem
 
 Engines = Mapping[str, EngineSpec]
 """The installed engines by name."""
@@ -59,8 +58,6 @@ def check_schedule(file: ConfigFile, values: Values, engines: Engines, first: En
         engine = engines.get(name) if name is not None else None
         if engine is not None:
             _check_options(file, (*place, "engine_options"), entry.get("engine_options", {}), engine.options_type)
-            if entry.get("fall_back_after_s") and (problem := abandoning_problem(entry["engine"], engine.fault_model)):
-                file.note((*place, "fall_back_after_s"), problem)
             if before is not None and members:
                 _check_successor(file, place, entry, (before, engine), members)
         elif name is not None:

@@ -338,14 +338,6 @@ class EpochSection(msgspec.Struct, frozen=True, kw_only=True):
         bool,
         key("Swap even if some members are not ready, up to the number that may be faulty.", AT_HEIGHT),
     ] = False
-    fall_back_after_s: Annotated[
-        float,
-        key(
-            "Seconds without a decision before a crash-tolerant engine yields to the previous one. 0 means never.",
-            AT_HEIGHT,
-            ge=0,
-        ),
-    ] = 0.0
 
 
 class OperatorsSection(msgspec.Struct, frozen=True, kw_only=True):

@@ -52,9 +52,6 @@ def epoch_begun(before: EpochConfig, link: EpochTransition) -> Event:
         "differences": differences(before, link.config),
     }
     subject = f"epoch {link.config.epoch}"
-    if link.fell_back:
-        reason = f"epoch {before.epoch} decided nothing"
-        return Event(AuditAction.EPOCH_BEGUN, subject, signers, reason=reason, details=details)
     return Event(AuditAction.EPOCH_BEGUN, subject, operators_of(before, link.request.authorization), details=details)
 
 
@@ -161,8 +158,6 @@ def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
     yield "engine", f"{config.engine} {config.engine_version}"
     yield "application", {"name": config.application, "version": config.application_version}
     yield from ((f"option {name}", value) for name, value in _options_of(config).items())
-    if config.fallback is not None:
-        yield "engine to fall back to", f"{config.fallback.engine} after {config.fallback.after_ms} ms"
     for place, replicas in (("member", config.members), ("learner", config.learners)):
         for replica in sorted_by_name(replicas):
             facts = {"key": replica.public_key.hex(), "leader_share": replica.leader_share}

@@ -5,7 +5,6 @@ A dry run checks that this node can apply the change and estimates how long the 
 
 import time
 import zlib
-from collections.abc import Mapping
 
 import msgspec
 
@@ -21,7 +20,7 @@ from bftkit.node.monitoring.histograms import Histogram
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.plugins import load_engine
 from bftkit.protocol.reconfig.change import Change, change_problem
-from bftkit.replication.replica.epochs.readiness import check_engines_build, engines_of
+from bftkit.replication.replica.epochs.readiness import check_engine_builds
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.settings import with_runnable_shares
 
@@ -59,9 +58,8 @@ async def dry_run(
     name, replica = change.config.engine, changes.replica
     spec, problem = None, None
     try:
-        engines = {engine: await changes.find(engine) for engine in engines_of(change.config)}
-        spec = engines[name]
-        problem = change_problem(replica.settings.genesis, change) or _build_problem(replica, change, engines)
+        spec = await changes.find(name)
+        problem = change_problem(replica.settings.genesis, change) or _build_problem(replica, change, spec)
     except EngineError as error:
         problem = str(error)
     executor, snapshot = apply_loop.executor, replica.serving.snapshot
@@ -84,11 +82,11 @@ async def dry_run(
     )
 
 
-def _build_problem(replica: Replica, change: Change, engines: Mapping[str, EngineSpec]) -> str | None:
+def _build_problem(replica: Replica, change: Change, spec: EngineSpec) -> str | None:
     if change.config.membership().index(replica.settings.name) is None:
         return None  # this node leaves the group, and builds no engine
     try:
-        check_engines_build(replica.settings, change.config, engines)
+        check_engine_builds(replica.settings, change.config, spec)
     except ValueError as error:
         return str(error)
     return None

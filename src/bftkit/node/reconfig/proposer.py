@@ -64,7 +64,6 @@ class Proposer:
                 at=date_of(proposal.not_before_ms) if proposal.not_before_ms else proposal.at,
                 allow_downgrade=proposal.allow_downgrade,
                 allow_missing=proposal.allow_missing,
-                fall_back_after_s=proposal.fall_back_after_s,
             )
             record = await self.changes.swap(request, timeout=READY_S)
         except ClientError as refusal:
@@ -109,5 +108,5 @@ class Proposer:
             config = with_engine(present, await self.changes.find(engine), options)
         except (EngineError, ClientError):
             return False
-        # `config` describes the next epoch, so ignore its epoch number and fallback.
-        return msgspec.structs.replace(config, epoch=present.epoch, fallback=present.fallback) == present
+        # `config` describes the next epoch, so ignore its epoch number.
+        return msgspec.structs.replace(config, epoch=present.epoch) == present

@@ -36,7 +36,7 @@ from bftkit.protocol.reconfig.tolerance import Tolerance, tolerance_of, with_sig
 from bftkit.protocol.reconfig.trust import first_fork
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.replica.batching.dissemination import NO_VOTE
-from bftkit.replication.replica.epochs.readiness import check_engines_build
+from bftkit.replication.replica.epochs.readiness import check_engine_builds
 from bftkit.replication.replica.epochs.skip_epochs import path_after_replacement
 from bftkit.replication.replica.inputs import ChainProvided, EngineLoaded, GoverningPaused, OrderControlCommand
 from bftkit.replication.replica.outputs import EnterEpoch
@@ -240,7 +240,7 @@ class Changes:
             raise Rejected(str(error)) from error
         replica = self.replica
         genesis = replica.settings.genesis
-        config = with_engine(genesis.config, spec, request.options, request.fall_back_after_s)
+        config = with_engine(genesis.config, spec, request.options)
         change = change_to(config, request, replica.commits.height, self.shown_ms())
         pending = replica.changes.open
         # If another operator has requested the same change, wait for that one.
@@ -249,7 +249,7 @@ class Changes:
         command = prepare(genesis, change, keys)
         self._require_effect(command)
         try:
-            check_engines_build(replica.settings, config, {**replica.readiness.engines, spec.name: spec})
+            check_engine_builds(replica.settings, config, spec)
         except ValueError as error:
             raise Rejected(f"this node cannot run {spec.name} in the next epoch: {error}") from error
         self.order(command)

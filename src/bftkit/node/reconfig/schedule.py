@@ -140,6 +140,5 @@ def _proposal(entry: EpochSection, time_ms: int) -> EngineProposal:
         not_before_ms=time_ms,
         allow_downgrade=entry.allow_downgrade,
         allow_missing=entry.allow_missing,
-        fall_back_after_s=entry.fall_back_after_s,
         why=f"the genesis file schedules it from {moment} onwards",
     )

@@ -93,9 +93,8 @@ class DivergenceReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LoggedBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A batch with its epoch and height."""
+    """A batch with its height."""
 
-    epoch: int
     height: int
     ref: BatchRef
     blob: bytes

@@ -23,7 +23,6 @@ from bftkit.node.disk import ReplicaDisk
 from bftkit.node.events import EvidenceFound
 from bftkit.node.safety.divergence_bundle import DivergenceReport, LoggedBatch, Roots, keep_bundle
 from bftkit.node.safety.reexecution import find_first_difference
-from bftkit.protocol.reconfig.epoch_chain import epoch_at
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.reports import (
     DivergedReport,
@@ -197,8 +196,8 @@ class Freezer:
 
 def executed_since(base: Checkpoint, replica: Replica) -> Iterator[LoggedBatch]:
     """Yield the batches that follow a checkpoint, in execution order and without their bodies."""
-    for height, (position, ref) in enumerate(replica.commits.batches(base.position), base.height + 1):
-        yield LoggedBatch(epoch_at(replica.transitions, position), height, ref, b"")
+    for height, (_, ref) in enumerate(replica.commits.batches(base.position), base.height + 1):
+        yield LoggedBatch(height, ref, b"")
 
 
 def _in_blocks(digests: Callable[[], Iterable[tuple[bytes, bytes]]]) -> Iterator[bytes]:

@@ -119,7 +119,6 @@ class _SecondExecution:
         yield self._executor.height
         for block in self._bundle.blocks("batches"):
             batch = msgspec.msgpack.decode(block, type=LoggedBatch)
-            self._executor.enter_epoch(batch.epoch)
             self._executor.execute(batch.ref, batch.blob, batch.height)
             yield batch.height
 

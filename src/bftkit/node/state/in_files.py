@@ -204,10 +204,9 @@ class StateInFiles:
             self.snapshots.set_aside(executor.snapshot()) as current,
             executor.rewound(self.parts(replay.height), current) as scratch,
         ):
-            for height, (ref, epoch, is_verified) in enumerate(replay.batches, replay.height + 1):
+            for height, (ref, is_verified) in enumerate(replay.batches, replay.height + 1):
                 if (body := bodies.get(ref.digest)) is None:
                     raise StorageError(f"the batch at height {height} is missing from the log")
-                scratch.enter_epoch(epoch)
                 scratch.execute(ref, body[1], height, is_verified=is_verified)
             if scratch.roots() != (checkpoint.state_root, checkpoint.sessions_root):
                 raise StorageError("the replayed state differs from the certified state; run `bftkit check-app`")

@@ -17,7 +17,7 @@ from bftkit.core.batch import MAX_READINGS, TimeMs
 from bftkit.core.bounds import Number, Payload, bounds_problem
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.engine import EngineSpec
-from bftkit.core.epoch import EpochConfig, Fallback, Genesis, Operators, fallback_config
+from bftkit.core.epoch import EpochConfig, Genesis, Operators
 from bftkit.core.ids import SIGNATURE_BYTES, canonical, digest_of
 from bftkit.core.limits import ENVELOPE_BYTES, raise_problem
 from bftkit.core.membership import Member, name_problem, sorted_by_name
@@ -34,8 +34,6 @@ CANCEL_KIND = "cancel"
 REQUEST_KIND = "requested"
 """Statement kind that members sign to confirm that the application requested a reconfiguration."""
 
-MIN_FALLBACK_MS = 1_000
-"""Minimum timeout before an epoch may be abandoned, chosen so that a slow network alone does not trigger it."""
 
 MAX_CHANGE_BYTES = 48 * 1024
 """Maximum size of a change including its certificates, so that the epoch transition fits in one message."""
@@ -128,8 +126,8 @@ class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
         return self.authorization.statement.kind == REQUEST_KIND
 
 
-def config_after(config: EpochConfig, spec: EngineSpec, options: Any, fallback: Fallback | None = None) -> EpochConfig:
-    """Return a copy of `config` for the next epoch, with the given engine, options and fallback."""
+def config_after(config: EpochConfig, spec: EngineSpec, options: Any) -> EpochConfig:
+    """Return a copy of `config` for the next epoch, with the given engine and options."""
     return msgspec.structs.replace(
         config,
         epoch=config.epoch + 1,
@@ -137,13 +135,7 @@ def config_after(config: EpochConfig, spec: EngineSpec, options: Any, fallback: 
         engine_version=spec.version,
         fault_model=spec.fault_model,
         options=canonical(options),
-        fallback=fallback,
     )
-
-
-def current_engine_fallback(config: EpochConfig, after_ms: int) -> Fallback:
-    """Return a fallback to the current engine, used if the next epoch decides nothing within `after_ms`."""
-    return Fallback(config.engine, config.engine_version, config.fault_model, config.options, after_ms)
 
 
 def authorization_problem(config: EpochConfig, statement: Statement, authorization: QuorumCertificate) -> str | None:
@@ -213,8 +205,6 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         return str(error)
     problem = _names_problem(new) or operators_problem(new.operators) or _ownership_problem(old, new)
     problem = problem or _faults_problem(old, new, change, len(membership))
-    if problem is None and new.fallback is not None:
-        problem = _fallback_problem(old, change, new.fallback, len(membership))
     problem = problem or state_problem(old, new)
     return (
         problem or size_problem(old, change, len(old.operators.keys), MAX_CHANGE_BYTES) or _batch_problem(old, change)
@@ -347,29 +337,6 @@ def _ownership_problem(old: EpochConfig, new: EpochConfig) -> str | None:
         if (owner := owners.get(replica.public_key, replica.authority)) != replica.authority:
             return f"{replica.name} needs a new key to move to another authority, because {owner} holds its current key"
     return authorities_problem(new.authorities, new.members + new.learners, new.operators)
-
-
-def abandoning_problem(engine: str, fault_model: FaultModel) -> str | None:
-    """Return why an epoch of this engine must not have a fallback, or None if it may (decision 0024)."""
-    if fault_model is FaultModel.CRASH:
-        return None
-    return (
-        f"a swap to {engine} cannot have a fallback, because one Byzantine member could use it to stop the group "
-        "permanently; omit the fallback, and try the engine's options on a testnet first"
-    )
-
-
-def _fallback_problem(old: EpochConfig, change: Change, fallback: Fallback, members: int) -> str | None:
-    """Check that the next epoch may be abandoned, and that the fallback engine tolerates enough faults."""
-    if problem := abandoning_problem(change.config.engine, change.config.fault_model):
-        return problem
-    # Check now rather than when falling back, because an epoch that decides nothing cannot order a correction.
-    problem = _faults_problem(old, fallback_config(change.config), change, members)
-    if problem is not None:
-        return f"invalid fallback engine: {problem}"
-    if fallback.after_ms < MIN_FALLBACK_MS:
-        return f"the fallback timeout must be at least {MIN_FALLBACK_MS} ms, got {fallback.after_ms}"
-    return None
 
 
 def _faults_problem(old: EpochConfig, new: EpochConfig, change: Change, members: int) -> str | None:

@@ -18,12 +18,11 @@ from msgspec import Meta
 from bftkit.core.bounds import Digest
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
-from bftkit.core.epoch import EpochConfig, Genesis, fallback_config
+from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.protocol.reconfig.change import (
-    Change,
     ChangeRequest,
     authorization_problem,
     authorizing_keys,
@@ -50,10 +49,7 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """The certified end of one epoch and the starting point of the next."""
 
     request: ChangeRequest
-    """The reconfiguration request from the operators or the application, with the next epoch's configuration.
-
-    After an abandoned epoch, this is the result of `fallback_request`, whose configuration names the fallback engine.
-    """
+    """The reconfiguration request from the operators or the application, with the next epoch's configuration."""
     start: Checkpoint
     """Checkpoint at the last position of the outgoing epoch."""
     parent: Digest
@@ -62,20 +58,11 @@ class EpochTransition(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """Signatures of the outgoing epoch's members, in that epoch's signing domain."""
     successors: QuorumCertificate | None = None
     """Signatures of the next epoch's members in the outgoing domain, or None if the membership is unchanged."""
-    fell_back: bool = False
-    """Whether the outgoing epoch was abandoned because it decided nothing."""
-
-    def __post_init__(self) -> None:
-        # Raises ValueError if the configuration names no fallback. The decoder then reports a malformed message, and
-        # `config` cannot fail later.
-        if self.fell_back:
-            fallback_config(self.request.change.config)
 
     @property
     def config(self) -> EpochConfig:
         """Return the configuration of the next epoch."""
-        config = self.request.change.config
-        return fallback_config(config) if self.fell_back else config
+        return self.request.change.config
 
     def genesis(self) -> Genesis:
         """Build the genesis of the next epoch.
@@ -142,24 +129,6 @@ class Thresholds(NamedTuple):
     """
 
 
-def fallen_back_genesis(genesis: Genesis) -> Genesis:
-    """Return the genesis that follows an abandoned epoch.
-
-    Raises:
-        ValueError: The epoch has no fallback.
-    """
-    # Nothing was decided, so the next epoch starts from the same state. Only the parent and the configuration differ.
-    return Genesis(fallback_config(genesis.config), genesis.start, genesis.digest())
-
-
-def fallback_request(abandoned: EpochConfig, certificate: QuorumCertificate) -> ChangeRequest:
-    """Return the request for the transition out of an abandoned epoch.
-
-    No signature covers this request, so every field must have a fixed value.
-    """
-    return ChangeRequest(Change(abandoned.in_order(), expires=0), certificate)
-
-
 def same_members(old: EpochConfig, new: EpochConfig) -> bool:
     """Return whether two epochs have the same members with the same keys, ignoring leader shares."""
     return keys_of(old.members) == keys_of(new.members)
@@ -199,8 +168,6 @@ def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     change = link.request.change
     if link.parent != genesis.digest():
         return "the link does not follow the preceding epoch"
-    if link.fell_back:
-        return _abandonment_problem(genesis, link)
     start = link.start
     if start.position <= genesis.start.position or start.height <= genesis.start.height:
         return "the link ends the epoch before anything was ordered in it"
@@ -208,15 +175,6 @@ def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
         genesis.config, change.statement(), link.request.authorization
     )
     return problem or _signers_problem(genesis, link)
-
-
-def _abandonment_problem(genesis: Genesis, link: EpochTransition) -> str | None:
-    """Validate the transition out of an abandoned epoch, which must keep the same starting checkpoint."""
-    if link.request != fallback_request(genesis.config, link.certificate):
-        return "the fallback request does not match the abandoned epoch"
-    if link.start != genesis.start:
-        return "a fallback epoch must start from the same checkpoint as the abandoned epoch"
-    return _signers_problem(genesis, link)
 
 
 def _signers_problem(genesis: Genesis, link: EpochTransition) -> str | None:
@@ -242,9 +200,8 @@ def link_claims(genesis: Genesis, link: EpochTransition) -> Iterator[KeySignatur
     domain = genesis.domain()
     # The bitmap indexes members in name order, which may differ from the order in the configuration.
     members = genesis.config.membership().members
-    if not link.fell_back:  # a fallback request has no signatures of its own
-        authorization = link.request.authorization
-        yield from certificate_claims(domain, authorization, authorizing_keys(genesis.config, authorization))
+    authorization = link.request.authorization
+    yield from certificate_claims(domain, authorization, authorizing_keys(genesis.config, authorization))
     yield from certificate_claims(domain, link.certificate, [member.public_key for member in members])
     if link.successors is not None:
         successors = link.config.membership().members
@@ -311,5 +268,5 @@ def through_last_upgrade(links: Sequence[EpochTransition]) -> Sequence[EpochTran
     A node builds its initial state with its own program's schema. A node that first starts after an upgrade cannot
     replay the earlier log with that schema, so it fetches a state from after the upgrade.
     """
-    upgrades = (count for count, link in enumerate(links, 1) if link.request.change.schema and not link.fell_back)
+    upgrades = (count for count, link in enumerate(links, 1) if link.request.change.schema)
     return links[: max(upgrades, default=0)]

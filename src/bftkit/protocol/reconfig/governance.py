@@ -124,7 +124,7 @@ def config_with(config: EpochConfig, request: RequestedChange) -> EpochConfig:
         *request.add,
     )
     learners = tuple(each for each in config.learners if each.name not in gone)
-    config = replace(config, epoch=config.epoch + 1, members=members, learners=learners, fallback=None)
+    config = replace(config, epoch=config.epoch + 1, members=members, learners=learners)
     engine = request.engine
     if engine is None:
         return config
@@ -150,9 +150,9 @@ def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Cha
         raise Rejected(problem)
     learners = {learner.name for learner in config.learners}
     new_learners = tuple(member for member in request.add if member.name not in learners)
-    steps = [replace(config, fallback=None)]  # dropping the fallback does not count as a change
+    steps = [config]
     if new_learners:
-        steps.append(replace(config, epoch=config.epoch + 1, learners=config.learners + new_learners, fallback=None))
+        steps.append(replace(config, epoch=config.epoch + 1, learners=config.learners + new_learners))
     steps.append(config_with(steps[-1], request))
     changes = [
         Change(step, height + request.lasts, allow_missing=True, allow_downgrade=request.allow_downgrade)

@@ -19,8 +19,6 @@ class EngineProposal(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the group may go from Byzantine fault tolerance to crash fault tolerance."""
     allow_missing: bool = False
     """Whether the swap may proceed while up to f members are not ready."""
-    fall_back_after_s: float = 0.0
-    """Seconds without a decision after which the group falls back to the current engine, or 0 to never fall back."""
     why: str
     """The reason for the proposal, used in log messages."""
 
@@ -30,5 +28,4 @@ class EngineProposal(msgspec.Struct, frozen=True, kw_only=True):
         # `not_before_ms` is missing: the command line takes a date instead, which `Proposer.propose` appends.
         at = f" --at {self.at}" if self.at else ""
         terms = " --allow-downgrade" * self.allow_downgrade + " --allow-missing" * self.allow_missing
-        terms += f" --fall-back-after {self.fall_back_after_s:g}" if self.fall_back_after_s else ""
         return f"bftkit engine swap {self.engine}{options}{at}{terms}"

@@ -99,7 +99,7 @@ PERMISSIONS = (
     Permission("have the epoch confirmed", _REPLICAS, ("ConfirmEpoch",)),
     Permission("have confirmations relayed", _CLIENTS, ("GetConfirmations",), "a rate limit"),
     Permission("sign for the next epoch", _REPLICAS, ("ReadyVote", "TransitionVote"), "the sender's signature"),
-    Permission("report on the epoch", (SenderRole.MEMBER,), ("OfferBodies", "Probe", "NoProgress", "VotedPosition")),
+    Permission("report on the epoch", (SenderRole.MEMBER,), ("OfferBodies", "Probe", "VotedPosition")),
     Permission(
         "vote",
         (SenderRole.MEMBER,),

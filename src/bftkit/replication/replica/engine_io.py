@@ -29,7 +29,6 @@ from bftkit.core.statement import SignedMessage, Statement
 from bftkit.protocol.wire.permissions import ALLOWED, SenderRole
 from bftkit.replication.replica.batching.used_numbers import UsedNumbers
 from bftkit.replication.replica.context import ReplicaContext
-from bftkit.replication.replica.epochs.stall_detector import StallDetector
 from bftkit.replication.replica.records import RecordKind, StepRecord
 from bftkit.replication.replica.reports import (
     AccusedReport,
@@ -60,15 +59,14 @@ _MESSAGES = frozenset((Send, Broadcast))
 class EngineHost:
     """Runs the current epoch's engine, queues its inputs, and checks its votes with the signing guard.
 
-    The queue is normally emptied within the step that filled it. It grows while the engine is paused: until the replica
-    knows that its disk was not rolled back, and while the group pauses voting to abandon an epoch without progress.
+    The queue is normally emptied within the step that filled it. It grows while the engine is paused, until the replica
+    knows that its disk was not rolled back.
     """
 
     _context: ReplicaContext
     engine: ConsensusEngine[Any]
     guard: SigningGuard
     _incarnations: IncarnationTracker
-    _stall: StallDetector
     _commits: CommitLog
     _requests: Mapping[type, Callable[[Any], None]]
     """Handlers for engine outputs that other components process, such as `Commit` and `FetchBatches`."""
@@ -132,9 +130,9 @@ class EngineHost:
     def receive(self, event: Received) -> None:
         """Queue a peer's message for the engine.
 
-        If voting is paused or the queue is full, the message is dropped. This is safe because engines retransmit.
+        If the queue is full, the message is dropped. This is safe because engines retransmit.
         """
-        if not self._stall.voting_paused and len(self.inputs) < MAX_QUEUED_INPUTS:
+        if len(self.inputs) < MAX_QUEUED_INPUTS:
             self.inputs.append(event)
 
     def deliver(self) -> bool:
@@ -145,14 +143,14 @@ class EngineHost:
         """
         delivered = False
         queue, context = self.inputs, self._context
-        if self._was_paused and not (self.is_pending or self._stall.voting_paused):
+        if self._was_paused and not self.is_pending:
             self._was_paused = False
             late = tuple(queue)
             queue.clear()
             # Restamp the delayed inputs, because an engine's clock must be monotonic.
             queue.extend(replace(event, now=context.now) for event in _decisions_first(late, self._commits.used))
         while queue and not context.halted:
-            if self.is_pending or self._stall.voting_paused:
+            if self.is_pending:
                 self._was_paused = True
                 break
             event = queue.popleft()

@@ -1,7 +1,6 @@
 """Engine-independent messages between replicas, for batch bodies, checkpoints, catch-up and epochs."""
 
 from collections.abc import Iterator, Sequence
-from enum import IntEnum
 from typing import Annotated, Any
 
 import msgspec
@@ -308,27 +307,6 @@ class HistoryPage(ReplicaMessage, frozen=True, tag="history"):
     """The concatenated bodies, or one piece of a body that is larger than a page."""
 
 
-class StallPhase(IntEnum):
-    """The meaning of a `NoProgress` message (see `StallDetector`)."""
-
-    STALLED = 0
-    """The sender has pending work, and its engine is running."""
-    PAUSED = 1
-    """The sender has paused voting, and asks which members have paused too."""
-    RESUMING = 2
-    """The sender wants to vote again, and asks which members are not abandoning the epoch."""
-    CONFIRMED = 3
-    """The positive answer to either question."""
-
-
-class NoProgress(ReplicaMessage, frozen=True, tag="stalled"):
-    """A stall report about an epoch that has no commits yet, or the answer to one."""
-
-    phase: StallPhase
-    since: Integer = 0
-    """Start of the phase on the reporting member's clock, which an answer repeats."""
-
-
 class ReadyVote(SignedMessage, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False, tag="ready"):
     """A vote attesting that the sender has the engine and configuration needed to start the next epoch."""
 
@@ -417,7 +395,6 @@ AnyReplicaMessage = (
     | EpochTransitions
     | ConfirmEpoch
     | EpochConfirmation
-    | NoProgress
     | ReadyVote
     | ChangeVote
     | ClockReading

@@ -113,8 +113,8 @@ class Replay(msgspec.Struct, frozen=True, gc=False):
 
     height: int
     """Height of the durable snapshot."""
-    batches: tuple[tuple[BatchRef, int, bool], ...]
-    """Each batch, with its `Execute.epoch` and `Execute.trusts_members`."""
+    batches: tuple[tuple[BatchRef, bool], ...]
+    """Each batch, with its `Execute.trusts_members`."""
 
 
 class SaveSnapshot(msgspec.Struct, frozen=True, gc=False):

@@ -273,9 +273,7 @@ class _History:
         if not self.commits.ends_at(start):
             # The replica had skipped here without the state.
             self.commits.skip_to_checkpoint(start)
-        self.commits.keep_final_state = keeps_final_state(self._config, link.config) or (
-            link.fell_back and self.commits.keep_final_state
-        )
+        self.commits.keep_final_state = keeps_final_state(self._config, link.config)
         self.commits.enter_epoch()
         self._config = link.config
         self.links += (link,)

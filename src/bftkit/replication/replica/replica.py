@@ -46,10 +46,8 @@ from bftkit.replication.replica.epochs.confirmations import LEASE_TIMER, Confirm
 from bftkit.replication.replica.epochs.epoch_end import EpochEnd
 from bftkit.replication.replica.epochs.epoch_sync import EpochSync
 from bftkit.replication.replica.epochs.epoch_timer import EPOCH_TIMER
-from bftkit.replication.replica.epochs.fallback import EpochFallback
 from bftkit.replication.replica.epochs.governing import GOVERNING_TIMER, Governing
 from bftkit.replication.replica.epochs.readiness import Readiness
-from bftkit.replication.replica.epochs.stall_detector import StallDetector
 from bftkit.replication.replica.epochs.transition import NextEpoch
 from bftkit.replication.replica.explain import ExplainedParts, explain
 from bftkit.replication.replica.messages import (
@@ -65,7 +63,6 @@ from bftkit.replication.replica.messages import (
     FetchSnapshot,
     FetchState,
     FetchVotedPosition,
-    NoProgress,
     PeerStatus,
     ReadyVote,
     RootVote,
@@ -131,11 +128,10 @@ class Replica:
         self.tracks: Tracks = Tracks(context, commits)
         self.pending_snapshots: PendingSnapshots = PendingSnapshots()
         self.requested_roots: RequestedRoots = RequestedRoots(commits)
-        self.stall: StallDetector = StallDetector(len(settings.membership), settings.tuning.progress_ms)
         self._places: list[ReplicaIndex | None] = []
         """Maps each replica's index in the previous epoch to its current index, or to None if its key was removed."""
         # Each part uses only parts that are built before it.
-        host = EngineHost(context, engine, guard, incarnations, self.stall, commits, self._request_handlers())
+        host = EngineHost(context, engine, guard, incarnations, commits, self._request_handlers())
         self.host: EngineHost = host
         self.log_budget: LogBudget = (budget := LogBudget(context, commits))
         self.peers: Peers = Peers(context, host, commits, checkpoints, incarnations)
@@ -164,9 +160,8 @@ class Replica:
             context, self.peers, commits, bodies, gate, self.confirmations
         )
         self.catch_up: CatchUp = CatchUp(context, commits, self.peers, self.state_transfer, gate)
-        self.fallback: EpochFallback = EpochFallback(context, host, commits, self.tracks, self.stall)
         self.next_epoch: NextEpoch = NextEpoch(
-            context, host, commits, checkpoints, self.epoch_end, gate, self.readiness, self.fallback, self._start_epoch
+            context, host, commits, checkpoints, self.epoch_end, gate, self.readiness, self._start_epoch
         )
         self.epoch_sync: EpochSync = EpochSync(
             context, self.peers, self.commits, self.state_transfer, self.epoch_end, self.next_epoch
@@ -279,7 +274,6 @@ class Replica:
             # The previous run signed the end of this epoch, so nothing else may be signed in it.
             self.host.close_epoch()
         else:
-            self.fallback.recover()
             self.host.start()
         newest, after = self.commits.newest, max(settings.start, self.commits.executed)
         if newest is not None and newest.position >= max(self.checkpoints.stable.position, after + 1):
@@ -287,7 +281,7 @@ class Replica:
             # recorded that position.
             here = tuple(ref for entry in self.commits if entry.position > after for ref in entry.refs)
             self.host.queue(CaughtUp(now, newest.position, here, newest.proof))
-        self.next_epoch.resume()
+        self.epoch_end.resume()
         if self.commits.lacks_state:
             arm_sync(self.context)
         self.detector.resume()
@@ -361,7 +355,6 @@ class Replica:
             TransitionVote: self.next_epoch.on_transition_vote,
             ConfirmEpoch: self.confirmations.on_request,
             EpochConfirmation: self.confirmations.on_confirmation,
-            NoProgress: self.fallback.on_no_progress,
             **self.dissemination.handlers(),
             **self.epoch_sync.handlers(),
         }
@@ -535,7 +528,7 @@ class Replica:
         if not event.problem and not self.context.halted:
             self.alarm.on_state(event.time_ms, event.next_due_ms)
             self.governing.on_state(event.agenda)
-        self.next_epoch.resume()
+        self.epoch_end.resume()
 
     def _continue_from(self, event: inputs.SnapshotInstalled, source: ReplicaIndex | None) -> None:
         if event.certificate.position >= self.commits.executing:  # else this replica may have executed a newer change
@@ -566,7 +559,6 @@ class Replica:
         self.checkpoints.enter_epoch(settings, CheckpointCertificate(settings.genesis.start, None))
         self.changes.restart(ChangeState.at_start(settings.genesis.config))
         self.mempool.enter(settings)
-        self.stall.enter_epoch(len(members))
         for part in (
             self.commits,
             self.peers,
@@ -582,7 +574,6 @@ class Replica:
             self.confirmations,
             self.gate,
             self.state_transfer,
-            self.fallback,
             self.next_epoch,
             self.epoch_sync,
             self.host,  # after the parts that its engine uses: it starts the engine

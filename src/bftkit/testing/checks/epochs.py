@@ -46,8 +46,6 @@ class EpochWatch:
         self._ended_by: set[tuple[ReplicaIndex, int]] = set()
         """The `(member, epoch)` pairs for which the member has signed the epoch's handoff."""
         self._changes = changes or ChangeWatch()
-        self._alive: set[int] = set()
-        """Epochs in which at least one batch was executed."""
 
     @property
     def changes(self) -> int:
@@ -74,10 +72,6 @@ class EpochWatch:
         first = self._epochs[epoch].settings
         if first is not None and first.genesis != settings.genesis:
             return f"members disagree on the genesis of epoch {epoch}"
-        before = self._epochs[epoch - 1].settings if epoch else None
-        # An epoch may only be abandoned (and the next one start from the same position) if it has executed nothing.
-        if before is not None and before.start == settings.start and epoch - 1 in self._alive:
-            return f"epoch {epoch - 1} was abandoned after it had executed a batch"
         return None
 
     def hands_over(self, link: EpochTransition, verify: VerifySignature) -> str | None:
@@ -87,7 +81,6 @@ class EpochWatch:
 
     def executes(self, height: int, epoch: int) -> str | None:
         """Check that a height is executed in the epoch that it belongs to."""
-        self._alive.add(epoch)
         known = [each.settings.genesis for each in self._epochs if each.settings is not None]
         expected = max((genesis.config.epoch for genesis in known if genesis.start.height < height), default=0)
         return None if epoch == expected else f"executes height {height} in epoch {epoch} instead of epoch {expected}"

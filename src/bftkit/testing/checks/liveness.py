@@ -64,7 +64,7 @@ class PendingWorkCheck:
 
     def _engine_side(self, node: WatchedMember) -> str | None:
         if node.replica.guard.epoch_closed:
-            is_over = node.replica.epoch_end.position is not None or node.replica.fallback.genesis() is not None
+            is_over = node.replica.epoch_end.position is not None
             waits = is_over and EPOCH_TIMER not in node.member.context.timers
             return "an epoch handoff pending, and no timer to retry it" if waits else None
         if node.replica.host.is_pending:
@@ -78,8 +78,6 @@ class PendingWorkCheck:
                 if asks and PROGRESS_TIMER not in node.member.context.timers
                 else None
             )
-        if node.replica.stall.voting_paused:
-            return None if EPOCH_TIMER in node.member.context.timers else "an engine whose voting is paused"
         if not node.replica.settings.has_vote:
             return None  # voting members send a learner what it lacks
         timers = (timer for timer in node.member.context.timers if isinstance(timer, str))

@@ -6,8 +6,6 @@ the trace, and rejects the first step that breaks a rule. `docs/explanation/swap
 model.
 
 prepares -> is ready -> ends -> executes up to the end -> hands over -> enters the next epoch
-
-An epoch in which nothing was executed may also be abandoned; the next one then starts from the same height.
 """
 
 from collections.abc import Iterable, Sequence
@@ -88,8 +86,6 @@ def read_log(log: Iterable[Command]) -> list[EpochInLog]:
         elif end is None and open_change is not None and command.height > open_change.expires:
             over.add(open_change.change)
             open_change = None
-        while command.epoch >= len(epochs) > 1 and epochs[-1] == EpochInLog(set(), None):
-            epochs.append(EpochInLog(set(), None))  # the previous epoch was abandoned
         # A command that was signed for another epoch has no effect.
         if command.epoch != len(epochs) - 1:
             continue
@@ -127,8 +123,7 @@ class ModelStep(NamedTuple):
     what: str
     """The kind of step.
 
-    One of "prepares", "drops", "is ready", "ends", "executes", "hands over", "gives up", "votes", "enters" and
-    "restarts".
+    One of "prepares", "drops", "is ready", "ends", "executes", "hands over", "votes", "enters" and "restarts".
     """
     epoch: int
     """The epoch in which the step occurs, or the new epoch for an "enters" step."""
@@ -140,24 +135,18 @@ class ModelStep(NamedTuple):
     change: str = ""
     """Abbreviated digest of the reconfiguration, or an empty string if the step does not refer to a reconfiguration."""
     genesis: str = ""
-    """Abbreviated digest of the next epoch's genesis, set in "hands over", "gives up" and "enters" steps."""
+    """Abbreviated digest of the next epoch's genesis, set in "hands over" and "enters" steps."""
     signers: tuple[int, ...] = ()
     """The members that signed the new genesis, set only in "enters" steps."""
     group: Group | None = None
     """The new epoch's membership, set only in "enters" steps."""
-    given_up: bool = False
-    """Whether the previous epoch was abandoned without a decision, set only in "enters" steps."""
 
 
 class _Epoch:
     """The model's state for one epoch."""
 
-    def __init__(self, in_log: EpochInLog, group: Group, genesis: str, start: int = 0) -> None:
+    def __init__(self, in_log: EpochInLog, group: Group, genesis: str) -> None:
         self.in_log = in_log
-        self.start = start
-        """The last height before this epoch."""
-        self.is_alive = False
-        """Whether any member has executed a batch in this epoch."""
         self.group = group
         self.genesis = genesis
         self.ready: dict[str, set[int]] = {}
@@ -202,7 +191,6 @@ class ChangeModel:
             "ends": self._ends,
             "executes": self._executes,
             "hands over": self._hands_over,
-            "gives up": self._gives_up,
             "votes": self._votes,
             "enters": self._enters,
             "restarts": self._restarts,
@@ -251,7 +239,6 @@ class ChangeModel:
         _expect(step.height > member.executed, f"it was at height {member.executed}")
         _expect(end is None or step.height <= end[0], f"the log ends the epoch at {end}")
         member.executed = step.height
-        self.epochs[step.epoch].is_alive |= step.height > self.epochs[step.epoch].start
 
     # -- HANDOFF ----------------------------------------------------------------------------------
 
@@ -259,14 +246,6 @@ class ChangeModel:
         epoch = self.epochs[step.epoch]
         _expect(member.ended, "it has not reached the end of the epoch")
         _expect((member.executed,) == (epoch.in_log.end or ())[:1], f"it has executed up to {member.executed}")
-        self._signs_the_end(step, epoch)
-
-    def _gives_up(self, step: ModelStep, member: _Member) -> None:
-        epoch = self.epochs[step.epoch]
-        _expect(not member.ended and member.executed <= epoch.start, f"it has executed up to {member.executed}")
-        self._signs_the_end(step, epoch)
-
-    def _signs_the_end(self, step: ModelStep, epoch: _Epoch) -> None:
         before = epoch.handed_over.setdefault(step.member, step.genesis)
         _expect(before == step.genesis, f"it has signed {before}")
 
@@ -281,16 +260,12 @@ class ChangeModel:
         if step.group is None:
             return
         before = self.epochs[step.epoch - 1]
-        if step.given_up:
-            _expect(not before.is_alive, "a member has executed a batch in the previous epoch")
-            _expect(step.height == before.start, f"the previous epoch began after height {before.start}")
-        else:
-            end = before.in_log.end
-            _expect(end == (step.height, step.change), f"the log ends the previous epoch at {end}")
+        end = before.in_log.end
+        _expect(end == (step.height, step.change), f"the log ends the previous epoch at {end}")
         self._expect_certified(step, before, step.group)
         if step.epoch == len(self.epochs):
             in_log = self.log[step.epoch] if step.epoch < len(self.log) else EpochInLog(set(), None)
-            self.epochs.append(_Epoch(in_log, step.group, step.genesis, step.height))
+            self.epochs.append(_Epoch(in_log, step.group, step.genesis))
         genesis = self.epochs[step.epoch].genesis
         _expect(genesis == step.genesis, f"another member started it from {genesis}")
         executed = member.executed
@@ -307,8 +282,6 @@ class ChangeModel:
         enough = group.members - group.faults
         new = {one for one in signers if one < group.members}
         _expect(len(new) >= enough, f"only {len(new)} members of the new epoch have signed")
-        if step.given_up:
-            return  # the fallback was agreed with the change that began the previous epoch
         ready = {one for one in before.ready.get(step.change, set()) | self.doubtful if one < group.members}
         _expect(len(ready) >= enough, f"only {len(ready)} members of the new epoch were ready")
 

@@ -61,10 +61,7 @@ class ChangeTrace:
         if statement.kind == READY_KIND:
             self._write(ModelStep(member, "is ready", epoch, statement.view, _name(statement.content)))
         elif statement.kind == HANDOFF_KIND:
-            what = (
-                "gives up" if member in self._nodes and _is_dead(self._nodes[member].replica, epoch) else "hands over"
-            )
-            self._write(ModelStep(member, what, epoch, genesis=_name(statement.content)))
+            self._write(ModelStep(member, "hands over", epoch, genesis=_name(statement.content)))
         elif (member, epoch) not in self._voted:
             self._write(ModelStep(member, "votes", epoch))
             self._voted.add((member, epoch))
@@ -104,7 +101,7 @@ class ChangeTrace:
         if replica.settings.epoch > epoch:
             # The replica has entered the next epoch, but that is not durable yet: record only the end of the old one.
             link = replica.transitions[epoch]
-            if not link.fell_back and node.executor.height >= link.start.height:
+            if node.executor.height >= link.start.height:
                 self._end(member, epoch, link.start.height, _name(link.request.change.digest()))
                 self._execute(member, epoch, link.start.height)
             return
@@ -179,14 +176,6 @@ class TracingCheckers(Checkers):
         super().stepped(node)
 
 
-def _is_dead(replica: Replica, epoch: int) -> bool:
-    """Return whether the replica's handoff signature abandons `epoch` instead of ending it normally.
-
-    If the member entered the next epoch in the same step, `replica.transitions` holds the answer.
-    """
-    return replica.fallback.has_signed if replica.settings.epoch == epoch else replica.transitions[epoch].fell_back
-
-
 def _name(digest: bytes) -> str:
     return digest.hex()[:12]
 
@@ -229,5 +218,4 @@ def _entry(member: ReplicaIndex, link: EpochTransition) -> ModelStep:
         _name(link.genesis().digest()),
         tuple(sorted(signers)),
         _group(link.config),
-        link.fell_back,
     )

@@ -18,8 +18,6 @@ from bftkit.testing.checks.watched_member import WatchedMember
 
 def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify: VerifySignature) -> str | None:
     """Return why a transition out of the given epoch is invalid, or None if it is valid."""
-    if link.fell_back:
-        return _fallback_problem(settings, link, verify)
     old, new, epoch = settings.genesis.config, link.config, link.config.epoch
     change, authorization = link.request.change, link.request.authorization
     asked = _signers(settings, change.statement(), authorization, old.operators.keys, verify)
@@ -33,8 +31,6 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
         return f"epoch {epoch} begins, but only {len(asked)} operators have signed the request"
     if (old.fault_model, new.fault_model) == (FaultModel.BYZANTINE, FaultModel.CRASH) and not change.allow_downgrade:
         return f"epoch {epoch} gives up Byzantine fault tolerance, but the request does not set allow_downgrade"
-    if new.fallback is not None and new.fault_model is FaultModel.BYZANTINE:
-        return f"epoch {epoch} has a fallback, with which a Byzantine member could stop the group"
     if not {member.name for member in new.members}.issubset(old.names()):
         return f"epoch {epoch} has a member that was not a learner, so faulty members could have blocked the handoff"
     if link.start.height < change.at:
@@ -53,21 +49,6 @@ def transition_problem(settings: ReplicaSettings, link: EpochTransition, verify:
     going_on = len({names[key] for key in signed}.intersection(member.name for member in new.members))
     if going_on < after.members - after.faults:
         return f"epoch {epoch} begins, but only {going_on} of its members have signed its genesis"
-    return None
-
-
-def _fallback_problem(settings: ReplicaSettings, link: EpochTransition, verify: VerifySignature) -> str | None:
-    """Return why a fallback transition out of the given epoch is invalid, or None if it is valid."""
-    agreed, new = settings.genesis.config.fallback, link.config
-    if agreed is None or (agreed.engine, agreed.options) != (new.engine, new.options):
-        return f"epoch {settings.epoch} is abandoned for {new.engine}, which is not its agreed fallback"
-    keys = [member.public_key for member in settings.membership.members]
-    if [member.public_key for member in new.membership().members] != keys or link.start != settings.genesis.start:
-        return f"epoch {settings.epoch} is abandoned, but the next epoch has a different membership or start"
-    statement = Statement("handoff", 0, 0, link.genesis().digest())
-    signed = _signers(settings, statement, link.certificate, keys, verify)
-    if len(signed) < settings.membership.quorum.quorum:
-        return f"epoch {settings.epoch} is abandoned, but only {len(signed)} members have signed"
     return None
 
 

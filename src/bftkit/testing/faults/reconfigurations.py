@@ -13,13 +13,10 @@ from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.protocol.reconfig.change import (
-    MIN_FALLBACK_MS,
     Change,
     ChangeRequest,
-    abandoning_problem,
     cancel_statement,
     config_after,
-    current_engine_fallback,
     state_problem,
 )
 from bftkit.protocol.reconfig.commands import AnyControl, CancelChange, ProposeChange
@@ -50,8 +47,6 @@ OTHER_MEMBERS = 0.25
 LEARNERS = 0.5
 """Fraction of added members that ask to join as learners. The others first try to skip that step."""
 
-FALLBACKS = 0.3
-"""Fraction of hot swaps that name the current engine as a fallback, if the protocol allows one."""
 
 LATER = 0.3
 """Fraction of reconfigurations that are scheduled for a future block height."""
@@ -189,22 +184,17 @@ class SimulatedOperators:
             return self.with_new_key(config, self._rotations.choice(config.members).name)
         if self._random.random() < OTHER_MEMBERS:
             members, learners = self._members(config)
-            changed = msgspec.structs.replace(
-                config, epoch=config.epoch + 1, members=members, learners=learners, fallback=None
-            )
+            changed = msgspec.structs.replace(config, epoch=config.epoch + 1, members=members, learners=learners)
             if len(members) > len(config.members) and state_problem(config, changed):
                 changed = msgspec.structs.replace(changed, members=config.members, learners=members[-1:])
             if self._survives(changed):
                 return changed
         spec = self._random.choice(self._possible(config))
-        fallback = current_engine_fallback(config, MIN_FALLBACK_MS) if self._random.random() < FALLBACKS else None
         options = with_distinct_timeouts(default_options(spec), config.epoch + 1)
         version = min(config.application_version + 1, self._newest_version)
-        after = msgspec.structs.replace(config_after(config, spec, options, fallback), application_version=version)
+        after = msgspec.structs.replace(config_after(config, spec, options), application_version=version)
         if self._raises.random() < RAISED_LIMITS:
             after = msgspec.structs.replace(after, limits=_raised(config.limits))
-        if abandoning_problem(spec.name, spec.fault_model):
-            after = msgspec.structs.replace(after, fallback=None)
         if msgspec.structs.replace(after, epoch=config.epoch) == config:
             # The engine has no timeout to vary, and replicas refuse a change that changes nothing.
             limits = msgspec.structs.replace(config.limits, replay_bytes=config.limits.replay_bytes + 1)
@@ -221,7 +211,7 @@ class SimulatedOperators:
             if node.signer is not None and node.first.name == name:
                 node.signer.keys.add(key)
         members = (msgspec.structs.replace(one, public_key=key) if one.name == name else one for one in config.members)
-        return msgspec.structs.replace(config, epoch=config.epoch + 1, members=tuple(members), fallback=None)
+        return msgspec.structs.replace(config, epoch=config.epoch + 1, members=tuple(members))
 
     def _members(self, config: EpochConfig) -> tuple[tuple[Member, ...], tuple[Member, ...]]:
         """Return the next members and learners.

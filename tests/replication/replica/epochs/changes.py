@@ -61,11 +61,6 @@ def next_config(genesis: Genesis, **fields: Any) -> EpochConfig:
     return replace(with_engine(genesis.config, SPECS[other]), **fields)
 
 
-def with_fallback(genesis: Genesis, after_s: float = 5) -> EpochConfig:
-    """The next epoch, with a crash-tolerant engine that may be abandoned for the present one."""
-    return with_engine(genesis.config, SPECS["trusting"], fall_back_after_s=after_s)
-
-
 def change_of(genesis: Genesis, config: EpochConfig | None = None, **terms: Any) -> Change:
     return Change(config or next_config(genesis), **{"expires": 1_000, **terms})
 

@@ -6,8 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from bftkit.core.engine import EngineSpec
-from bftkit.protocol.reconfig.change import MIN_FALLBACK_MS, Change, config_after, current_engine_fallback
+from bftkit.protocol.reconfig.change import Change, config_after
 from bftkit.protocol.reconfig.commands import READY_KIND
 from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND
 from bftkit.testing.checks.safety import Violation
@@ -19,7 +18,6 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import settle
 from tests.mutants.runner import applied, load_mutants
-from tests.testing.faults.mute_engine import mute
 
 MEMBERS = 4
 PROFILE = Profile(
@@ -35,8 +33,7 @@ LATEST_US = 10_000_000
 class Course:
     """A group that goes from one engine to another, and what its members have signed on the way."""
 
-    def __init__(self, before: str | EngineSpec, after: str | EngineSpec, seed: int = 100) -> None:
-        """Where the next engine is a given one, the present one comes back if that decides nothing."""
+    def __init__(self, before: str, after: str, seed: int = 100) -> None:
         self.world = world = World(seed, PROFILE, engine=before, replicas=MEMBERS)
         self.signed: set[tuple[int, str]] = set()
         judge = world.checkers.signs
@@ -46,9 +43,8 @@ class Course:
             self.signed.add((member, statement.kind))
 
         world.checkers.signs = signs
-        genesis, spec = world.settings.genesis, spec_of(after) if isinstance(after, str) else after
-        fallback = None if isinstance(after, str) else current_engine_fallback(genesis.config, MIN_FALLBACK_MS)
-        config = config_after(genesis.config, spec, with_distinct_timeouts(default_options(spec), 1), fallback)
+        genesis, spec = world.settings.genesis, spec_of(after)
+        config = config_after(genesis.config, spec, with_distinct_timeouts(default_options(spec), 1))
         change = Change(config, expires=1_000, allow_downgrade=True)
         world.start()
         world.events.after(SOON_US, world.operators.request, genesis, change)
@@ -81,15 +77,13 @@ PHASES: dict[str, Callable[[Course, SimulatedNode], bool]] = {
 }
 
 
-def come_through(
-    course: Course, victims: tuple[int, ...], reached: Callable[[Course, SimulatedNode], bool], epoch: int = 1
-) -> None:
-    """Let members crash as soon as one of them has come to a phase, and see the group come to an epoch."""
+def come_through(course: Course, victims: tuple[int, ...], reached: Callable[[Course, SimulatedNode], bool]) -> None:
+    """Let members crash as soon as one of them has come to a phase, and see the group come to the next epoch."""
     nodes = [course.world.nodes[index] for index in victims]
     course.until(lambda: any(reached(course, node) for node in nodes))
     for node in nodes:
         course.world.members.crashed(node)
-    course.until(lambda: course.epochs == [epoch] * MEMBERS)
+    course.until(lambda: course.epochs == [1] * MEMBERS)
     settle(course.world)  # nothing is lost, all are equal, and something new is executed
 
 
@@ -122,27 +116,6 @@ def test_a_group_survives_crashes_in_every_phase_of_a_reconfiguration(before, af
     for victim in range(MEMBERS):
         crash((victim,), phase, before, after)
     crash(tuple(range(MEMBERS)), phase, before, after)
-
-
-GIVING_UP: dict[str, Callable[[Course, SimulatedNode], bool]] = {
-    "the engine is held still": lambda _, node: node.replica.stall.voting_paused or node.replica.settings.epoch > 1,
-    "HANDOFF is signed": lambda _, node: node.replica.fallback.has_signed or node.replica.settings.epoch > 1,
-    "the next epoch has begun": lambda _, node: node.replica.settings.epoch == 2,
-    "its first position is decided": lambda _, node: (
-        node.replica.settings.epoch == 2 and node.replica.commits.position > node.replica.settings.start
-    ),
-}
-"""The phases in which a group abandons an epoch without commits."""
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("phase", GIVING_UP)
-@pytest.mark.quick("the engine is held still", "the next epoch has begun")
-def test_a_group_that_falls_back_survives_crashes_in_every_phase(phase):
-    for victims in (*((victim,) for victim in range(MEMBERS)), tuple(range(MEMBERS))):
-        course = Course(mute("raft"), mute("raft"))
-        come_through(course, victims, GIVING_UP[phase], epoch=2)
-        assert {link.fell_back for link in course.world.nodes[0].replica.transitions} == {False, True}
 
 
 @pytest.mark.full

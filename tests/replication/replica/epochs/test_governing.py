@@ -25,8 +25,7 @@ from bftkit.testing.simulation import WIDE_LIMITS
 from tests.app.execution.test_governing import evidence_of, governing
 from tests.app.typed.council import Council
 from tests.replication.replica.epochs.changes import Journey, bare, change_of, link_from, next_config, signed
-from tests.replication.replica.epochs.test_fallback import begin, wait
-from tests.replication.replica.parts import KEYS, Options, genesis_of, open_session, scripted_spec
+from tests.replication.replica.parts import KEYS, Options, genesis_of, scripted_spec
 
 GENESIS = governing()
 
@@ -115,18 +114,6 @@ def test_a_paused_member_signs_no_request():
 
 def messages_of(net: Journey, own: int) -> list[object]:
     return [bare(getattr(output, "message", None)) for output in net[own].replica.context.take_outputs()]
-
-
-def test_a_request_gets_a_block_after_an_abandoned_epoch():
-    net = Journey()
-    begin(net)
-    net[1].request(open_session())
-    net.run()
-    net[0].replica.governing.agenda = Agenda(1, change_of(net[0].replica.settings.genesis), (), False)
-    wait(net)
-    assert net.epochs == [2] * 4
-    net.tick()
-    assert [ref.count for ref in net[0].replica.tracks.undecided if ref.origin == 0] == [0]
 
 
 def council(seed: int, engine: str, behaviour: str, first: bytes, profile: Profile = CALM) -> World:

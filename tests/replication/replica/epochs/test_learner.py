@@ -14,7 +14,7 @@ from bftkit.protocol.reconfig.epoch_chain import same_members
 from bftkit.replication.replica.batching.dissemination import NO_VOTE
 from bftkit.replication.replica.inputs import Submission, Submitted
 from bftkit.replication.replica.message_validation import validate_message
-from bftkit.replication.replica.messages import FetchCommits, NoProgress, OfferBodies, Probe, StallPhase
+from bftkit.replication.replica.messages import FetchCommits, OfferBodies, Probe
 from bftkit.replication.replica.outputs import Refuse
 from bftkit.replication.replica.settings import ReplicaSettings
 from bftkit.testing.faults.profile import Profile
@@ -167,7 +167,7 @@ def test_engine_messages_of_a_learner_are_ignored():
     ask = FetchCommits(0)
     assert validate_message(settings, lambda *claim: True, 4, ask) == ask
     ref = make_batch(0, 1, [b"x"], 1, number=1).ref
-    for message in (NoProgress(StallPhase.PAUSED), OfferBodies((ref,)), Probe(0)):
+    for message in (OfferBodies((ref,)), Probe(0)):
         assert validate_message(settings, lambda *claim: True, 3, message) == message
         with pytest.raises(MalformedMessage, match="the role learner may not"):
             validate_message(settings, lambda *claim: True, 4, message)

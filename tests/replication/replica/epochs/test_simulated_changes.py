@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from bftkit.testing.faults.disk_files import CrashMode
-from bftkit.testing.faults.profile import Profile, profile_of
+from bftkit.testing.faults.profile import Profile
 from bftkit.testing.simulation import run_schedule
-from tests.testing.faults.mute_engine import FOR_EVER_MS, mute
 
 CRASHES = Profile(
     crashes=6, crashes_at_output=6, crashes_in_disk=4, power_cuts=3, sync_us=(100, 20_000), envelopes=16, think_ms=20,
@@ -69,13 +67,3 @@ def test_a_drawn_schedule_that_once_went_wrong_goes_right(engine, seed):
 )
 def test_a_schedule_aimed_at_changes_that_once_went_wrong_goes_right(engine, seed):
     assert run_schedule(seed, engine=engine, replicas=5, profile="changes").violations == ()
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("seed", "silent_ms"), [(25, FOR_EVER_MS), (26, FOR_EVER_MS), (38, 1_500), (38, FOR_EVER_MS)])
-@pytest.mark.quick("25-*", "*-1500")
-def test_a_group_whose_next_engine_is_mute_continues(seed, silent_ms):
-    profile = replace(profile_of("all", seed), swaps=3)
-    outcome = run_schedule(seed, engine=mute("raft", silent_ms), replicas=4, profile=profile)
-    assert outcome.violations == ()
-    assert outcome.swaps > 0

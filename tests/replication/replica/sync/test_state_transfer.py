@@ -377,8 +377,8 @@ def test_the_result_of_an_installation_from_an_earlier_epoch_does_not_affect_the
     assert transfer.failures == 0
 
 
-def test_a_snapshot_being_installed_during_a_fallback_is_not_fetched_again():
-    """Both start from it, and the application is reading the file."""
+def test_a_snapshot_being_installed_during_an_epoch_change_is_not_fetched_again():
+    """The application is reading the file."""
     host = fetching(2)
     host.executing = False
     send_all(host)

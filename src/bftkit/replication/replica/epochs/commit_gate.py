@@ -171,5 +171,4 @@ class CommitGate:
         if self.certified is None:
             return False
         end = self.certified.end.position
-        is_abandoned = end == self._context.settings.start < self._commits.position
-        return is_abandoned or self.certified.is_contradicted or self._epoch_end.position not in (None, end)
+        return self.certified.is_contradicted or self._epoch_end.position not in (None, end)

@@ -73,7 +73,7 @@ class EpochSync:
         if self._next_epoch.rejects_fork(sender, later):
             return
         if sender != self._context.settings.own and self._next_epoch.learn(sender, later):
-            if self._epoch_end.position is None and not later[0].fell_back:
+            if self._epoch_end.position is None:
                 self._peers.fetch_up_to(later[0].start.position, (sender,))
             self._next_epoch.try_enter()
             if self._context.settings.epoch >= later[0].config.epoch:

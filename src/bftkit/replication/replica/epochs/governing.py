@@ -94,9 +94,6 @@ class Governing:
             if self._context.now >= self._paused_until:
                 self._host.broadcast_signed(ChangeVote(change.digest()))
             self._propose(change, immediately=True)
-        if self._lacks_block() and not self._bodies.is_undecided(self._proposal):
-            ref = self._dissemination.order_empty()
-            self._proposal = b"" if ref is None else ref.digest
         settings = self._context.settings
         for signer in self._unreported():
             evidence, batch = self._evidence[signer]
@@ -113,13 +110,7 @@ class Governing:
             self._context.arm(GOVERNING_TIMER, 0)
 
     def _has_work(self) -> bool:
-        return self._change() is not None or self._lacks_block() or bool(self._unreported())
-
-    def _lacks_block(self) -> bool:
-        """Return whether a reconfiguration request from an abandoned epoch is waiting for this epoch's first block."""
-        settings, agenda = self._context.settings, self.agenda
-        is_outdated = agenda is not None and agenda.change is not None and agenda.epoch < settings.epoch
-        return is_outdated and self._commits.height == settings.genesis.start.height and self._may_order()
+        return self._change() is not None or bool(self._unreported())
 
     def _may_order(self) -> bool:
         return self._context.settings.has_vote and not self._host.guard.epoch_closed

@@ -7,13 +7,12 @@ If the request names a time of day, the batch with the end must have that time o
 members have then reached it.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.engine import EngineSpec
-from bftkit.core.epoch import EpochConfig, Genesis, fallback_config
+from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.ids import ReplicaIndex
 from bftkit.protocol.reconfig.change import handoff_signers
 from bftkit.protocol.reconfig.commands import (
@@ -64,9 +63,9 @@ class Readiness:
         self.problem: str = ""
         """Why this replica cannot run the requested epoch, or an empty string if no problem is known."""
         self._buildable_change = b""
-        """Digest of the last reconfiguration whose engines were built successfully.
+        """Digest of the last reconfiguration whose engine was built successfully.
 
-        This avoids rebuilding the engines for every repeated ready vote.
+        This avoids rebuilding the engine for every repeated ready vote.
         """
         self._ready_votes: list[ReadyVote | None] = [None] * len(membership.replicas)
         """Each replica's latest ready vote."""
@@ -102,10 +101,10 @@ class Readiness:
             self._context.emit(ChangeReport(f"epoch {epoch} ends at height {change.ends_at}"))
             return
         self._context.emit(ChangeReport(f"preparing epoch {config.epoch} with {config.engine}"))
-        missing = [name for name in engines_of(config) if name not in self.engines]
-        self._context.emit(*map(LoadEngine, missing))
-        if not missing:
+        if config.engine in self.engines:
             self._vote_ready(change)
+        else:
+            self._context.emit(LoadEngine(config.engine))
         arm_epoch_timer(self._context)
 
     def on_timer(self) -> None:
@@ -115,40 +114,35 @@ class Readiness:
             self._order_end_if_ready(immediately=True)
 
     def on_engine_loaded(self, event: EngineLoaded) -> None:
-        """Cast a ready vote once an engine for the pending reconfiguration has been loaded.
+        """Cast a ready vote once the engine for the pending reconfiguration has been loaded.
 
         If the engine failed to load, report the problem instead.
         """
         change = self._changes.open
-        if change is not None and event.name in engines_of(change.change.config):
+        if change is not None and event.name == change.change.config.engine:
             if event.spec is None:
                 self._report_unready(event.problem)
             else:
                 self._vote_ready(change)
 
     def _vote_ready(self, change: OpenChange) -> None:
-        """Check that the next epoch's engines can be built, then vote ready.
+        """Check that the next epoch's engine can be built, then vote ready.
 
         Learners due for promotion vote too.
         """
-        config, engines = change.change.config, self.engines
+        config = change.change.config
         # A replica that will have no vote in the next epoch need not be able to run its engine.
         is_next_member = config.membership().voter(self._context.settings.name) is not None
-        if (
-            change.ends_at
-            or self._host.guard.epoch_closed
-            or not is_next_member
-            or not all(name in engines for name in engines_of(config))
-        ):
+        if change.ends_at or self._host.guard.epoch_closed or not is_next_member or config.engine not in self.engines:
             return
         digest = change.change.digest()
-        # The vote is repeated on a timer, so build the engines only for the first one.
+        # The vote is repeated on a timer, so build the engine only for the first one.
         if self._buildable_change != digest:
             if problem := self._context.settings.upgrade_problem(change.change):
                 self._report_unready(problem)
                 return
             try:
-                check_engines_build(self._context.settings, config, engines)
+                check_engine_builds(self._context.settings, config, self.engines[config.engine])
             except ValueError as error:
                 self._report_unready(str(error))
                 return
@@ -241,22 +235,14 @@ def _subject(command: AnyControl) -> object:
     return command.change if isinstance(command, CancelChange) else command
 
 
-def engines_of(config: EpochConfig) -> tuple[str, ...]:
-    """Return the names of an epoch's engine and of its fallback engine, if any."""
-    names = (config.engine,) if config.fallback is None else (config.engine, config.fallback.engine)
-    return tuple(dict.fromkeys(names))
-
-
-def check_engines_build(settings: ReplicaSettings, config: EpochConfig, engines: Mapping[str, EngineSpec]) -> None:
-    """Build the next epoch's engines as a dry run.
+def check_engine_builds(settings: ReplicaSettings, config: EpochConfig, spec: EngineSpec) -> None:
+    """Build the next epoch's engine as a dry run.
 
     The result is discarded because the real engine needs the epoch's actual start. Building it again takes only 0.05 ms
     with 4 members and 0.2 ms with 100. Importing an engine takes longer, but happens only once.
 
     Raises:
-        ValueError: An engine cannot run with this configuration.
+        ValueError: The engine cannot run with this configuration.
     """
-    for candidate in (config,) if config.fallback is None else (config, fallback_config(config)):
-        genesis = Genesis(candidate, settings.genesis.start, settings.genesis.digest())
-        spec = engines[candidate.engine]
-        settings.after(genesis, spec).build_engine(CheckpointCertificate(genesis.start, None), ())
+    genesis = Genesis(config, settings.genesis.start, settings.genesis.digest())
+    settings.after(genesis, spec).build_engine(CheckpointCertificate(genesis.start, None), ())

@@ -15,7 +15,7 @@ The phases, in order, each with the methods that carry it out:
 
 Positions and heights continue across epochs, so a replica that missed a transition fetches the old epoch's commits and
 goes through the same phases. If peers have trimmed those commits, or if its log is invalid, it skips to a later epoch
-and installs a snapshot there (`skip_epochs`). An epoch that never commits anything ends differently: see `fallback`.
+and installs a snapshot there (`skip_epochs`).
 """
 
 from collections.abc import Callable, Sequence
@@ -42,7 +42,6 @@ from bftkit.replication.replica.engine_io import EngineHost
 from bftkit.replication.replica.epochs.commit_gate import CommitGate
 from bftkit.replication.replica.epochs.epoch_end import EpochEnd
 from bftkit.replication.replica.epochs.epoch_timer import EPOCH_TIMER, arm_epoch_timer
-from bftkit.replication.replica.epochs.fallback import EpochFallback
 from bftkit.replication.replica.epochs.readiness import Readiness
 from bftkit.replication.replica.epochs.skip_epochs import (
     index_after,
@@ -78,7 +77,6 @@ class NextEpoch:
     _epoch_end: EpochEnd
     _gate: CommitGate
     _readiness: Readiness
-    _fallback: EpochFallback
     _start_epoch: Callable[[ReplicaSettings, EpochTransition], None]
     """Callback that moves all replica components to the next epoch."""
 
@@ -129,22 +127,13 @@ class NextEpoch:
             self._vote(self.genesis)
         elif self._epoch_end.position is None:
             self._readiness.on_timer()
-        self._fallback.on_timer()
-        awaited = self._readiness.is_preparing or self._fallback.genesis() is not None
-        if self._epoch_end.position is not None or self._is_removed or awaited:
+        if self._epoch_end.position is not None or self._is_removed or self._readiness.is_preparing:
             arm_epoch_timer(self._context)
-
-    def resume(self) -> None:
-        """Resume a pending reconfiguration found in the recovered log or an installed snapshot."""
-        self._epoch_end.resume()
-        self._fallback.resume()
 
     def pending_step(self) -> tuple[str, tuple[ReplicaIndex, ...]]:
         """Return what the reconfiguration is waiting for and from which members, or `("", ())`."""
         if self.genesis is not None:
             return f"signatures for epoch {self.genesis.config.epoch}", self.votes.missing(self.genesis.digest())
-        if self._fallback.has_signed:
-            return f"signatures to abandon epoch {self._context.settings.epoch}", ()
         return self._readiness.pending_step()
 
     def on_engine_loaded(self, event: EngineLoaded) -> None:
@@ -153,7 +142,7 @@ class NextEpoch:
             self._readiness.engines[event.name] = event.spec
         elif event.name == self._required_engine:
             self._context.stop(HaltedReport(f"the next epoch needs {event.name}: {event.problem}"))
-        if self.known or self.genesis is not None or self._fallback.has_signed:
+        if self.known or self.genesis is not None:
             self.try_enter()
         else:
             self._readiness.on_engine_loaded(event)
@@ -170,7 +159,7 @@ class NextEpoch:
         self.try_enter()
 
     def _vote(self, genesis: Genesis) -> None:
-        """Sign the next epoch's genesis, unless this replica has already voted for the fallback epoch."""
+        """Sign the next epoch's genesis, unless this replica has already signed a different one."""
         vote = TransitionVote(genesis.digest())
         if not self._host.guard.contradicts(vote.statement()):
             self._host.broadcast_signed(vote)
@@ -184,15 +173,11 @@ class NextEpoch:
         evidence = self.votes.add(sender, message.statement(), message.signature)
         if evidence is not None:
             self._host.report_misbehaviour(ReportEquivocation(evidence))
-        self._fallback.join(self.votes)
         self.try_enter()
 
     def _transition_from_votes(self) -> EpochTransition | None:
         """Build a certified epoch transition from the collected votes, or return None if more votes are needed."""
         config, votes = self._context.settings.genesis.config, self.votes
-        abandoned = self._fallback.genesis()
-        if abandoned is not None:
-            return self._fallback.transition(abandoned, votes)
         genesis, request = self.genesis, self._epoch_end.request
         if genesis is None or request is None:
             return None
@@ -242,10 +227,10 @@ class NextEpoch:
             return
         link = self.known[0] if self.known else self._transition_from_votes()
         # A certified transition may arrive before this replica has executed the epoch to its end.
-        if link is None or (own is None and not link.fell_back):
+        if link is None or own is None:
             return
         epoch = context.settings.epoch
-        if own is not None and not link.fell_back and link.genesis() != own:
+        if link.genesis() != own:
             reason = f"the state at the end of epoch {epoch} differs from the one that a quorum certified"
             context.stop(DivergedReport(reason, DivergedState(own.start, link.start)))
             return
@@ -284,7 +269,6 @@ class NextEpoch:
         self._context.emit(EnterEpoch(settings, link))
         self._start_epoch(settings, link)
         self.proven = proven
-        self._fallback.resume()
         if self.known:
             self.try_enter()
 

@@ -213,7 +213,7 @@ class Checkpointing:
             for position, ref in commits.batches(held[0].position):
                 if position <= stable.position:
                     epoch = epoch_at(context.transitions, position)
-                    batches.append((ref, epoch, context.trusts_members(epoch)))
+                    batches.append((ref, context.trusts_members(epoch)))
             replay = Replay(held[0].checkpoint.height, tuple(batches))
             context.emit(SaveSnapshot(stable, links_to(context.transitions, stable), replay))
 
