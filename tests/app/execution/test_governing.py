@@ -353,3 +353,30 @@ def test_a_state_machine_of_bytes_governs_too():
     group.order(evidence_of(group.genesis, 4))
     group.carry_out()
     assert machine.commands == [b"n4 left 4"]
+
+
+@pytest.mark.parametrize("stage", ["unused", "queued", "used"])
+def test_an_expelled_authority_returns_without_its_admissions(stage):
+    genesis, member = governing(), replace(N5, authority="bolt")
+    acme, bolt = (Authority(name, (ISSUERS[name].public_key,)) for name in ("acme", "bolt"))
+    members = tuple(replace(each, authority="acme") for each in genesis.config.members)
+    first = replace(genesis.config, authorities=(acme, bolt), members=members)
+    group, admission = Group(replace(genesis, config=first), Club()), sign_admission(first, member, ISSUERS["bolt"], 0)
+    group.executor.sessions.open(open_session().public_key, bytes(16), 1, 0)  # without a grant
+    if stage == "queued":
+        assert group.call(Club.change, [], ["n4"]) is None
+    if stage != "unused":
+        assert group.call(Club.admit, member, admission) is None
+    if stage == "used":
+        group.carry_out()
+    for authorities in ((acme,), (acme, bolt)):
+        config = replace(first, epoch=group.executor.changes.state.epoch + 1, authorities=authorities)
+        group.carry_out(Change(config, 1_000))
+    state = group.executor.changes.state
+    assert not any(request.add for request in state.governance.requests)
+    group = Group(group.genesis, Club())  # the change of authorities has ended the session
+    group.executor.sessions.open(open_session().public_key, bytes(16), 1, 0)
+    group.executor.changes.restart(state)
+    refusal = group.call(Club.admit, member, admission)
+    assert refusal is not None and "outdated admission" in refusal.reason
+    assert group.call(Club.admit, member, sign_admission(config, member, ISSUERS["bolt"], 0)) is None

@@ -16,8 +16,10 @@ _ONCE = by_the_log.test_evidence_runs_once_for_a_member_and_epoch_also_after_a_s
 _IN_ORDER = by_the_log.test_requests_are_carried_out_in_their_order_and_new_members_learn_first
 
 
-def _mutant(name: str, breaks: str, target: str, old: str, new: str, test: Callable[..., Any]) -> Mutant:
-    return Mutant(f"governing: {name}", breaks, target, rewriting(old, new), fails(test))
+def _mutant(
+    name: str, breaks: str, target: str, old: str, new: str, test: Callable[..., Any], *arguments: Any
+) -> Mutant:
+    return Mutant(f"governing: {name}", breaks, target, rewriting(old, new), fails(test, *arguments))
 
 
 MUTANTS = (
@@ -255,6 +257,21 @@ MUTANTS = (
                 "len(after.authorities) > 1",
                 "False",
             ),
+        )
+    ),
+    *(
+        _mutant(
+            name,
+            "An expelled authority returns, and its old consent adds a key.",
+            "bftkit.app.execution.governing:GovernedBlock._void_admissions",
+            old,
+            "",
+            by_the_log.test_an_expelled_authority_returns_without_its_admissions,
+            stage,
+        )
+        for name, old, stage in (
+            ("an admission outlives an expulsion", " *joined", "used"),
+            ("a request outlives an expulsion", "is_expelled or ", "queued"),
         )
     ),
     _mutant(

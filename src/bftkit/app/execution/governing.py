@@ -288,19 +288,26 @@ class GovernedBlock:
         self._change, self._accused = None, ()
 
     def _void_admissions(self, before: EpochConfig, after: EpochConfig) -> None:
-        """Keep earlier admissions, including those of pending requests, from bringing back a removed key."""
+        """Keep earlier admissions, including those of pending requests, from outliving a removed key or authority."""
         kept = {each.public_key for each in after.members + after.learners}
         gone = {
             each.public_key: each.authority for each in before.members + before.learners if each.public_key not in kept
         }
-        epochs = dict(self._removals) | dict.fromkeys(gone.values(), after.epoch)
-        self._removals = tuple(
-            sorted((each.name, epochs[each.name]) for each in after.authorities if each.name in epochs)
-        )
-        if len(after.authorities) > 1:
-            void = [each for each in self._requests if any(member.public_key in gone for member in each.add)]
-            self._outcomes += [ChangeOutcome(each, "a key was removed after its admission") for each in void]
-            self._requests = tuple(each for each in self._requests if each not in void)
+        old, new = ([each.name for each in config.authorities] for config in (before, after))
+        # To stay bounded, the state forgets expelled authorities. Any authority that joins may be one of them.
+        joined = [name for name in new if name not in old]
+        epochs = dict(self._removals) | dict.fromkeys((*gone.values(), *joined), after.epoch)
+        self._removals = tuple(sorted((name, epochs[name]) for name in new if name in epochs))
+
+        def is_void(member: Member) -> bool:
+            is_expelled = member.authority in old and member.authority not in new
+            return is_expelled or (len(after.authorities) > 1 and member.public_key in gone)
+
+        void = [each for each in self._requests if any(map(is_void, each.add))]
+        self._outcomes += [
+            ChangeOutcome(each, "a key or its authority was removed after its admission") for each in void
+        ]
+        self._requests = tuple(each for each in self._requests if each not in void)
 
     def _follow(self, change: Change, before: ChangeState, log: ChangeStateMachine, command: AnyControl | None) -> None:
         """Abandon the current reconfiguration step if it can no longer start.

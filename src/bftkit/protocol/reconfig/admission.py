@@ -4,7 +4,7 @@ A TLS certificate is not enough: it does not cover the consensus key, and any me
 into a quorum certificate. An admission consists of an expiry time, its epoch, and the authority's signature.
 
 A removed key may be stolen, so its admission must not bring it back. Instead of every used admission, the state records
-the epoch in which each authority last lost a consensus key, and refuses that authority's older admissions.
+the epoch in which each authority joined or last lost a consensus key, and refuses its older admissions.
 """
 
 from collections.abc import Callable
@@ -44,7 +44,7 @@ def admission_problem(
         return f"missing or invalid admission for {member.name}: {advice}"
     expires_ms, epoch = _VALIDITY.unpack(validity)
     if epoch < dict(removals).get(member.authority, 0):
-        return f"outdated admission for {member.name}: a key of its organization has been removed since; {advice}"
+        return f"outdated admission for {member.name}: its organization has lost a key or rejoined since; {advice}"
     return f"expired admission for {member.name}: {advice}" if expires_ms <= now_ms else None
 
 

@@ -26,7 +26,7 @@ MAX_REQUESTS = 16
 """Maximum number of queued application requests."""
 
 Removals = Annotated[tuple[tuple[Name, Number], ...], Meta(max_length=MAX_MEMBERS)]
-"""Authorities in ascending order, each with the latest epoch that removed one of its consensus keys."""
+"""Authorities in ascending order, each with the latest epoch that added it or removed one of its consensus keys."""
 
 
 class EngineChoice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
