@@ -73,3 +73,10 @@ def test_an_overloaded_run_opens_with_the_offered_rate_and_a_lower_bound_on_late
     headline, table, *_ = layout_of(result(run))
     assert headline == "2,000 commands per second (5,000 offered), median latency at least 900.0 ms"
     assert [*zip(table.columns, *table.rows, strict=True)][1:3] == [("offered", "5,000"), ("tx/s", "2,000")]
+
+
+def test_only_the_latencies_of_an_overloaded_run_are_marked_as_lower_bounds():
+    run = entry([100])
+    run = replace(run, latency_ms=replace(run.latency_ms, p50=900))
+    _, table, *_ = layout_of(result(run, replace(run, engine="raft", warnings=[Caveat.UNANSWERED])))
+    assert [row[table.columns.index("p50 ms")] for row in table.rows] == ["900.0", ">=900.0"]

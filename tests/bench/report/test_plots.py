@@ -70,6 +70,10 @@ def test_with_one_size_a_bar_ends_at_the_median_and_each_repeat_is_a_dot():
     assert [text.get_text() for text in axes.get_yticklabels()] == ["pbft, 6,400 outstanding", "raft, 1 outstanding"]
 
 
+def test_a_single_run_gets_only_its_timeline():
+    assert list(drawn(replace(entry([200]), timeline=killed("raft", 4).timeline))) == ["timeline"]
+
+
 def test_captions_say_whom_a_fault_hit_and_which_sizes_had_a_timeout():
     runs = [
         replace(killed(engine, n), engine_options={"view_timeout_ms": ms})
@@ -88,7 +92,9 @@ def test_a_caption_says_which_median_an_even_number_of_repeats_has():
 
 def test_simulated_plots_say_so_and_hold_no_real_run():
     simulated = entry([5], mode="simulated")
-    for name, plot in drawn(simulated).items():
+    plots = drawn(simulated, replace(simulated, engine="raft"))
+    assert plots
+    for name, plot in plots.items():
         assert name.startswith("simulated-")
         assert "simulated" in plot.canvas.get_supxlabel()
     with pytest.raises(ValueError, match="all in mode"):

@@ -172,16 +172,24 @@ def _operations_table(runs: Sequence[Run]) -> ReportTable:
     """Return a table with one row for each kind of YCSB operation in each run."""
     settings = _by_run(runs, {})
     keys = [(*row, name) for row, run in zip(settings.rows, runs, strict=True) for name in run.operations]
-    columns = _latency_columns([each for run in runs for each in run.operations.values()])
+    columns = _latency_columns([(run, each) for run in runs for each in run.operations.values()])
     rows = [(*row, *cells) for row, *cells in zip(keys, *columns.values(), strict=True)]
     return ReportTable([*settings.columns, "operation", *columns], rows, settings.keys + 1)
 
 
-def _latency_columns(latencies: Sequence[Latency]) -> dict[str, list[str]]:
-    """Return a column for each percentile that any row has, followed by the sample counts."""
+def _latency_columns(rows: Sequence[tuple[Run, Latency]]) -> dict[str, list[str]]:
+    """Return a column for each percentile that any row has, followed by the sample counts.
+
+    The latencies of a run with unanswered requests are marked as lower bounds.
+    """
+
+    def cell(run: Run, ms: float | None) -> str:
+        return f">={number(ms)}" if ms is not None and Caveat.UNANSWERED in run.warnings else number(ms)
+
+    runs, latencies = zip(*rows, strict=True)
     values = zip(*((each.p50, each.p99, each.p999, each.max) for each in latencies), strict=True)
     named = zip((*PERCENTILES, "max"), values, strict=True)
-    columns = {f"{name} ms": [*map(number, column)] for name, column in named if any(column)}
+    columns = {f"{name} ms": [*map(cell, runs, column)] for name, column in named if any(column)}
     return columns | {"samples": [f"{each.samples:,}" for each in latencies]}
 
 
@@ -223,7 +231,7 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
 def runs_table(runs: Sequence[Run]) -> ReportTable:
     """Return the throughput, latency and verdict of each benchmark run."""
     columns = {"tx/s": [number(run.throughput_tx_s, 0) for run in runs]}
-    columns |= _latency_columns([run.latency_ms for run in runs])
+    columns |= _latency_columns([(run, run.latency_ms) for run in runs])
     if any(run.link_delays for run in runs):
         columns["link delays"] = [DELAYS.text(run.link_delays) for run in runs]
     columns["safe"] = [

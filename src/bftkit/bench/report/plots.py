@@ -138,6 +138,9 @@ def _plots_of_runs(runs: Sequence[Run], network: Topology | None) -> Iterator[Pl
     # The tail is the same statistic for all runs, so that a slow engine with few samples is not left out.
     latencies = [*([P50] if any(map(P50.of, runs)) else []), P99 if all(map(P99.of, runs)) else LONGEST]
     timelines = _timelines([run for run in runs if run.timeline], network)
+    if len(runs) == 1 and runs[0].repeats == 1 and runs[0].timeline:
+        yield from timelines  # every other chart would have a single bar
+        return
     if runs[0].faults:
         yield from timelines
     if len({(run.rate, run.outstanding) for run in runs}) > 1:
