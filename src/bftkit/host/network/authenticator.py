@@ -34,7 +34,7 @@ from bftkit.host.network.credentials import (
     tls_refusal,
 )
 from bftkit.host.network.socket_stream import DirectStream
-from bftkit.host.network.ticket import Ticket, ticket_in, ticket_names
+from bftkit.host.network.ticket import HandshakeTicket, ticket_in, ticket_names
 from bftkit.host.network.tls_stream import CONNECTION_ERRORS, RECEIVE_BYTES, ByteStream, TlsStream, linger
 from bftkit.protocol.wire.auth import SignatureVerifier
 from bftkit.protocol.wire.framing import (
@@ -161,7 +161,7 @@ class Authenticator:
         """Return whether `authority` names an authority other than the one that issued the local certificate."""
         return authority not in (b"", self._authority)
 
-    def ticket_in(self, first_bytes: bytes) -> Ticket | None:
+    def ticket_in(self, first_bytes: bytes) -> HandshakeTicket | None:
         """Return the valid ticket in the first bytes of an inbound connection, if any."""
         local = self._hello_at(self.clock.now_ms() // 1_000)
         return ticket_in(first_bytes, local.cluster, local.name, local.authorities, self._tickets.verify)

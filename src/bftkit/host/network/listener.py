@@ -23,7 +23,7 @@ from bftkit.host.network.authenticator import ADDRESSES_KEPT, HANDSHAKE_BYTES, A
 from bftkit.host.network.claim import CLAIM_WITHIN_BYTES, NO_ROOM_ALERT, Claim, claim_in
 from bftkit.host.network.connection import FramedConnection, NetworkTuning, loss_reason
 from bftkit.host.network.quotas import SHARE, TimeQuota
-from bftkit.host.network.ticket import Ticket
+from bftkit.host.network.ticket import HandshakeTicket
 from bftkit.host.platform import HAS_DEFERRED_ACCEPT
 
 _LOGGER = logging.getLogger("bftkit.node")
@@ -308,7 +308,7 @@ class HandshakePools:
         sent: bytes,
         *,
         known_hosts: Mapping[str, bytes],
-        ticket_in: Callable[[bytes], Ticket | None],
+        ticket_in: Callable[[bytes], HandshakeTicket | None],
         is_foreign: Callable[[bytes], bool] = lambda authority: False,
     ) -> tuple[UnauthenticatedConnections, HandshakeSlot]:
         """Reserve a slot for a connection's address or for its ticket, or raise `HandshakeRefused`.

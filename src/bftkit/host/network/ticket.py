@@ -23,7 +23,7 @@ _NAMES: Final = re.compile(rb"bftkit/([0-9a-f]{233})\xe9([0-9a-f]{233})")
 """The two halves of a ticket, and the length byte between them. A protocol name has at most 255 bytes."""
 
 
-class Ticket(NamedTuple):
+class HandshakeTicket(NamedTuple):
     """A verified ticket."""
 
     authority: bytes
@@ -43,7 +43,7 @@ def ticket_names(grant: Grant, key: PrivateKey, recipient: str = "") -> list[str
 
 def ticket_in(
     first_bytes: bytes, cluster: str, own_name: str, authorities: Authorities, verify: VerifySignature
-) -> Ticket | None:
+) -> HandshakeTicket | None:
     """Return the ticket in the first bytes of a connection, or None unless it is valid here and now."""
     if (found := _NAMES.search(first_bytes)) is None:
         return None
@@ -58,7 +58,7 @@ def ticket_in(
     if not verify(key, _statement(digest, time_s, recipient), by_holder):
         return None
     # Another authority can sign the same digest, and any node can copy a ticket that has no recipient.
-    return Ticket(name.encode(), f"{name}/{digest.hex()}/{recipient}")
+    return HandshakeTicket(name.encode(), f"{name}/{digest.hex()}/{recipient}")
 
 
 def _statement(digest: bytes, time_s: int, recipient: str) -> bytes:

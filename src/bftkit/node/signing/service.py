@@ -46,7 +46,7 @@ from bftkit.host.network.listener import (
     listening,
     stream_of,
 )
-from bftkit.host.network.ticket import Ticket, ticket_in
+from bftkit.host.network.ticket import HandshakeTicket, ticket_in
 from bftkit.host.storage.files import FileStorage
 from bftkit.host.storage.interface import Storage
 from bftkit.host.systemd import feed_watchdog, ignoring_sighup, notify
@@ -218,7 +218,7 @@ class SignerService:
         else:
             tasks.start_soon(self._serve, accepted, host, pool, place)
 
-    def _ticket_in(self, sent: bytes) -> Ticket | None:
+    def _ticket_in(self, sent: bytes) -> HandshakeTicket | None:
         if (files := self._files) is None:
             return None
         issuer = Authority(files.grant.authority, (files.grant.issuer,))
