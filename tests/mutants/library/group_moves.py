@@ -67,7 +67,7 @@ MUTANTS = (
         "moves: one confirmation stops a removed member",
         "A faulty member keeps the only handoff, and the group stops.",
         "bftkit.replication.replica.epochs.transition:NextEpoch._leave_group",
-        rewriting("> context.settings.membership.quorum.faults", "> 0"),
+        rewriting("> successors.quorum.faults", "> 0"),
         fails(test_vetoes.test_a_removed_member_stays_while_only_a_faulty_member_has_the_handoff, "scripted", 5, 0),
     ),
     Mutant(

@@ -105,7 +105,7 @@ class NextEpoch:
         self.proven: tuple[EpochTransition, ...] = ()
         """Certified transitions after this epoch, received from peers."""
         self._announced_by = 0
-        """Bit mask of the members that have sent certified transitions to later epochs."""
+        """Bit mask of the peers that have sent certified transitions to later epochs."""
         self._is_removed = False
 
     @property
@@ -289,7 +289,7 @@ class NextEpoch:
         Returns:
             Whether the transitions are new and lead to an epoch that includes this replica.
         """
-        if later and self._context.settings.membership.has_vote(sender):
+        if later:
             self._announced_by |= 1 << sender
         is_news = len(later) > len(self.proven)
         if is_news:
@@ -356,7 +356,7 @@ class NextEpoch:
         self._leave_group(known)
 
     def _leave_group(self, links: Sequence[EpochTransition], *, again: bool = False) -> None:
-        """Stop this replica once a correct member has confirmed its removal from the group.
+        """Stop this replica once a correct member of the next epoch has confirmed its removal.
 
         Until then, other members may still need this replica's transition vote or certificate. No timeout may replace
         the confirmation: if only a faulty member has the certificate, the group could never enter the next epoch.
@@ -365,7 +365,9 @@ class NextEpoch:
         if not self._is_removed:
             self._is_removed, self.proven = True, tuple(links)
             again = True
-        if self._announced_by.bit_count() > context.settings.membership.quorum.faults:
+        peers, successors = context.settings.membership, self.proven[0].config.membership()
+        confirmed = (peers.name(peer) for peer in context.settings.others if self._announced_by >> peer & 1)
+        if sum(successors.voter(name) is not None for name in confirmed) > successors.quorum.faults:
             if not context.halted:
                 context.stop(LeftReport(f"this replica is not a member of epoch {context.settings.epoch + 1}"))
             return
