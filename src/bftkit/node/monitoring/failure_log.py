@@ -38,7 +38,7 @@ class FailureLog:
     def note(self, failed: FailedCall) -> None:
         """Log a failed call, unless the same failure was logged within the last `PAUSE_MS`."""
         kind, now = type(failed.error).__name__, self._clock.now_ms()
-        if failed.index is not None and isinstance(failed.error, RecursionError):
+        if failed.index is not None and type(failed.error) is RecursionError:
             self._overflows.append((failed.height, failed.index))
         place = _place(failed.error)
         logged_at, more = self._latest.get((kind, place), (now - PAUSE_MS, 0))
