@@ -17,7 +17,7 @@ from bftkit.testing.simulation import finish
 from tests.mutants.runner import Mutant, applied, doing_nothing
 
 ENGINES = [("pbft", 4), ("hotstuff", 4), ("raft", 3)]
-SEEDS = {"pbft": 1, "hotstuff": 1, "raft": 6}
+SEEDS = {"pbft": 1, "hotstuff": 5, "raft": 6}
 """Schedules in which the first member says something of every type."""
 
 MESSAGES = {

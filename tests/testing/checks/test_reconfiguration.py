@@ -21,7 +21,7 @@ replace = msgspec.structs.replace
 @pytest.fixture(scope="module")
 def changed():
     """A simulated group after an epoch transition."""
-    world = World(1, Profile(swaps=1, duration_ms=1_500, clients=2, envelopes=12, think_ms=30))
+    world = World(2, Profile(swaps=1, duration_ms=1_500, clients=2, envelopes=12, think_ms=30))
     outcome = finish(world)
     assert outcome.ok
     assert outcome.swaps == 1

@@ -31,7 +31,7 @@ def test_groups_change_to_every_engine():
 
 def test_groups_with_byzantine_members_never_change_to_a_crash_tolerant_engine():
     models: list[FaultModel] = []
-    for seed in range(4):
+    for seed in range(5, 9):
         world = World(seed, BUSY, engine="pbft", replicas=4, byzantine={3: "silent"})
         assert finish(world).violations == ()
         models += [link.config.fault_model for link in world.nodes[0].replica.transitions]
