@@ -89,7 +89,7 @@ def test_a_request_whose_record_was_not_written_is_not_signed_later():
 
 
 @pytest.mark.parametrize("lost", ["**/*", "guard-0/*", "guard-0/*.log", "tally-0/*", "runs*"])
-@pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_bytes(path.read_bytes()[:-9] + bytes(9))])
+@pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_bytes(path.read_bytes()[:-7] + b"damaged")])
 async def test_it_does_not_start_without_its_guard(node, lost, harm):
     for path in filter(Path.is_file, list((node.signer / "data").glob(lost))):
         harm(path)
