@@ -8,6 +8,7 @@ import pytest
 
 from bftkit.core.inputs import SuspectLeader, TransferLeadership
 from bftkit.replication.replica.outputs import Execute, InstallSnapshot
+from bftkit.replication.replica.rollback.detector import RECORDS_PER_POSITION
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import settle
@@ -63,7 +64,8 @@ def test_the_backlog_is_bounded_and_the_member_rejoins_under_load(engine, snapsh
     assert 0 < hanging.replica.commits.waiting <= 256
     # Raft records its term and its vote in each of the last ten elections.
     votes = 20 if (engine, leaders) == ("raft", "changing") else 0
-    assert records[500] - records[400] <= votes
+    # The member's position no longer advances, which bounds the records of its peers' progress marks.
+    assert records[500] - records[400] <= votes + RECORDS_PER_POSITION
     # It may still have room for bodies: 24 of each peer.
     assert bodies[500] - bodies[400] <= 3 * 24
     hanging.application._work_if_idle()
