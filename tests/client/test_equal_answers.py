@@ -39,7 +39,7 @@ def test_the_read_is_ordered_at_once_when_no_quorum_can_agree():
 
 def test_a_slow_query_is_not_given_up_because_it_is_slow():
     assert judged(b"a lie at once", now=1).gives_up_at is None
-    assert judged(b"a", b"a", now=2_000).gives_up_at == 6_000 + AGREEING_MS
+    assert judged(b"a", b"a", now=2_000).gives_up_at == 2_000 + AGREEING_MS
 
 
 def test_a_silent_member_is_not_waited_for_long():

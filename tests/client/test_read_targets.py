@@ -5,6 +5,7 @@ from collections import Counter
 import anyio
 import pytest
 
+from bftkit.app.execution.requests import Reason, RefusalCode
 from bftkit.client.admin_messages import AdminResponse, LinearizableQuery, StaleQuery
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.core.quorum import FaultModel, Quorum
@@ -89,6 +90,33 @@ async def test_chosen_members_must_all_agree():
     members.answer = lambda member: b"false" if member == 0 else b"true"
     await members.read(1)
     assert members.asked[3] == 2
+
+
+@pytest.mark.parametrize(("progress", "ordered_after_s"), [(None, 3), ("notice", 7), ("piece", 7)])
+@in_virtual_time
+async def test_late_answers_prolong_the_wait_only_for_a_member_that_reports_progress(progress, ordered_after_s):
+    queries, began = Members(FaultModel.BYZANTINE, 0, 0, 0, 0).queries, anyio.current_time()
+
+    async def respond(member, number):
+        if member < 2:
+            await anyio.sleep(2)
+            queries.on_answer(member, AdminResponse(number, b"true"))
+        while member == 2 and progress:
+            await anyio.sleep(0.2)
+            if progress == "piece":
+                queries.on_piece(member)
+            else:
+                queries.on_answer(member, AdminResponse(number, refusal=Reason(RefusalCode.STILL_READING, "")))
+
+    def send(member, request):
+        tasks.start_soon(respond, member, request.id)
+        return True
+
+    async with anyio.create_task_group() as tasks:
+        with anyio.fail_after(60):
+            assert await queries.equal_reply(LINEARIZABLE, send, lambda reason: None) is None
+        tasks.cancel_scope.cancel()
+    assert anyio.current_time() - began == pytest.approx(ordered_after_s, abs=0.1)
 
 
 @in_virtual_time

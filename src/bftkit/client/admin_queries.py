@@ -81,6 +81,8 @@ class _PendingQuery:
         self._changed: anyio.Event | None = None
         self.timeout_scope: anyio.CancelScope | None = None
         """The timeout for the current replica, extended whenever the replica reports progress."""
+        self.progress_at = 0
+        """The time at which a replica last reported progress, in milliseconds."""
         self.on_refusal: Callable[[Reason], None] = lambda reason: None
         self.max_body_bytes = MAX_BODY_BYTES.get(type(operation), math.inf)
         self.only_compares = isinstance(operation, AwaitChange | FindTransaction)
@@ -100,8 +102,9 @@ class _PendingQuery:
         """Undo `shortened` if a correct replica has sent the body."""
         return replace(answer, body=self.confirmed.get(answer.body, answer.body)) if self.confirmed else answer
 
-    def extend_timeout(self) -> None:
-        """Restart the timeout for the current replica."""
+    def extend_timeout(self, now: int) -> None:
+        """Record progress, and restart the timeout for the current replica."""
+        self.progress_at = now
         if self.timeout_scope is not None:
             self.timeout_scope.deadline = anyio.current_time() + NEXT_REPLICA_S
 
@@ -172,7 +175,7 @@ class AdminQueries:
             return
         if answer.refusal is not None and answer.refusal.code is RefusalCode.STILL_READING:
             query.on_refusal(answer.refusal)
-            query.extend_timeout()
+            query.extend_timeout(self._clock.now_ms())
         else:
             query.missing.discard(replica)
             if len(answer.body) > query.max_body_bytes:
@@ -187,7 +190,7 @@ class AdminQueries:
         """Extend the timeout for a replica that is sending a long reply, since responses may be queued behind it."""
         for query in self._pending.values():
             if replica in query.missing:
-                query.extend_timeout()
+                query.extend_timeout(self._clock.now_ms())
 
     def on_down(self, replica: int) -> None:
         """Stop waiting for a replica that became unreachable."""
@@ -333,7 +336,7 @@ class AdminQueries:
         query.send_to(range(quorum.members), request, send)
         while not self._closed and self.quorum is quorum:
             counted = query.responses
-            answers.update(counted, len(query.missing), now := self._clock.now_ms())
+            answers.update(counted, len(query.missing), now := self._clock.now_ms(), query.progress_at)
             if answers.accepted is not None:
                 return answers.accepted
             for refusal in filter(None, (each.refusal for each in counted.values())):

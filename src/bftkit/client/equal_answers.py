@@ -15,7 +15,10 @@ from bftkit.app.execution.requests import RefusalCode
 from bftkit.client.admin_messages import AdminResponse
 
 AGREEING_MS = 1_000
-"""Extra time to wait for the remaining members while all responses match."""
+"""Extra time to wait for the remaining members while all responses match.
+
+It is also the longest wait for members that report no progress.
+"""
 
 DIFFERING_MS = 10
 """Extra time to wait once responses differ, as happens when concurrent commands keep changing the answer."""
@@ -52,8 +55,11 @@ class EqualAnswers:
         self.gives_up_at: int | None = None
         """The time at which to stop waiting, or None while a correct member is still certain to respond."""
 
-    def update(self, responses: Mapping[int, AdminResponse], missing: int, now: int) -> None:
-        """Tally the responses received so far, given that `missing` responses are still outstanding."""
+    def update(self, responses: Mapping[int, AdminResponse], missing: int, now: int, progress_at: int = 0) -> None:
+        """Tally the responses received so far, given that `missing` responses are still outstanding.
+
+        `progress_at` is the last time at which a member was known to be running a query or sending a long reply.
+        """
         groups: list[list[AdminResponse]] = []
         # Ignore temporary refusals. Heights are not compared, because most commands do not affect the answer.
         for response in (response for response in responses.values() if response.is_final):
@@ -76,4 +82,6 @@ class EqualAnswers:
             self.gives_up_at = now
         elif len(responses) >= self._weak:
             at = self._correct_at = now if self._correct_at is None else self._correct_at
-            self.gives_up_at = at + 2 * (at - self._sent_at) + (DIFFERING_MS if self.differ else AGREEING_MS)
+            latest = at + 2 * (at - self._sent_at) + (DIFFERING_MS if self.differ else AGREEING_MS)
+            # Late answers do not imply a slow query: busy members mostly wait to execute their voted positions.
+            self.gives_up_at = min(latest, max(at, progress_at) + AGREEING_MS)
