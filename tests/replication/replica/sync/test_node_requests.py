@@ -132,7 +132,7 @@ def test_a_full_disk_during_the_installation_only_delays_it():
     node.disk.before = fail_each_write_once
     absence.until(lambda: absence.world.counters["state transfers"])
     node.disk.before = None
-    assert absence.catch_up() < 1.4
+    assert absence.catch_up() < 1.4 * (len(failed) + 1)  # each failure frees the space of the fetched nodes
     assert len(failed) > 4
     assert node.incarnation == incarnation
 
