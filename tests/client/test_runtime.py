@@ -201,7 +201,7 @@ async def test_a_lone_command_costs_few_calls():
         finally:
             sys.setprofile(None)
         tasks.cancel_scope.cancel()
-    assert len(calls) <= 100, calls
+    assert len(calls) <= 102, calls  # including the two that wake the flushing task on trio
 
 
 @pytest.mark.parametrize("handshake", ["succeeds", "fails"])
