@@ -55,7 +55,7 @@ def _asked_for(world: World, genesis: Genesis, change: Change) -> ChangeRequest:
 
 def _look_at_another_configuration() -> str | None:
     """What members have signed for one configuration proves nothing of another that the operators asked for, too."""
-    world = World(1, ONCE)
+    world = World(2, ONCE)
     violations, links = finish(world).violations, world.nodes[0].replica.transitions
     if violations or not links:
         return violations[0] if violations else "nothing has changed"
@@ -141,7 +141,7 @@ def _look_at_the_root() -> str | None:
 
 def _look_at_a_state_of_its_own() -> str | None:
     """A member whose state differs from the one that was handed over stops permanently."""
-    world = World(1, msgspec.structs.replace(ONCE, checkpoint_interval=500))
+    world = World(2, msgspec.structs.replace(ONCE, checkpoint_interval=500))
     node = world.nodes[0]
     world.members.distrust(0, "a state of its own")
     world.start()
