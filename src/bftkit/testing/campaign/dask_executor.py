@@ -141,10 +141,13 @@ def _settle(result: Future[T], task: Any) -> None:
     if task.cancelled():
         result.set_exception(CampaignError("the connection to the Dask scheduler was lost"))
         return
-    error = task.exception()
-    if error is None:
-        result.set_result(task.result())
-    elif isinstance(error, KilledWorker):
+    try:
+        if (error := task.exception()) is None:
+            result.set_result(task.result())
+            return
+    except Exception as failure:  # Dask would only log it, and the future would never finish
+        error = CampaignError(f"cannot fetch a result from the Dask cluster: {failure!r}")
+    if isinstance(error, KilledWorker):
         result.set_exception(BrokenExecutor(str(error)))
     elif isinstance(error, ModuleNotFoundError):
         result.set_exception(ConfigurationError(f"a worker lacks the module {error.name}"))
