@@ -34,7 +34,7 @@ from bftkit.client.receipt import Receipt
 from bftkit.client.runtime import ClientRuntime
 from bftkit.core.epoch import Genesis
 from bftkit.core.quorum import FaultModel
-from bftkit.errors import ClientError, HistoryTrimmed, NotReady
+from bftkit.errors import ClientError, HistoryTrimmed, NotReady, OutcomeUnknown
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.chain_file import read_chain, write_chain
 from bftkit.plugins import load_engine
@@ -138,7 +138,7 @@ class Schedule:
             self.world.start()
             events.run(10**12, task.done)
             task.result()
-        except* Violation as group:
+        except* (Violation, OutcomeUnknown) as group:  # a write without an answer violates liveness
             while isinstance(first := group.exceptions[0], ExceptionGroup):
                 group = first
             problem: str | None = str(first)
