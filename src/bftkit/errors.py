@@ -42,6 +42,10 @@ from msgspec import Meta
 class BftkitError(Exception):
     """Base class for all bftkit exceptions."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle without calling the constructor again, because its parameters may differ from `args`."""
+        return BaseException.__new__, (type(self), *self.args), vars(self)
+
 
 class ConfigurationError(BftkitError):
     """A setting, file or membership is invalid.

@@ -1,0 +1,24 @@
+"""Errors cross process boundaries, for example in a process pool or a task queue."""
+
+import pickle
+
+import pytest
+
+from bftkit import errors
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        errors.OutcomeUnknown(((1, 2), 3), "the session expired", is_final=True),
+        errors.CommandFailed("KeyError"),
+        errors.HandshakeRefused("unknown key", "ab"),
+        errors.HistoryLost(5, 9, 3),
+        errors.Overloaded("busy", 2.0),
+        errors.CorruptLog("wrong checksum", "log/1"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_pickling_keeps_the_type_the_message_and_the_attributes(error):
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
