@@ -333,10 +333,11 @@ def applied(mutant: Mutant) -> Iterator[None]:
     owner, name, original = target_of(mutant)
     replacement = mutant.make(original)
     undo: list[Callable[[], None]] = []
+    loaded = set(sys.modules)
     try:
         _set(owner, name, replacement, undo)
         if not isinstance(owner, type):
-            _replace_everywhere(name, original, replacement, undo)
+            _replace_everywhere(loaded, name, original, replacement, undo)
         clear_engine_cache()
         yield
     finally:
@@ -344,7 +345,7 @@ def applied(mutant: Mutant) -> Iterator[None]:
             step()
         if not isinstance(owner, type):
             # A module that was imported meanwhile has got the replacement, and is to keep the original.
-            _replace_everywhere(name, replacement, original, [])
+            _replace_everywhere(set(sys.modules) - loaded, name, replacement, original, [])
         clear_engine_cache()
 
 
@@ -354,12 +355,14 @@ def _set(owner: Any, name: str, value: Any, undo: list[Callable[[], None]]) -> N
     setattr(owner, name, value)
 
 
-def _replace_everywhere(name: str, original: Any, replacement: Any, undo: list[Callable[[], None]]) -> None:
-    """Replace it in all modules of the library, of every engine, and of the mutants' own files."""
+def _replace_everywhere(
+    modules: set[str], name: str, original: Any, replacement: Any, undo: list[Callable[[], None]]
+) -> None:
+    """Replace it in those of `modules` that belong to the library, an engine or the mutants."""
     packages = {"bftkit", *(point.module.partition(".")[0] for point in entry_points(group=ENGINES))}
-    for key, module in sorted(sys.modules.items()):
+    for key in sorted(modules):
         if key.partition(".")[0] in packages or key.startswith("tests.mutants."):
-            _replace_in(module, name, original, replacement, undo)
+            _replace_in(sys.modules[key], name, original, replacement, undo)
 
 
 def _replace_in(module: Any, name: str, original: Any, replacement: Any, undo: list[Callable[[], None]]) -> None:

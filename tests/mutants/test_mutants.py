@@ -121,6 +121,12 @@ def test_a_module_that_is_imported_meanwhile_keeps_the_original(monkeypatch):
     assert late.may_pass is late.table["gate"] is original
 
 
+def test_a_replacement_from_the_library_keeps_its_own_names():
+    with applied(Mutant("alias", "", "bftkit.plugins:load_engine", lambda _: Quorum, ())):
+        assert sys.modules["bftkit.plugins"].load_engine is Quorum
+    assert (quorum.Quorum.__name__, sys.modules["bftkit.plugins"].load_engine.__name__) == ("Quorum", "load_engine")
+
+
 def test_modules_of_others_are_left_alone(monkeypatch):
     stranger = ModuleType("stranger")
     stranger.may_pass = gate._bypasses_barrier

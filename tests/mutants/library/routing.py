@@ -4,7 +4,7 @@ from bftkit.app.execution.shard import Shard
 from tests.batteries import test_ledger
 from tests.client.routing import test_members, test_transfer
 from tests.host.config import test_groups
-from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
+from tests.mutants.runner import Mutant, answering, doing_nothing, fails, rewriting
 
 _REJECTS = fails(test_members.test_a_group_rejects_the_keys_of_another)
 
@@ -76,7 +76,7 @@ MUTANTS = (
         "routing: a ledger ignores its group",
         "A signed order is paid in every group.",
         "bftkit.batteries.ledger:shard",
-        lambda original: Shard,
+        answering(Shard()),
         fails(test_ledger.test_an_order_is_valid_in_one_group),
     ),
 )
