@@ -53,6 +53,7 @@ from bftkit.replication.replica.outputs import (
     Execute,
     InstallSnapshot,
     Refuse,
+    Replay,
     SaveSnapshot,
     SendBody,
     SendSnapshotChunk,
@@ -424,8 +425,8 @@ class Host:
                 )
                 needs = self.executor.time_ms, self.executor.next_due_ms, self.executor.agenda
                 return [Executed(self.now, job.position, state_root, own_root, None, *needs, head)]
-            case SaveSnapshot(certificate):
-                self.saved = (certificate, self.kept.pop(certificate.position))
+            case SaveSnapshot(certificate, _, replay):
+                self.saved = (certificate, self._rebuild(replay) if replay else self.kept.pop(certificate.position))
                 self.durable_when_saved = self.durable
                 return [SnapshotSaved(self.now, certificate, self.cut(self.saved[1]).head)]
             case InstallSnapshot(certificate, head):
@@ -438,6 +439,13 @@ class Host:
                 changes, times = self.executor.changes.state, (self.executor.time_ms, self.executor.next_due_ms)
                 return [SnapshotInstalled(self.now, certificate, head, problem, changes, False, *times)]
         raise AssertionError(job)
+
+    def _rebuild(self, replay: Replay) -> bytes:
+        with self.executor.rewound([self.saved[1]], [b"".join(self.executor.snapshot())]) as scratch:
+            assert scratch.height == replay.height
+            for height, (ref, _) in enumerate(replay.batches, replay.height + 1):
+                scratch.execute(ref, self.bodies[ref.digest].blob, height)
+            return b"".join(scratch.snapshot())
 
     def _try(self, checkpoint: Checkpoint, data: bytes) -> str:
         try:

@@ -257,9 +257,11 @@ def test_a_quorum_of_the_newest_epoch_needs_no_lease_of_an_earlier_one():
     del net.hosts[1], net.hosts[3]
     net.lose = lambda *_: False
     net[2].now += 60_000
+    offered = net[0].saved
     net.link(0, 2)
     net.tick(40)
     assert net[2].replica.commits.executed == net[0].replica.commits.executed
+    assert net[0].saved is offered, "the first offer was refused, and a newer snapshot had to be built"
 
 
 def test_a_hidden_transition_does_not_make_a_false_checkpoint_count():
