@@ -5,11 +5,20 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 
 import msgspec
 import pytest
 
-from bftkit.admin.processes.cluster import PID_FILE, ProcessRecord, node_dirs, read_record, record_of, stop_recorded
+from bftkit.admin.processes.cluster import (
+    PID_FILE,
+    NodeProcess,
+    ProcessRecord,
+    node_dirs,
+    read_record,
+    record_of,
+    stop_recorded,
+)
 from bftkit.errors import ConfigurationError
 from bftkit.host.platform import can_fork, cpu_seconds, process_age_s
 
@@ -124,3 +133,14 @@ def test_a_process_with_threads_does_not_fork():
     assert not can_fork()
     end.set()
     thread.join()
+
+
+@pytest.mark.full
+def test_a_file_in_the_working_directory_replaces_no_module_of_a_node(tmp_path, monkeypatch):
+    (tmp_path / "msgspec.py").write_text("raise SystemExit(99)")
+    monkeypatch.chdir(tmp_path)
+    node = NodeProcess(tmp_path / "unconfigured")
+    node.start(may_fork=False)
+    while node.is_running:
+        time.sleep(0.05)
+    assert "bftkit.toml" in node.exit_summary()
