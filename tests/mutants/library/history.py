@@ -7,7 +7,7 @@ from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
 from tests.node.history import test_backfill, test_feed, test_in_memory, test_remote, test_store, test_transactions
 
-_ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(6)
+_ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(18)
 _QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
 _HIDING_LIAR = test_feed.test_a_liar_cannot_hide_a_block_that_one_correct_member_has_skipped
 _WATCH = test_in_memory.test_a_watch_notices_rows_keys_and_time

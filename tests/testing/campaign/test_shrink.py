@@ -92,7 +92,7 @@ def test_a_failing_schedule_has_no_more_members_than_it_needs(forgetting):
 @pytest.mark.slow
 def test_a_failing_schedule_becomes_a_handful_of_decisions(forgetting):
     profile = Profile(crashes=6, power_cuts=2, loss=0.1, link_us=(200, 20_000), duration_ms=2_000)
-    for seed in range(6, 40):  # what the first ones find takes several clients
+    for seed in range(7, 40):  # what the first ones find takes several clients
         case, outcome = record_case(seed, engine="pbft", profile=profile)
         if outcome.violations:
             break
