@@ -122,23 +122,26 @@ def _rounded(value: float | None, unit: str = "") -> str:
     return "too few samples" if value is None else f"{float(f'{value:.2g}'):,g}{unit}"
 
 
+def _warnings(run: Run) -> str:
+    return "".join(f" ({line})" for line in warnings_of([run]))
+
+
 def tables(runs: dict[str, Run]) -> list[str]:
-    """Return the page's two tables in Markdown, with any warnings in their headings."""
-    warnings = "".join(f"; {line}" for line in warnings_of([*runs.values()]))
+    """Return the page's two tables in Markdown, with any warnings in the rows that they apply to."""
     ycsb = (
-        f"| [YCSB workload](../operate/measure.md#ycsb-workloads), 1,000 records, 60 callers{warnings} "
+        "| [YCSB workload](../operate/measure.md#ycsb-workloads), 1,000 records, 60 callers "
         "| operations per second | median latency | p99 latency | samples per run |\n|---|--:|--:|--:|--:|\n"
     )
     for name in YCSB.values():
         rate, latency = _rounded(runs[name].throughput_tx_s), runs[name].latency_ms
-        cells = name, rate, _rounded(latency.p50, " ms"), _rounded(latency.p99, " ms"), f"≥ {latency.samples:,}"
-        ycsb += f"| {' | '.join(cells)} |\n"
-    writes = f"| writes of 128 bytes{warnings} | etcd | bftkit |\n|---|--:|--:|\n"
+        cells = rate, _rounded(latency.p50, " ms"), _rounded(latency.p99, " ms"), f"≥ {latency.samples:,}"
+        ycsb += f"| {name}{_warnings(runs[name])} | {' | '.join(cells)} |\n"
+    writes = "| writes of 128 bytes | etcd | bftkit |\n|---|--:|--:|\n"
     for name, (_, connections, _) in WRITES.items():
         writes += f"| {name}: {'median latency' if connections == 1 else 'writes per second'}; CPU time per write |"
         for run in (runs[f"etcd, {name}"], runs[name]):
             speed = _rounded(run.latency_ms.p50, " ms") if connections == 1 else _rounded(run.throughput_tx_s)
-            writes += f" {speed}; {_rounded(run.cpu_s_per_1000_tx, ' ms')} |"
+            writes += f" {speed}; {_rounded(run.cpu_s_per_1000_tx, ' ms')}{_warnings(run)} |"
         writes += "\n"
     return [ycsb, writes]
 

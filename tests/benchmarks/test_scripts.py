@@ -11,6 +11,7 @@ from benchmarks import ablation, comparison, engines, gateway, groups, loop_paus
 from benchmarks.variants import CHANGES
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench import run as bench
+from bftkit.bench.results import Caveat
 from bftkit.cli.main import FINE
 from bftkit.node.from_files import node_parts
 from bftkit.plugins import load_engine
@@ -33,10 +34,19 @@ def test_the_scaling_tables_match_the_saved_costs():
 
 def test_the_comparison_generates_the_rows_of_its_page():
     def labels(tables):
-        return [[row.split("|")[1] for row in table.splitlines()[2:]] for table in tables]
+        return [
+            [row.split("|")[1].partition("(warning")[0].strip() for row in table.splitlines()[2:]] for table in tables
+        ]
 
     shown = comparison.TABLE.findall(comparison.PAGE.read_text(encoding="utf-8"))
     assert labels(shown) == labels(comparison.tables(defaultdict(made_up)))
+
+
+@pytest.mark.parametrize("name", ["C: only reads", "one caller"])
+def test_the_comparison_warns_only_in_the_affected_row(name):
+    runs = defaultdict(made_up, {name: made_up(warnings=[Caveat.BUSY_MACHINE], other_cpu_share=0.5)})
+    [row] = [row for table in comparison.tables(runs) for row in table.splitlines() if "warning" in row]
+    assert row.startswith(f"| {name}")
 
 
 def test_storage(capsys):
