@@ -441,6 +441,7 @@ class Host:
         raise AssertionError(job)
 
     def _rebuild(self, replay: Replay) -> bytes:
+        assert self.saved is not None
         with self.executor.rewound([self.saved[1]], [b"".join(self.executor.snapshot())]) as scratch:
             assert scratch.height == replay.height
             for height, (ref, _) in enumerate(replay.batches, replay.height + 1):
