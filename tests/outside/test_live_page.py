@@ -16,7 +16,6 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from bftkit import Client
-from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.web import GatewaySettings, Right, Tokens, app
 from tests.web.market import Market, running, until
 
@@ -171,31 +170,3 @@ async def test_under_a_prefix_the_page_asks_for_a_token_and_shows_markup_and_com
             assert [each for each in complaints if "401" not in each] == []
             server.should_exit = True
         await gateway.close()
-
-
-async def test_a_viewer_sees_all_groups_and_changes_the_engine_of_one(tmp_path):
-    write_testnet(tmp_path / "net", NewCluster(replicas=5, groups=4, replication=4, base_port=0))
-    with demo("up", str(tmp_path / "net"), "--port", "0") as (_, line):
-        async with browsing(viewport={"width": 1280, "height": 900}) as (page, complaints):
-            await page.goto(line.split()[-1])
-            await see(page, "#groups-title", "4 groups: 4 healthy")
-            await press_button(page, "Group 2: healthy")
-            await see(page, "#headline", "Group 2")
-            await press_button(page, "Change engine…")
-            await see(page, "#question", "of group 2")
-            await press_button(page, "Change to hotstuff")
-            await page.locator("dialog").wait_for(state="hidden")
-            await see(page, "#groups [aria-pressed=true]", "hotstuff")
-            assert await page.locator("#groups button", has_text="pbft").count() == 3
-            await page.locator("#members button").last.click()
-            await page.click("#confirm")
-            await see(page, "#groups-title", "degraded")
-            await page.reload()
-            await see(page, "#headline", "Group 2 · Degraded")
-            await page.screenshot(path=tmp_path / "groups.png")
-            await page.locator("#members button").first.click()
-            await see(page, "#warning", re.compile(r"Groups? .*2.* no quorum"))
-            await page.click("#cancel")
-            await page.set_viewport_size({"width": 375, "height": 800})
-            await page.screenshot(path=tmp_path / "groups-narrow.png")
-            assert complaints == []

@@ -92,7 +92,7 @@ async def test_each_token_is_one_caller_in_every_gateway_with_few_clients(site, 
     async with site_of(directory, client, clients=1) as other:
         for where, name in [(site, "bob"), (other, "bob"), (other, "eve"), (other, "bob")]:
             assert (await where.command("who", token=texts[name])).json()["result"] == keys[name]
-        assert len(other.gateway._calls.clients[other.client]._slots) == 1
+        assert len(other.gateway._calls.clients._slots) == 1
     tokens.withdraw("bob")
     assert code_of(await site.command("who", token=texts["bob"])) == (401, "unauthorized")
 
@@ -279,9 +279,7 @@ async def test_without_a_quorum_the_status_says_whether_a_command_may_have_run(t
         async with site_of(directory, client) as site:
             await site.deposit("a")
             await node.close()
-            site.gateway._calls._settings = site.gateway._calls.clients[site.client]._settings = GatewaySettings(
-                timeout_s=0.2
-            )
+            site.gateway._calls._settings = site.gateway._calls.clients._settings = GatewaySettings(timeout_s=0.2)
             unknown = await site.command("who")
             assert code_of(unknown) == (504, "outcome_unknown")
             assert "may have been executed" in unknown.json()["detail"]

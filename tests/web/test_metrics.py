@@ -97,9 +97,9 @@ async def test_reachability_follows_the_cluster(tmp_path, monkeypatch):
     ):
         for is_up in (True, False):
             with anyio.fail_after(60):
-                while (seen := await scrape(site.http, site.url))["members_reachable 0"] != is_up or seen[
+                while (seen := await scrape(site.http, site.url))["members_reachable"] != is_up or seen[
                     "ready"
                 ] != is_up:
                     await anyio.sleep(0.05)
-            assert seen["group_up 0"] == is_up
+            assert seen["group_up"] == is_up
             await node.close()

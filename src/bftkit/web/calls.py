@@ -16,9 +16,8 @@ from bftkit.app.execution.blocks import milliseconds_of
 from bftkit.app.typed.json_values import value_as_json
 from bftkit.app.typed.machine import Interface
 from bftkit.app.typed.replay import SKEW_MS, ClaimOutcome, ClaimState, KeyedCall, decode_outcome
-from bftkit.app.typed.routing import in_all
 from bftkit.app.typed.samples import key_from_words
-from bftkit.app.typed.signed import NO_ROOM_S, REFUSALS, require_authentic, require_few_values, shard_key_of
+from bftkit.app.typed.signed import NO_ROOM_S, REFUSALS, require_authentic, require_few_values
 from bftkit.client.client import Client
 from bftkit.client.internals import ClientInternals
 from bftkit.client.replies import value_of
@@ -28,7 +27,6 @@ from bftkit.host.clock import SystemClock
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
-from bftkit.web.groups import at_height, group_for, group_for_call
 from bftkit.web.guard import ADMISSION, AnonymousTurns, require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
@@ -39,7 +37,7 @@ KEY_PATTERN = "^[!-~]{1,255}$"
 """Pattern that an `Idempotency-Key` header must match."""
 
 ANONYMOUS_RELAYS, ANONYMOUS_LOOKUPS = 64, 4
-"""Maximum number of transactions per group, and of lookups, that are in flight for requests without a token."""
+"""Maximum number of transactions, and of lookups, that are in flight for requests without a token."""
 
 
 def json_response(document: Any) -> Response:
@@ -78,17 +76,16 @@ class CallRoutes:
         documents: BlockDocuments,
         settings: GatewaySettings,
     ) -> None:
-        self.clients: dict[Client, TokenClients] = {each: TokenClients(each, settings) for each in client.groups}
-        """One client pool per group, so that an unavailable group cannot starve the others."""
+        self.clients: TokenClients = TokenClients(client, settings)
         self._client = client
         self._tables = {name: each for name, each in (interface.fields if interface else {}).items() if each.keys}
         self._calls = calls
         self._documents = documents
         self._settings = settings
-        self._relays = {each: AnonymousTurns(ANONYMOUS_RELAYS, settings.timeout_s) for each in client.groups}
+        self._relays = AnonymousTurns(ANONYMOUS_RELAYS, settings.timeout_s)
         self._lookups = AnonymousTurns(ANONYMOUS_LOOKUPS, settings.timeout_s)
-        self._newest = dict.fromkeys(client.groups, 0)
-        """The highest known block height of each group."""
+        self._newest = 0
+        """The highest known block height."""
 
     async def command(self, request: Request) -> Response:
         """Execute a command signed with the key of the request's token."""
@@ -101,14 +98,13 @@ class CallRoutes:
                 ProblemCode.MALFORMED, "Idempotency-Key must be a single value of 1 to 255 visible ASCII characters"
             )
         call = calls.from_body(await self._body(request))
-        group = group_for_call(self._client, request, calls.procedure, call)
-        await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
+        await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         if keys:
             call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
-        check_call_size(call, group)
+        check_call_size(call, self._client)
         with self._traced(request):
-            receipt = await self.clients[group].submit(token, call)
-        return _command_response(calls, decode_outcome(receipt.result, receipt.height), group)
+            receipt = await self.clients.submit(token, call)
+        return _command_response(calls, decode_outcome(receipt.result, receipt.height))
 
     async def relay(self, request: Request) -> Response:
         """Relay the signed transaction in the request body.
@@ -127,28 +123,25 @@ class CallRoutes:
         if calls is None or not calls.procedure.is_open:
             raise HttpProblem(ProblemCode.NOT_FOUND, f"no such open command: {transaction.method!r}")
         call = calls.from_body(transaction.arguments.encode())
-        group = self._client
-        if len(group.groups) > 1:
-            group = group_for(group, request, shard_key_of(transaction, calls.procedure, call))
         lifetime_ms = transaction.expires_ms - milliseconds_of(SystemClock().wall_time())
-        if lifetime_ms > 1_000 * group.limits.replay_s + SKEW_MS:
+        if lifetime_ms > 1_000 * self._client.limits.replay_s + SKEW_MS:
             raise HttpProblem(ProblemCode.MALFORMED, REFUSALS[ClaimState.EARLY])
-        check_call_size(data, group)
-        await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
+        check_call_size(data, self._client)
+        await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         with self._traced(request):
-            async with self._relays[group].turn(admission):
-                outcome = await self._outcome_of(data, group, admission.token)
+            async with self._relays.turn(admission):
+                outcome = await self._outcome_of(data, admission.token)
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise Rejected(REFUSALS[outcome.state])
-        return _command_response(calls, outcome, group, hash=transaction.hash.hex())
+        return _command_response(calls, outcome, hash=transaction.hash.hex())
 
-    async def _outcome_of(self, transaction: bytes, group: Client, token: Token | None) -> ClaimOutcome:
+    async def _outcome_of(self, transaction: bytes, token: Token | None) -> ClaimOutcome:
         # Anonymous users could otherwise create blocks for free, by repeating any transaction. The stale read is only a
         # hint, which spares new transactions a linearizable read.
-        read = partial(group.read, transaction, timeout=self._settings.timeout_s)
+        read = partial(self._client.read, transaction, timeout=self._settings.timeout_s)
         if token is None and (await read(stale_ok=True)).answer and (first := (await read()).answer):
             return decode_outcome(first)
-        receipt = await self.clients[group].submit(token, transaction)
+        receipt = await self.clients.submit(token, transaction)
         return decode_outcome(receipt.result, receipt.height)
 
     async def transaction(self, request: Request) -> Response:
@@ -163,10 +156,10 @@ class CallRoutes:
             raise HttpProblem(
                 ProblemCode.NOT_FOUND, "unknown transaction: it has not been executed, or its block is no longer kept"
             )
-        group, signed = self._client.group(found.group), found.transaction
-        schema = await ClientInternals(group).schema_check.schema(timeout)
+        signed = found.transaction
+        schema = await ClientInternals(self._client).schema_check.schema(timeout)
         command = self._documents.command(schema, signed.signer, signed.encode(), found.result)
-        return json_response(at_height(group, found.height) | {"time": found.time, "command": command})
+        return json_response({"height": found.height, "time": found.time, "command": command})
 
     async def cluster_id(self, request: Request) -> Response:
         """Return the ID that signed transactions must name."""
@@ -175,37 +168,17 @@ class CallRoutes:
 
     async def query(self, request: Request) -> Response:
         """Run a linearizable query."""
-        calls, call = await self._query_in(request)
-        group = group_for_call(self._client, request, calls.procedure, call)
-        with self._traced(request):
-            return json_response(await self._answer(group, calls, call))
-
-    async def query_all(self, request: Request) -> Response:
-        """Run a query on every group.
-
-        The request fails if any group fails.
-        """
-        calls, call = await self._query_in(request)
-        if calls.procedure.shard_by:
-            raise HttpProblem(
-                ProblemCode.NOT_FOUND, f"cannot run query {calls.procedure.name} on all groups: it is sharded by key"
-            )
-        with self._traced(request):
-            answers = await in_all(self._client.groups, lambda group: self._answer(group, calls, call))
-        return json_response({"groups": answers})
-
-    async def _query_in(self, request: Request) -> tuple[JsonCalls, bytes]:
         require(request, Right.READ)
         calls = named_call(self._calls, request, is_query=True)
         if request.method == "POST":
-            return calls, calls.from_body(await self._body(request))
-        return calls, calls.from_parameters(request.query_params.multi_items())
-
-    async def _answer(self, group: Client, calls: JsonCalls, call: bytes) -> dict[str, Any]:
-        check_call_size(call, group)
-        await ClientInternals(group).schema_check.require(calls.procedure, call, self._settings.timeout_s)
-        found = await group.read(call, timeout=self._settings.timeout_s)
-        return {"result": result_json(calls.procedure, found.answer)} | at_height(group, found.height)
+            call = calls.from_body(await self._body(request))
+        else:
+            call = calls.from_parameters(request.query_params.multi_items())
+        check_call_size(call, self._client)
+        with self._traced(request):
+            await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
+            found = await self._client.read(call, timeout=self._settings.timeout_s)
+        return json_response({"result": result_json(calls.procedure, found.answer), "height": found.height})
 
     async def block(self, request: Request) -> Response:
         """Return the block at the height given in the request path."""
@@ -213,19 +186,18 @@ class CallRoutes:
         text, timeout = request.path_params["height"], self._settings.timeout_s
         if not re.fullmatch("[1-9][0-9]{0,18}", text) or int(text) >= LARGEST_NUMBER:
             raise HttpProblem(ProblemCode.MALFORMED, f"the height must be from 1 to 2**53 - 1, not {text!r}")
-        group = group_for(self._client, request)
         height = int(text)
-        ClientInternals(group).feed().refuse_later_generation(height - 1)
-        if height > self._newest[group]:
-            self._newest[group] = max(await group.newest_height(timeout=timeout), self._newest[group])
-        if height > self._newest[group]:
+        ClientInternals(self._client).feed().refuse_later_generation(height - 1)
+        if height > self._newest:
+            self._newest = max(await self._client.newest_height(timeout=timeout), self._newest)
+        if height > self._newest:
             raise HttpProblem(
                 ProblemCode.NOT_FOUND,
-                f"block {height} does not exist yet; the newest block is at height {self._newest[group]}",
+                f"block {height} does not exist yet; the newest block is at height {self._newest}",
             )
         try:
-            block = await group.block_at(height, timeout=timeout)
-            schema = await ClientInternals(group).schema_check.schema(timeout)
+            block = await self._client.block_at(height, timeout=timeout)
+            schema = await ClientInternals(self._client).schema_check.schema(timeout)
             return json_response(self._documents.block(block, schema))
         except ClientError as error:
             raise block_problem(error) from None
@@ -243,20 +215,19 @@ class CallRoutes:
             row = field.row_of(key)
         except (Rejected, OverflowError, TypeError, ValueError, RecursionError) as error:
             raise HttpProblem(ProblemCode.MALFORMED, str(error)) from None
-        group = group_for(self._client, request, key)
         try:
-            evidence = await ClientInternals(group).prove_row(row, self._settings.timeout_s)
+            evidence = await ClientInternals(self._client).prove_row(row, self._settings.timeout_s)
         except ClientError as error:
             raise block_problem(error) from None
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
         if problem := evidence.schema_problem(field):
             raise Rejected(problem)
         value = None if data is None else value_as_json(field.values.decode_newer(data), field.values.layout)
-        return json_response({"exists": data is not None, "row": value, **at_height(group, height), "proof": evidence})
+        return json_response({"exists": data is not None, "row": value, "height": height, "proof": evidence})
 
     async def close(self) -> None:
         """Close all per-token clients."""
-        await in_all(list(self.clients.values()), TokenClients.close)
+        await self.clients.close()
 
     def _traced(self, request: Request) -> AbstractContextManager[None]:
         """Return a context manager that propagates the request's trace context, if tracing is enabled."""
@@ -295,7 +266,7 @@ def _segments(request: Request, tail: str) -> list[str]:
     return next((each for each in endings if sum(map(len, each)) + len(each) > len(tail)), tail.split("/"))
 
 
-def _command_response(calls: JsonCalls, outcome: ClaimOutcome, group: Client, **members: str) -> Response:
+def _command_response(calls: JsonCalls, outcome: ClaimOutcome, **members: str) -> Response:
     match outcome.state:
         case ClaimState.REUSED:
             raise HttpProblem(
@@ -318,7 +289,7 @@ def _command_response(calls: JsonCalls, outcome: ClaimOutcome, group: Client, **
         )
     try:
         result = result_json(calls.procedure, value_of(outcome.result))
-        response = json_response({"result": result} | at_height(group, outcome.height) | members)
+        response = json_response({"result": result, "height": outcome.height} | members)
     except ClientError as error:
         response = problem_of(error).response()
     if outcome.state is ClaimState.REPEATED:

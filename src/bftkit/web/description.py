@@ -4,7 +4,6 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
-from copy import deepcopy
 from typing import Any, get_args, get_origin
 from uuid import UUID
 
@@ -17,7 +16,6 @@ from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.protocol.wire.signed_transaction import MAX_TRANSACTION_BYTES
 from bftkit.web.calls import HASH_PATTERN, KEY_PATTERN
 from bftkit.web.documents import BlockDocument, CommandDocument, JsonCalls, is_composite
-from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
 from bftkit.web.page.routes import ClusterDocument
 from bftkit.web.problems import PROBLEM_JSON, ProblemCode
 from bftkit.web.streams import CURSOR_PATTERN
@@ -56,7 +54,6 @@ _IDEMPOTENCY_KEY = {
     "schema": _TEXT | {"pattern": KEY_PATTERN},
 }
 _RESUME = {"description": "The height or message id to resume after.", "schema": _TEXT | {"pattern": CURSOR_PATTERN}}
-_SHOWN = {"name": "group", "in": "query", "schema": _INTEGER | {"minimum": 0}}
 _AFTER, _LAST_ID = _RESUME | {"name": "after", "in": "query"}, _RESUME | {"name": "Last-Event-ID", "in": "header"}
 _KIND = {
     "name": "kind",
@@ -72,7 +69,6 @@ def describe(
     calls: Mapping[str, JsonCalls],
     *,
     is_open: bool,
-    groups: int = 1,
     open_relay: bool = False,
 ) -> dict[str, Any]:
     """Return the OpenAPI document.
@@ -101,7 +97,7 @@ def describe(
     paths = {
         f"{API}/blocks/{{height}}": {"get": _operation("block", "Get a block.", _json(next(schemas)), [height])},
         f"{API}/cluster": {
-            "get": _operation("cluster", "Get the cluster's status and history.", _json(next(schemas)), [_SHOWN])
+            "get": _operation("cluster", "Get the cluster's status and history.", _json(next(schemas)), [])
         },
         f"{API}/blocks": {"get": _operation("blocks", "Stream new blocks.", _STREAM, [_AFTER, _LAST_ID])},
         f"{API}/events": {"get": _operation("events", "Stream new events.", _STREAM, [_AFTER, _LAST_ID, _KIND])},
@@ -121,47 +117,13 @@ def describe(
             "title": interface.name if interface else "bftkit",
             "version": str(interface.version if interface else 1),
         },
-        "paths": paths if groups == 1 else dict(_sharded(paths, calls, groups)),
+        "paths": paths,
         "security": [{"token": []}, *([{}] if is_open else [])],
         "components": {
             "schemas": components | {"bftkit.Problem": _PROBLEM},
             "responses": {str(code.status): _problem_response(code.status) for code in ProblemCode},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
-    }
-
-
-def _sharded(paths: dict[str, Any], calls: Mapping[str, JsonCalls], groups: int) -> Iterator[tuple[str, Any]]:
-    """Derive a sharded cluster's OpenAPI paths from the paths for a single group."""
-    number = _INTEGER | {"minimum": 0, "maximum": groups - 1}
-    parameter = {"name": "group", "in": "path", "required": True, "schema": number}
-    for path, operations in paths.items():
-        route = path.removeprefix(API)
-        kind, _, name = route[1:].partition("/")
-        if kind in ("commands", "queries", "proofs", "transactions"):
-            for answer in _answers_of(operations):
-                answer["schema"] = _object(**answer["schema"]["properties"] | {"group": number})
-        is_call = kind in ("commands", "queries", "watch")
-        needs_group = not calls[name].procedure.shard_by if is_call else kind in ("blocks", "events")
-        if not needs_group:
-            yield path, operations
-        if needs_group or kind == "proofs":
-            yield API + IN_GROUP + route, _variant(operations, "group", [parameter])
-        if needs_group and kind == "queries":
-            of_all = _variant(operations, "all", [])
-            for answer in _answers_of(of_all):
-                answer["schema"] = _object(groups={"type": "array", "items": answer["schema"]})
-            yield API + IN_ALL_GROUPS + route, of_all
-
-
-def _answers_of(operations: dict[str, Any]) -> list[dict[str, Schema]]:
-    return [each["responses"]["200"]["content"]["application/json"] for each in operations.values()]
-
-
-def _variant(operations: dict[str, Any], name: str, parameters: list[Any]) -> dict[str, Any]:
-    return {
-        method: each | {"operationId": f"{name}_{each['operationId']}", "parameters": parameters + each["parameters"]}
-        for method, each in deepcopy(operations).items()
     }
 
 

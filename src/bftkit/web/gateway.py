@@ -24,7 +24,6 @@ from bftkit.web.calls import CallRoutes, json_response
 from bftkit.web.connections import SET_USER
 from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of
-from bftkit.web.groups import IN_ALL_GROUPS, IN_GROUP
 from bftkit.web.guard import ADMISSION, Guard, is_among_origins, require
 from bftkit.web.metrics import NO_ROUTE, GatewayMetrics
 from bftkit.web.page.owner import ClusterOwner
@@ -72,22 +71,20 @@ class Gateway:
         problems = Counter[ProblemCode]()
         self._streams = StreamRoutes(client, calls, documents, tokens, settings, problems)
         self._description = describe(
-            interface,
-            calls,
-            is_open=not settings.require_token,
-            groups=len(client.groups),
-            open_relay=settings.open_relay,
+            interface, calls, is_open=not settings.require_token, open_relay=settings.open_relay
         )
         self._page = PageRoutes(client, documents, owner)
         limits = {"calls": self._guard.calls, "anonymous_calls": self._guard.without_rights} | self._streams.limits
-        self.metrics: GatewayMetrics = GatewayMetrics(client, self._page, limits, problems)
-        api = self._api(API)
-        if len(client.groups) > 1:
-            api.append(Route(f"{API}{IN_ALL_GROUPS}/queries/{{name}}", self._calls.query_all, methods=["GET", "POST"]))
-            api += self._api(API + IN_GROUP)
+        self.metrics: GatewayMetrics = GatewayMetrics(client, self._page.sampler, limits, problems)
+        streams = {"blocks": self._streams.blocks, "events": self._streams.events, "watch/{name}": self._streams.watch}
         self._routes = Starlette(
             routes=[
-                *api,
+                Route(f"{API}/commands/{{name}}", self._calls.command, methods=["POST"]),
+                Route(f"{API}/queries/{{name}}", self._calls.query, methods=["GET", "POST"]),
+                Route(f"{API}/blocks/{{height}}", self._calls.block),
+                Route(f"{API}/proofs/{{table}}/{{key:path}}", self._calls.proof),
+                *(Route(f"{API}/{path}", StreamEndpoint(each), methods=["GET"]) for path, each in streams.items()),
+                *(WebSocketRoute(f"{API}/{path}", StreamEndpoint(each)) for path, each in streams.items()),
                 Route(f"{API}/transactions", self._calls.relay, methods=["POST"]),
                 Route(f"{API}/transactions/{{hash}}", self._calls.transaction),
                 Route(f"{API}/cluster-id", self._calls.cluster_id),
@@ -117,17 +114,6 @@ class Gateway:
                 expose_headers=("Retry-After", "Idempotent-Replayed"),
             )
 
-    def _api(self, prefix: str) -> list[BaseRoute]:
-        streams = {"blocks": self._streams.blocks, "events": self._streams.events, "watch/{name}": self._streams.watch}
-        return [
-            Route(f"{prefix}/commands/{{name}}", self._calls.command, methods=["POST"]),
-            Route(f"{prefix}/queries/{{name}}", self._calls.query, methods=["GET", "POST"]),
-            Route(f"{prefix}/blocks/{{height}}", self._calls.block),
-            Route(f"{prefix}/proofs/{{table}}/{{key:path}}", self._calls.proof),
-            *(Route(f"{prefix}/{path}", StreamEndpoint(each), methods=["GET"]) for path, each in streams.items()),
-            *(WebSocketRoute(f"{prefix}/{path}", StreamEndpoint(each)) for path, each in streams.items()),
-        ]
-
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle an ASGI request or lifespan event."""
         if scope["type"] == "lifespan":
@@ -146,14 +132,14 @@ class Gateway:
 
     async def start(self) -> None:
         """Start recording the live page's timeline, which otherwise starts with the first viewer."""
-        await self._page.start()
+        await self._page.sampler.start()
 
     async def close(self) -> None:
         """Close all streams and per-token clients.
 
         An application that mounts the gateway must call this.
         """
-        await self._page.close()
+        await self._page.sampler.close()
         await self._streams.close()
         await self._calls.close()
 
@@ -172,12 +158,10 @@ class Gateway:
         """
         if not self.metrics.is_ready():
             with suppress(NotReady):
-                await self._page.newest()  # the first poll may still be running
+                await self._page.sampler.newest()  # the first poll may still be running
         if self.metrics.is_ready():
             return PlainTextResponse("ok\n")
-        raise HttpProblem(
-            ProblemCode.UNAVAILABLE, "the gateway cannot reach any group that has a quorum", retry_after=1
-        )
+        raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway cannot reach a quorum of the members", retry_after=1)
 
     @asynccontextmanager
     async def _lifespan(self, _: Starlette) -> AsyncIterator[None]:

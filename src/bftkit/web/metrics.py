@@ -18,8 +18,7 @@ from bftkit.client.internals import ClientInternals
 from bftkit.node.monitoring.exposition import metric_family, page_of_process
 from bftkit.node.monitoring.histograms import Distribution, Histogram
 from bftkit.web.guard import ConcurrencyLimit
-from bftkit.web.page.overview import ClusterOverview
-from bftkit.web.page.routes import PageRoutes
+from bftkit.web.page.sampler import ClusterSampler
 from bftkit.web.peer_socket import ConnectionEnd
 from bftkit.web.problems import ProblemCode
 
@@ -45,7 +44,11 @@ class GatewayMetrics:
     """The numbers behind a gateway's `/metrics`."""
 
     def __init__(
-        self, client: Client, page: PageRoutes, limits: Mapping[str, ConcurrencyLimit], problems: Counter[ProblemCode]
+        self,
+        client: Client,
+        sampler: ClusterSampler,
+        limits: Mapping[str, ConcurrencyLimit],
+        problems: Counter[ProblemCode],
     ) -> None:
         self.connections: ConnectionCounts | None = None
         """The counters of `serving`, or None if another ASGI server runs the gateway."""
@@ -56,7 +59,7 @@ class GatewayMetrics:
         self.app: ASGIApp = Router([Route("/metrics", self.respond)], redirect_slashes=False)
         """An application that serves only `/metrics`, without authorization."""
         self._client = client
-        self._page = page
+        self._sampler = sampler
         self._limits = limits
 
     def record(self, route: str, first: Message, problem: ProblemCode | None, latency_ns: int) -> None:
@@ -72,18 +75,22 @@ class GatewayMetrics:
         own = {} if self.connections is None else {"connections": (self.connections.open, self.connections.limit)}
         return own | {name: (limit.taken, limit.most) for name, limit in self._limits.items()}
 
-    def groups(self) -> dict[str, ClusterOverview | None]:
-        """Return the result of each group's latest poll, by `group` label."""
-        return {str(group or 0): overview for group, overview in self._page.polled().items()}
+    def can_decide(self) -> bool:
+        """Return whether the group could commit at the latest poll."""
+        return self._sampler.overview is not None and self._sampler.overview.can_decide
+
+    def reachable(self) -> int:
+        """Return the number of members that answered the latest poll."""
+        seen = self._sampler.overview
+        return sum(member.role != "down" for member in seen.members) if seen else 0
 
     def is_ready(self) -> bool:
-        """Return whether the gateway's observer is ready, or any group could commit at the latest poll."""
-        can_decide = any(each and each.can_decide for each in self.groups().values())
-        return can_decide or ClientInternals(self._client.groups[0]).has_ready_observer
+        """Return whether the gateway's observer is ready, or the group could commit at the latest poll."""
+        return self.can_decide() or ClientInternals(self._client).has_ready_observer
 
     async def respond(self, _: Request) -> Response:
         """Render the metrics without waiting for the cluster."""
-        await self._page.start()
+        await self._sampler.start()
         families = (
             metric_family(each.name, each.kind, each.text, each.labels, each.read(self).items())
             for each in GATEWAY_METRICS
@@ -156,18 +163,13 @@ GATEWAY_METRICS = (
         "bftkit_gateway_group_up",
         "gauge",
         "1 if the group was able to commit at the gateway's latest poll.",
-        lambda it: {(group,): bool(seen and seen.can_decide) for group, seen in it.groups().items()},
-        ("group",),
+        lambda it: {(): it.can_decide()},
     ),
     GatewayMetric(
         "bftkit_gateway_members_reachable",
         "gauge",
         "Members that answered the gateway's latest poll.",
-        lambda it: {
-            (group,): sum(member.role != "down" for member in seen.members) if seen else 0
-            for group, seen in it.groups().items()
-        },
-        ("group",),
+        lambda it: {(): it.reachable()},
     ),
 )
 """All gateway metrics, in the order used by `/metrics` and the reference documentation."""

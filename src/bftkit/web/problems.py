@@ -36,7 +36,7 @@ class ProblemCode(Enum):
     MALFORMED = 400, "An argument or header is malformed."
     UNAUTHORIZED = 401, "The token is missing, unknown or withdrawn."
     FORBIDDEN = 403, "The token lacks the required right, or the request's origin is not allowed."
-    NOT_FOUND = 404, "There is no such route, method, group, table, block or transaction."
+    NOT_FOUND = 404, "There is no such route, method, table, block or transaction."
     METHOD_NOT_ALLOWED = 405, "The route supports only the methods in `Allow`."
     TOO_SLOW = 408, "The request body did not arrive in time, or a stream reader fell behind."
     REJECTED = 409, "The application rejected the call. The state is unchanged."

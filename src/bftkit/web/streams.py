@@ -17,7 +17,6 @@ from bftkit.errors import BftkitError
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.calls import check_call_size, named_call
 from bftkit.web.documents import BlockDocuments, JsonCalls
-from bftkit.web.groups import group_for, group_for_call
 from bftkit.web.guard import TOKEN_PARAMETER, Admission, ConcurrencyLimit, require
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
@@ -185,13 +184,6 @@ class _Shared:
         self.idle_ticks = 0
 
 
-_Subject = tuple[Client, bytes]
-"""A subscription key, which consists of a group's client and an encoded query.
-
-The query is empty for a block subscription.
-"""
-
-
 class StreamRoutes:
     """Stream handlers and their shared subscriptions."""
 
@@ -214,7 +206,8 @@ class StreamRoutes:
         self.limits: dict[str, ConcurrencyLimit] = {"streams": self._limit, "watches": self._watches}
         self._problems = problems
         self._catching_up = Turns(CATCHING_UP)
-        self._shared: dict[_Subject, _Shared] = {}
+        self._shared: dict[bytes, _Shared] = {}
+        """The subscriptions by encoded query, which is empty for the block subscription."""
         self._readers: set[_Reader] = set()
         self._ticker: BackgroundTask | None = None
         self._tick = 0
@@ -237,12 +230,11 @@ class StreamRoutes:
         cursor = _resume_cursor(request, request.query_params.get("after"))
         reader = _Reader(request, admission, send, cursor or (0, WHOLE))
         reader.kinds = frozenset(request.query_params.getlist("kind"))
-        group = group_for(self._client, request)
-        ClientInternals(group).feed().refuse_later_generation(reader.cursor[0])
-        make = partial(BlockUpstream, group, self._documents, self._timeout_s)
+        ClientInternals(self._client).feed().refuse_later_generation(reader.cursor[0])
+        make = partial(BlockUpstream, self._client, self._documents, self._timeout_s)
         async with (
             self._reading(reader, request, receive),
-            self._joined((group, b""), make, name, None) as (upstream, backlog),
+            self._joined(b"", make, name, None) as (upstream, backlog),
         ):
             reader.cursor = cursor or backlog.top
             while reader.cursor < backlog.floor and isinstance(upstream, BlockUpstream):
@@ -256,14 +248,13 @@ class StreamRoutes:
         admission, calls = require(request, Right.READ), named_call(self._calls, request, is_query=True)
         own = {"after", TOKEN_PARAMETER} - calls.fields.keys()
         query = calls.from_parameters(each for each in request.query_params.multi_items() if each[0] not in own)
-        group = group_for_call(self._client, request, calls.procedure, query)
-        check_call_size(query, group)
+        check_call_size(query, self._client)
         known = _resume_cursor(request, request.query_params.get("after") if "after" in own else None)
         reader = _Reader(request, admission, send, (-1, WHOLE))
-        make = partial(WatchUpstream, group, calls.procedure, query, self._timeout_s)
+        make = partial(WatchUpstream, self._client, calls.procedure, query, self._timeout_s)
         async with (
             self._reading(reader, request, receive),
-            self._joined((group, query), make, "answer", admission.user) as joined,
+            self._joined(query, make, "answer", admission.user) as joined,
         ):
             if known == joined[1].top:  # at any other height, the answer may have differed
                 reader.cursor = joined[1].top
@@ -324,7 +315,7 @@ class StreamRoutes:
 
     @asynccontextmanager
     async def _joined(
-        self, query: _Subject, make: Callable[[], Upstream], name: str, payer: str | None
+        self, query: bytes, make: Callable[[], Upstream], name: str, payer: str | None
     ) -> AsyncIterator[tuple[Upstream, Backlog]]:
         """Yield a query's subscription and the named backlog, subscribing first if necessary."""
         if self._is_closed:
@@ -363,7 +354,7 @@ class StreamRoutes:
         finally:
             shared.readers, shared.idle_ticks = shared.readers - 1, 0
 
-    def _forget(self, query: _Subject) -> _Shared | None:
+    def _forget(self, query: bytes) -> _Shared | None:
         shared = self._shared.pop(query, None)
         if shared is not None and shared.payer is not None:
             self._watches.release(shared.payer)

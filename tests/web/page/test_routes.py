@@ -31,8 +31,8 @@ class Owner:
     async def start(self, member):
         raise Rejected(f"{member} is running already")
 
-    async def change_engine(self, engine, *, allow_downgrade, group):
-        self.done.append(f"{engine} {allow_downgrade}" + ("" if group is None else f" in {group}"))
+    async def change_engine(self, engine, *, allow_downgrade):
+        self.done.append(f"{engine} {allow_downgrade}")
 
     def on_view(self):
         return None

@@ -119,10 +119,10 @@ class WebDemo(ProcessOwner):
         self._hand_over()
         await super().start(member)
 
-    async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
+    async def change_engine(self, engine: str, *, allow_downgrade: bool) -> None:
         """End the guided tour and hot-swap the engine."""
         self._hand_over()
-        await super().change_engine(engine, allow_downgrade=allow_downgrade, group=group)
+        await super().change_engine(engine, allow_downgrade=allow_downgrade)
 
     def _hand_over(self) -> None:
         if self._tour is not None and not self._tour.cancel_called:

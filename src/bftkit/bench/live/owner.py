@@ -64,13 +64,13 @@ class ProcessOwner:
         node.start(may_fork=False)
         self.killed.remove(member)
 
-    async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
+    async def change_engine(self, engine: str, *, allow_downgrade: bool) -> None:
         """Hot-swap the engine without waiting for killed members.
 
         Errors from `Operator.swap` propagate.
         """
         request = SwapRequest(engine=engine, allow_downgrade=allow_downgrade, allow_missing=bool(self.killed))
-        async with Operator.open(self._cluster, group=group) as operator:
+        async with Operator.open(self._cluster) as operator:
             await operator.swap(request)
 
     def on_view(self) -> Tour | None:

@@ -10,7 +10,7 @@ from click.core import ParameterSource
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option, cluster_or_observer
 from bftkit.cli.main import FINE, CommandGroup
-from bftkit.cli.options import SECONDS, Integer, Number, emit, json_option, print_progress, refuse_options, table
+from bftkit.cli.options import SECONDS, Integer, Number, emit, json_option, print_progress, table
 from bftkit.errors import BftkitError, TemporaryProblem
 from bftkit.host.platform import raise_open_file_limit
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 OPEN_FILES = 65_536
 """Limit on open files that the gateway requests at startup."""
 
-_ALL_GROUPS = "does not apply: a token is valid in all groups"
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _tokens_option = click.option(
     "--tokens", "file", type=_FILE, show_default="tokens.json in the client directory", help="Token file."
@@ -156,7 +155,6 @@ def add(*, name: str, rights: tuple[str, ...], cluster: ClusterLocation, file: P
     """
     from bftkit.web import Right
 
-    refuse_options(("--group",), _ALL_GROUPS)
     tokens = _tokens(cluster, file)
     text = tokens.add(name, map(Right, rights))
     emit(_documents(tokens)[name] | {"token": text}, text, as_json=as_json)
@@ -168,7 +166,6 @@ def add(*, name: str, rights: tuple[str, ...], cluster: ClusterLocation, file: P
 @json_option
 def list_all(*, cluster: ClusterLocation, file: Path | None, as_json: bool) -> None:
     """List the access tokens with their rights and `caller()` keys."""
-    refuse_options(("--group",), _ALL_GROUPS)
     known = list(_documents(_tokens(cluster, file)).values())
     rows = [(each["name"], " ".join(each["rights"]), each["caller"]) for each in known]
     emit({"tokens": known}, table(("name", "rights", "caller"), rows) if rows else "no tokens", as_json=as_json)
@@ -181,7 +178,6 @@ def list_all(*, cluster: ClusterLocation, file: Path | None, as_json: bool) -> N
 @json_option
 def withdraw(*, name: str, cluster: ClusterLocation, file: Path | None, as_json: bool) -> None:
     """Permanently delete a token and its key, and close its streams."""
-    refuse_options(("--group",), _ALL_GROUPS)
     _tokens(cluster, file).withdraw(name)
     emit({"withdrawn": name}, f"the token {name} is withdrawn", as_json=as_json)
 

@@ -48,13 +48,12 @@ class ClusterOwner(Protocol):
         """
         ...
 
-    async def change_engine(self, engine: str, *, allow_downgrade: bool, group: int | None = None) -> None:
+    async def change_engine(self, engine: str, *, allow_downgrade: bool) -> None:
         """Hot-swap the engine and wait for the swap to complete.
 
         Args:
             engine: The new engine's name.
             allow_downgrade: Whether to allow a swap from Byzantine to crash fault tolerance.
-            group: The group number, in a sharded cluster.
         """
         ...
 

@@ -1,7 +1,6 @@
 """The live page's routes for static files, cluster status and cluster controls."""
 
 import logging
-from collections.abc import Collection
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
@@ -12,7 +11,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from bftkit.client.client import Client
-from bftkit.client.status.group_overview import GroupRow, overall
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ConfigurationError
 from bftkit.plugins import installed_engines, load_engine
@@ -60,12 +58,6 @@ class OfferedEngine(msgspec.Struct, frozen=True):
     fault_model: FaultModel
 
 
-class GroupGlance(GroupRow, frozen=True, kw_only=True):
-    """The latest status summary of one group in a sharded cluster."""
-
-    throughput_tx_s: float | None
-
-
 class ClusterDocument(ClusterOverview, frozen=True, kw_only=True):
     """The cluster's status and recent history.
 
@@ -79,59 +71,27 @@ class ClusterDocument(ClusterOverview, frozen=True, kw_only=True):
     """Whether each controllable member is running, or null if the gateway has no cluster owner."""
     may_control: bool
     tour: Tour | None
-    group: int | msgspec.UnsetType = msgspec.UNSET
-    """In a sharded cluster, the group that this status describes."""
-    groups: list[GroupGlance] | msgspec.UnsetType = msgspec.UNSET
-    groups_summary: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class PageRoutes:
-    """The routes and status samplers of a gateway's live page."""
+    """The routes and status sampler of a gateway's live page."""
 
     def __init__(self, client: Client, documents: BlockDocuments, owner: ClusterOwner | None) -> None:
         self._owner = owner
-        self._samplers = {
-            each.group_number: ClusterSampler(each, LastBlocks(each, documents), lambda: owner.killed if owner else ())
-            for each in client.groups
-        }
+        self.sampler: ClusterSampler = ClusterSampler(
+            client, LastBlocks(client, documents), lambda: owner.killed if owner else ()
+        )
         self.routes: list[Route] = [
             Route("/", _file),
             Route("/page/{name:path}", _file),
             Route("/api/v1/cluster", self._cluster),
-            *(() if owner is None else _control_routes(owner, self._samplers)),
+            *(() if owner is None else _control_routes(owner)),
         ]
-
-    async def start(self) -> None:
-        """Start polling every group's status, unless already started."""
-        for sampler in self._samplers.values():
-            await sampler.start()
-
-    async def close(self) -> None:
-        """Stop polling."""
-        for sampler in self._samplers.values():
-            await sampler.close()
-
-    def polled(self) -> dict[int | None, ClusterOverview | None]:
-        """Return each group's latest overview without waiting, or None for a group that has not been polled."""
-        return {group: sampler.overview for group, sampler in self._samplers.items()}
-
-    async def newest(self) -> dict[int | None, ClusterOverview]:
-        """Return each group's latest overview without counting the caller as a viewer.
-
-        Raises:
-            NotReady: The client is closed.
-        """
-        await self.start()
-        return {group: await sampler.newest() for group, sampler in self._samplers.items()}
 
     async def _cluster(self, request: Request) -> Response:
         rights, owner = require(request, Right.READ).rights, self._owner
         with_blocks = Right.BLOCKS in rights
-        group, newest = _named_group(request, self._samplers), await self.newest()
-        if group is None:  # pick the least healthy group, so that `can_decide` and `health` hold for the whole cluster
-            group = min(newest, key=lambda each: (newest[each].can_decide, newest[each].health == "healthy"))
-        overview = await self._samplers[group].view(with_blocks=with_blocks)
-        blocks = self._samplers[group].blocks
+        overview, blocks = await self.sampler.view(with_blocks=with_blocks), self.sampler.blocks
         document = ClusterDocument(
             **msgspec.structs.asdict(overview),
             blocks=blocks.excerpts if with_blocks else [],
@@ -141,34 +101,10 @@ class PageRoutes:
             may_control=owner is not None and Right.CONTROL in rights,
             tour=None if owner is None else owner.on_view(),
         )
-        if group is not None:
-            rows = [_glance(each.row, newest[number]) for number, each in self._samplers.items() if each.row]
-            document = msgspec.structs.replace(document, group=group, groups=rows, groups_summary=overall(rows))
         return json_response(document)
 
 
-def _glance(row: GroupRow, overview: ClusterOverview) -> GroupGlance:
-    """Summarize a group's status.
-
-    Strings are taken from the overview, which truncates them, because members can report strings of any length.
-    """
-    fields = msgspec.structs.asdict(row) | {"summary": overview.summary, "engine": overview.engine or None}
-    return GroupGlance(**fields, throughput_tx_s=overview.timeline[-1].throughput_tx_s if overview.timeline else None)
-
-
-def _named_group(request: Request, groups: Collection[int | None]) -> int | None:
-    """Return the `group` query parameter, or None if it is absent.
-
-    Raises:
-        HttpProblem: The group is unknown.
-    """
-    text, known = request.query_params.get("group"), {str(group or 0): group for group in groups}
-    if text is not None and text not in known:
-        raise HttpProblem(ProblemCode.NOT_FOUND, f"unknown group {text[:100]!r}; available: {', '.join(known)}")
-    return None if text is None else known[text]
-
-
-def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list[Route]:
+def _control_routes(owner: ClusterOwner) -> list[Route]:
     """Return the control routes.
 
     They always require a token, which keeps out other sites and other local users.
@@ -192,11 +128,7 @@ def _control_routes(owner: ClusterOwner, groups: Collection[int | None]) -> list
             raise HttpProblem(
                 ProblemCode.NOT_FOUND, f"unknown engine {name[:100]!r}; available: {', '.join(installed_engines())}"
             )
-        if (group := _named_group(request, groups)) not in groups:
-            raise HttpProblem(ProblemCode.NOT_FOUND, "missing `group` parameter: each group has its own engine")
-        await owner.change_engine(
-            name, allow_downgrade=request.query_params.get("allow_downgrade") == "true", group=group
-        )
+        await owner.change_engine(name, allow_downgrade=request.query_params.get("allow_downgrade") == "true")
         return Response(status_code=204)
 
     return [

@@ -9,7 +9,6 @@ from anyio.abc import TaskStatus
 
 from bftkit.client.client import Client
 from bftkit.client.internals import ClientInternals
-from bftkit.client.status.group_overview import GroupRow, group_row
 from bftkit.errors import NotReady
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.page.last_blocks import LastBlocks
@@ -39,8 +38,6 @@ class ClusterSampler:
     def __init__(self, client: Client, blocks: LastBlocks, killed: Callable[[], Collection[str]]) -> None:
         self._client = client
         self.blocks = blocks
-        self.row: GroupRow | None = None
-        """A summary of the latest survey, or None if the cluster is not sharded."""
         self._killed = killed
         self._chronicle = TimelineRecorder()
         self.overview: ClusterOverview | None = None
@@ -121,8 +118,6 @@ class ClusterSampler:
         now = time.monotonic()
         equivocations = ClientInternals(self._client).equivocations(statuses)
         self.overview = self._chronicle.add(round(now + self._wall_offset, 3), statuses, self._killed(), equivocations)
-        if (group := self._client.group_number) is not None:
-            self.row = group_row(group, statuses)
         sampled.set()
         self._viewed = anyio.Event()
         await anyio.sleep(max(WATCHED_S / 2, began + WATCHED_S - now))

@@ -39,7 +39,6 @@ async function request(method, path, timeout) {
   throw new Refusal(response.status, problem.detail ?? `status ${response.status}`);
 }
 
-export const readCluster = async (group) =>
-  (await request("GET", group === null ? "cluster" : `cluster?group=${encodeURIComponent(group)}`, TIMEOUT_MS.read)).json();
+export const readCluster = async () => (await request("GET", "cluster", TIMEOUT_MS.read)).json();
 
 export const control = (path) => request("POST", `control/${path}`, TIMEOUT_MS.control);

@@ -14,15 +14,12 @@ const quoted = (word) => (/^\w[\w./-]*$/.test(word) ? word : `'${word.replaceAll
 
 export function askAboutMember(cluster, member, action) {
   const { id } = member;
-  // A machine stops in all its groups, not only in the one that is shown.
-  const lost = cluster.groups?.filter((row) => row.tolerates === 0 && row.answering.includes(id)).map((row) => row.group);
-  const isLast = lost ? lost.length > 0 : member.votes && cluster.tolerates === 0;
-  const who = !lost ? "The cluster will have" : lost.length > 1 ? `Groups ${lost.join(", ")} will have` : `Group ${lost} will have`;
+  const isLast = member.votes && cluster.tolerates === 0;
   const words = {
     stop: {
       question: `Stop ${id}?`,
-      consequence: `${cluster.controls ? "Its process will be killed, simulating a crash. " : ""}${lost ? "It will stop in all its groups. " : ""}Its data is kept, so it can be restarted.`,
-      warning: isLast ? `${who} no quorum: nothing commits until a member returns.` : "",
+      consequence: `${cluster.controls ? "Its process will be killed, simulating a crash. " : ""}Its data is kept, so it can be restarted.`,
+      warning: isLast ? "The cluster will have no quorum: nothing commits until a member returns." : "",
       command: `bftkit down ${quoted(`net/${id}`)}`,
       where: "Stop the service on the member's machine. If it was started by bftkit up, run this with its directory:",
       tone: "bad",
@@ -40,18 +37,17 @@ export function askAboutMember(cluster, member, action) {
 }
 
 export function askAboutEngine(cluster) {
-  const withGroup = (words) => (cluster.groups ? `${words}${cluster.group}` : "");
   const choose = (engine) => {
     const isDowngrade = cluster.fault_model === "byzantine" && engine.fault_model === "crash";
     fill(cluster, {
-      path: `engine/${encodeURIComponent(engine.name)}?allow_downgrade=${isDowngrade}${withGroup("&group=")}`,
-      question: `Change the engine${withGroup(" of group ")} from ${cluster.engine}?`,
+      path: `engine/${encodeURIComponent(engine.name)}?allow_downgrade=${isDowngrade}`,
+      question: `Change the engine from ${cluster.engine}?`,
       consequence: "The members agree on a final block, then switch engines. State and pending commands are preserved.",
       warning: [
         isDowngrade ? `With ${engine.name}, one member that sends false messages can corrupt the state.` : "",
         cluster.can_decide ? "" : "This change requires a quorum, which is currently unavailable.",
       ].join(" ").trim(),
-      command: `bftkit engine swap ${quoted(engine.name)}${withGroup(" --group ")}${isDowngrade ? " --allow-downgrade" : ""}`,
+      command: `bftkit engine swap ${quoted(engine.name)}${isDowngrade ? " --allow-downgrade" : ""}`,
       where: "Run this on a machine that has the operator's key:",
       confirm: `Change to ${engine.name}`,
     });

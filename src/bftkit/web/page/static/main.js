@@ -4,7 +4,7 @@ import { Refusal, forgetToken, readCluster, setToken, takeToken } from "./api.js
 import { Charts } from "./charts.js";
 import { askAboutEngine } from "./dialog.js";
 import { byId, clock, setText } from "./dom.js";
-import { showBlocks, showEvidence, showGroups, showHealth, showMarks, showMembers, showTour } from "./panels.js";
+import { showBlocks, showEvidence, showHealth, showMarks, showMembers, showTour } from "./panels.js";
 
 const POLL_MS = 500;
 const RETRY_MS = 2000;
@@ -24,22 +24,12 @@ function showLink(text, tone, notice = "") {
   byId("live").classList.toggle("stale", Boolean(notice));
 }
 
-const chosenGroup = () => new URLSearchParams(location.search).get("group");
-
-/** Store the selected group in the URL, so that reloads and links preserve it. */
-function chooseGroup(group) {
-  history.replaceState(null, "", group === null ? location.pathname : `?group=${group}`);
-  holdBlocks(false);
-}
-
 function holdBlocks(holds) {
   holdsBlocks = holds;
   setText(byId("hold"), holds ? "Resume" : "Pause");
 }
 
 function show() {
-  if (cluster.groups && chosenGroup() === null) chooseGroup(cluster.group);
-  showGroups(cluster, chooseGroup);
   showLink("live", "good");
   byId("login").hidden = true;
   byId("live").hidden = false;
@@ -61,12 +51,8 @@ async function follow() {
   let tokenProblem = "";
   for (;;) {
     try {
-      cluster = await readCluster(chosenGroup());
+      cluster = await readCluster();
     } catch (error) {
-      if (error instanceof Refusal && error.status === 404 && chosenGroup() !== null) {
-        chooseGroup(null);
-        continue;
-      }
       if (error instanceof Refusal && [401, 403].includes(error.status)) {
         // The token may be left over from an earlier run, so retry without it first.
         if (forgetToken()) tokenProblem = `Refused: ${error.message}.`;

@@ -11,51 +11,22 @@ const HEALTH = {
 };
 const ROLE_TONES = { leader: "accent", follower: "soft", joining: "warn", busy: "warn", stalled: "warn", frozen: "bad", down: "bad" };
 
-/** With more groups than this, each shows only its number and its health. */
-const MANY_GROUPS = 24;
 const HEX_DIGITS = 12;
 
 const sentence = (text) => (/[.!?]$/.test(text) ? text : `${text}.`);
 
 export function showHealth(cluster) {
   const { sign, tone } = HEALTH[cluster.health];
-  const worst = Object.keys(HEALTH).findLast((health) => (cluster.groups ?? [cluster]).some((each) => each.health === health));
-  document.title = `${HEALTH[worst].sign} ${cluster.cluster} · bftkit`;
+  document.title = `${sign} ${cluster.cluster} · bftkit`;
   setText(byId("cluster"), [cluster.cluster, cluster.application].filter(Boolean).join(" · "));
   byId("health").dataset.tone = tone;
   setText(byId("health-sign"), sign);
-  setText(byId("headline"), cluster.groups ? `Group ${cluster.group} · ${cluster.headline}` : cluster.headline);
+  setText(byId("headline"), cluster.headline);
   setText(byId("detail"), sentence(cluster.detail));
   setText(byId("trust"), cluster.trust.map((line) => sentence(line[0].toUpperCase() + line.slice(1))).join(" "));
   byId("trust").classList.toggle("pending", cluster.trust_pending);
   setText(byId("engine"), cluster.engine || "–");
   byId("change-engine").hidden = otherEngines(cluster).length === 0;
-}
-
-/** Buttons are updated in place, so that they keep the focus. */
-export function showGroups({ group: chosen, groups, groups_summary: summary }, choose) {
-  byId("shards").hidden = !groups;
-  if (!groups) return;
-  const list = byId("groups");
-  const areMany = list.classList.toggle("many", groups.length > MANY_GROUPS);
-  setList(list, groups.map(({ group }) => group), () => byId("group").content.firstElementChild.cloneNode(true));
-  groups.forEach((row, index) => {
-    const button = list.children[index];
-    const set = (selector, text) => setText(button.querySelector(selector), text);
-    const lead = !row.can_decide ? "no quorum" : row.leaders_rotate ? "rotating" : row.leader ? `${row.leader} leads` : "no leader";
-    button.dataset.tone = HEALTH[row.health].tone;
-    button.title = row.summary;
-    button.setAttribute("aria-label", `Group ${row.group}: ${row.health.replace("_", " ")}`);
-    button.setAttribute("aria-pressed", row.group === chosen);
-    button.onclick = () => choose(row.group);
-    set(".sign", HEALTH[row.health].sign);
-    set("b", `${areMany ? "" : "Group "}${row.group}`);
-    set(".facts", `${row.engine ?? "–"} · ${lead}\n${number(row.throughput_tx_s)} commands/s`);
-  });
-  const machines = new Set(groups.flatMap(({ members }) => members)).size;
-  const throughput = groups.reduce((sum, row) => sum + (row.throughput_tx_s ?? 0), 0);
-  setText(byId("groups-title"), summary.replace(/\.$/, ""));
-  setText(byId("groups-note"), `${counted(machines, "machine")} · ${number(throughput)} commands/s in total`);
 }
 
 export function showTour({ tour }) {
