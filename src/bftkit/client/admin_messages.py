@@ -251,6 +251,10 @@ class AwaitChange(_Operation, frozen=True, tag=15):
     """SHA-256 digest of the client's current answer."""
 
 
+class CancelWatch(_Operation, frozen=True, tag=16):
+    """Release the pending `AwaitChange` that has the id of this request, so that it no longer counts as waiting."""
+
+
 class OfferEpochs(_Operation, frozen=True, tag=20):
     """An operator's request that passes a group's epochs and addresses to a machine.
 
@@ -298,7 +302,7 @@ AnyQuery = StaleQuery | LinearizableQuery
 `STILL_READING` responses may precede the answer.
 """
 
-AdminOperation = NodeOperation | AnyQuery | Subscription | Listen | GetConfirmations
+AdminOperation = NodeOperation | AnyQuery | Subscription | CancelWatch | Listen | GetConfirmations
 """Any operation that a client can request outside a session."""
 
 

@@ -3,9 +3,10 @@
 import math
 import secrets
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import sha256
+from itertools import count
 
 import anyio
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from bftkit.client.admin_messages import (
     AdminResponse,
     AnyQuery,
     AwaitChange,
+    CancelWatch,
     FindTransaction,
     GetBlocks,
     GetEpochs,
@@ -37,6 +39,7 @@ from bftkit.client.admin_messages import (
 from bftkit.client.equal_answers import EqualAnswers
 from bftkit.client.read_targets import PROMPT_MS, FastestMembers, ReadContact
 from bftkit.core.quorum import Quorum
+from bftkit.errors import Overloaded
 from bftkit.host.clock import SystemClock
 
 RETRY_S = 0.05
@@ -50,6 +53,10 @@ LAST_REPLIES_S = 0.25
 
 MAX_RETRY_S = 1.0
 """Maximum delay before retrying a subscription at a replica that is unreachable or temporarily refuses it."""
+
+TOO_MANY_WATCHES = (
+    "the members have no room for another watch of this client: close other watches, or watch shorter queries"
+)
 
 KEPT_BYTES = 1_024
 """Length above which an answer to a query is replaced by a digest until a correct replica has confirmed it."""
@@ -133,10 +140,12 @@ class AdminQueries:
         quorum: Quorum,
         names: Sequence[str],
         unavailable: set[int] | None = None,
+        numbers: Iterator[int] | None = None,
     ) -> None:
         """Create an empty table of pending admin requests.
 
-        The client must keep `unavailable` up to date, because queries try available replicas first.
+        The client must keep `unavailable` up to date, because queries try available replicas first. Tables that
+        a node cannot tell apart must draw their request ids from the same `numbers`.
         """
         self._unavailable = set() if unavailable is None else unavailable
         self.quorum = quorum
@@ -146,7 +155,7 @@ class AdminQueries:
         self._pending: dict[int, _PendingQuery] = {}
         self._silent: set[int] = set()
         """Replicas that timed out in `ask_all` and have not responded to any request since."""
-        self._last_number = 0
+        self._numbers = numbers or count(1)
         self._closed = False
         self._clock = SystemClock()
         self._contacts = defaultdict[type, ReadContact](partial(ReadContact, secrets.randbelow(quorum.members)))
@@ -215,9 +224,9 @@ class AdminQueries:
             query.notify()
 
     def _open(self, operation: AdminOperation) -> tuple[int, _PendingQuery]:
-        self._last_number += 1
-        query = self._pending[self._last_number] = _PendingQuery(operation)
-        return self._last_number, query
+        number = next(self._numbers)
+        query = self._pending[number] = _PendingQuery(operation)
+        return number, query
 
     async def ask_all(self, operation: AdminOperation, send: SendQuery, timeout: float) -> list[AdminResponse | None]:
         """Query all replicas and return their responses by index, with None for each timeout.
@@ -253,13 +262,18 @@ class AdminQueries:
         """Send a request to all replicas, retrying after temporary refusals, and return the final responses.
 
         `wait_s` maps the responses so far to the number of seconds to wait for more. `require_open` raises to abort.
+
+        Raises:
+            Overloaded: The request is a watch, and so many replicas refuse it that a change could go unreported.
         """
         number, query = self._open(operation)
         began, end_at, send_at = anyio.current_time(), math.inf, dict[int, float]()
-        weak = self.quorum.weak
+        weak, is_watch, full = self.quorum.weak, isinstance(operation, AwaitChange), set[int]()
         try:
             while True:
                 require_open()
+                if is_watch:
+                    self._require_room(query, full)
                 if query.only_compares and weak != self.quorum.weak:
                     # Ask again: the new threshold might accept a short form whose body was not kept.
                     weak, end_at, query.responses = self.quorum.weak, math.inf, {}
@@ -279,8 +293,26 @@ class AdminQueries:
                     wake_at = min(wake_at, send_at[replica])
                 with anyio.CancelScope(deadline=wake_at):
                     await query.changed()
+        except BaseException:
+            for replica in tuple(query.missing) if is_watch else ():
+                send(replica, AdminRequest(number, CancelWatch()))
+            raise
         finally:
             del self._pending[number]
+
+    def _require_room(self, query: _PendingQuery, full: set[int]) -> None:
+        """Update `full`, the replicas whose latest response to a watch is that they have no room for it.
+
+        Raises:
+            Overloaded: These are more than f replicas.
+        """
+        for replica, response in query.responses.items():
+            if response.refusal is not None and response.refusal.code is RefusalCode.OVERLOADED:
+                full.add(replica)
+            else:
+                full.discard(replica)
+        if len(full) > self.quorum.faults:
+            raise Overloaded(TOO_MANY_WATCHES, MAX_RETRY_S)
 
     async def equal_reply(
         self, operation: AnyQuery, send: SendQuery, on_refusal: Callable[[Reason], None]
@@ -405,7 +437,7 @@ class AdminQueries:
     def _compare_replicas(self, operation: AdminOperation, send: SendQuery) -> None:
         """Send all replicas an empty read of the same kind, which delays no caller and runs no application code."""
         if isinstance(operation, AnyQuery) and self.quorum.members > 1:
-            self._last_number += 1
-            self._probe = self._last_number, self._contacts[type(operation)]
+            number = next(self._numbers)
+            self._probe = number, self._contacts[type(operation)]
             for replica in range(self.quorum.members):
-                send(replica, AdminRequest(self._last_number, replace(operation, query=READY_QUERY)))
+                send(replica, AdminRequest(number, replace(operation, query=READY_QUERY)))

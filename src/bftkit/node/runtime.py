@@ -725,6 +725,11 @@ class NodeRuntime(NodeTasks):
         """Start a query for a remote client (see `AdminHandler.read`)."""
         self._admin.read(number, query, reply, asker)
 
+    def release(self, asker: ClientConnection) -> None:
+        """Release the long polls of a closed connection."""
+        self._view.blocks.waiting.disconnect(asker)
+        self._view.watches.waiting.disconnect(asker)
+
     async def take_admin(self, ask: AdminRequest, reply: Reply, asker: ClientConnection | None = None) -> None:
         """Handle an administrative request (see `AdminHandler.take`)."""
         if self.is_running:

@@ -5,7 +5,15 @@ from typing import Any
 
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, doing_nothing, fails, rewriting
-from tests.node.history import test_backfill, test_feed, test_in_memory, test_remote, test_store, test_transactions
+from tests.node.history import (
+    test_backfill,
+    test_feed,
+    test_in_memory,
+    test_refused_watches,
+    test_remote,
+    test_store,
+    test_transactions,
+)
 
 _ONCE = test_feed.test_every_subscriber_sees_every_event_once_and_in_order, range(18)
 _QUICK_LIAR = test_feed.test_a_quick_liar_neither_slows_a_reader_down_nor_forges_bodies
@@ -141,6 +149,24 @@ MUTANTS = (
         "node.history.waiting:Waiting.add",
         rewriting("not self._usage.has_room(waiter.holder, 2 * MAX_WAITING, waiter.weight)", "False"),
         test_in_memory.test_a_slow_reader_leaves_nothing_at_the_node_and_waiting_requests_are_limited,
+    ),
+    _mutant(
+        "a refused watch is retried in silence",
+        "The watcher keeps an old value, and gets no error.",
+        "client.admin_queries:AdminQueries._require_room",
+        rewriting("len(full) > self.quorum.faults", "False"),
+        test_refused_watches.test_f_members_cannot_end_a_watch,
+        {0, 1},
+        True,
+    ),
+    _mutant(
+        "one member ends a watch",
+        "A Byzantine member can end the watches of every client.",
+        "client.admin_queries:AdminQueries._require_room",
+        rewriting("len(full) > self.quorum.faults", "full"),
+        test_refused_watches.test_f_members_cannot_end_a_watch,
+        {0},
+        False,
     ),
     _mutant(
         "the rest of a failed write stays",

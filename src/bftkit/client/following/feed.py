@@ -146,6 +146,9 @@ class Feed:
         """Wait until a correct member's answer to a query differs from `answer`.
 
         If that member is lagging, the differing answer may be older than `answer`.
+
+        Raises:
+            Overloaded: The members have no room for the watch.
         """
         queries, request = self._queries, AwaitChange(query, sha256(answer).digest())
         await queries.gather(

@@ -264,6 +264,7 @@ class Subscriptions(Routed, ABC):
             TypeError: `method` is not a query, or the arguments do not match its signature.
             Rejected: The query was rejected.
             CommandFailed: The query raised an exception other than `Rejected`.
+            Overloaded: The members have no room for another watch of this client's certificate.
         """
         procedure = procedure_of(method)
         if not procedure.is_query:

@@ -45,6 +45,7 @@ _ALWAYS_SERVED = (
 
 HistoryOperation = (
     admin_messages.Subscription
+    | admin_messages.CancelWatch
     | admin_messages.GetBodies
     | admin_messages.FindTransaction
     | admin_messages.ProveBatch
@@ -69,6 +70,9 @@ async def serve_history(
         case admin_messages.AwaitChange():
             waiter.weight += len(operation.query) // 1024
             watches.add(operation, waiter)
+        case admin_messages.CancelWatch():
+            watches.waiting.cancel(waiter.asker, waiter.number)
+            return b""
         case admin_messages.GetBlocks():
             await blocks.list_after(operation.after, waiter)
         case admin_messages.GetBodies():
@@ -130,7 +134,7 @@ class AdminHandler:
             if asker is not None:  # use a weak reference, so that a closed connection's buffers can be freed
                 self._node.driver.handle(ConfirmationsWanted(0, operation.nonce, weakref.ref(asker), asker.holder))
         elif not isinstance(operation, admin_messages.Listen):
-            waiter = Waiter(ask.id, reply, b"" if asker is None else asker.holder)
+            waiter = Waiter(ask.id, reply, b"" if asker is None else asker.holder, asker)
             height = self._node.apply_loop.executor.height
             await respond(ask.id, reply, self._perform(operation, waiter, asker, height), lambda: height)
 
@@ -162,7 +166,7 @@ class AdminHandler:
 
     async def _perform(
         self,
-        operation: admin_messages.NodeOperation | admin_messages.Subscription,
+        operation: admin_messages.NodeOperation | admin_messages.Subscription | admin_messages.CancelWatch,
         waiter: Waiter,
         asker: ClientConnection | None,
         height: int,

@@ -51,6 +51,10 @@ class Administration(Protocol):
         """Answer an admin request other than a read."""
         ...
 
+    def release(self, asker: Any) -> None:
+        """Release the long polls of a closed connection."""
+        ...
+
 
 class ClientFrames:
     """A `ClientHandler` that dispatches requests from remote clients and the in-process client."""
@@ -93,6 +97,7 @@ class ClientFrames:
         """Discard the state kept for a closed connection."""
         self.requests.disconnect(connection)
         self._pauses.pop(connection, None)
+        self._admin.release(connection)
 
     def take(self, connection: Connection, requests: Sequence[bytes | memoryview]) -> None:
         """Queue encoded client requests for the member to process."""

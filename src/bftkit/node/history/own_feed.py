@@ -5,6 +5,7 @@ A response from a single node is sufficient, because a program trusts its own no
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import count
 
 from bftkit.client.admin_messages import AdminRequest
 from bftkit.client.admin_queries import AdminQueries
@@ -12,6 +13,9 @@ from bftkit.client.following.feed import Feed
 from bftkit.core.epoch import Genesis
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.node.runtime import NodeTasks
+
+_NUMBERS = count(1)
+"""The request ids of all feeds in this process, which share no connection that could tell them apart."""
 
 
 def own_feed(
@@ -21,7 +25,7 @@ def own_feed(
 
     `find` returns None for a node that is not running.
     """
-    queries = AdminQueries(Quorum.of(FaultModel.CRASH, len(names)), names)
+    queries = AdminQueries(Quorum.of(FaultModel.CRASH, len(names)), names, numbers=_NUMBERS)
 
     def send(index: int, request: AdminRequest) -> bool:
         runtime = find(names[index])

@@ -3,7 +3,7 @@
 Both the number of pending requests and their waiting time are limited.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
 import anyio
 import msgspec
@@ -15,7 +15,7 @@ from bftkit.core.fair_share import Usage
 WAIT_S = 30.0
 """Timeout for a long-poll request, in seconds.
 
-Requests need no explicit cancellation, because a client that is still interested repeats its request.
+A client that is still interested repeats its request.
 """
 MAX_WAITING = 8_192
 """Maximum number of pending requests of one kind per client.
@@ -33,6 +33,8 @@ class Waiter(msgspec.Struct, eq=False):
     reply: Callable[[AdminResponse], None]
     holder: bytes
     """The name in the client's certificate, or empty for the embedding program."""
+    asker: Hashable = None
+    """The client's connection, or None for the embedding program."""
     weight: int = 1
     deadline: float = 0.0
 
@@ -47,6 +49,8 @@ class Waiting:
         """
         self._forget = forget
         self._waiters: dict[Waiter, None] = {}
+        self._by_asker: dict[Hashable, dict[int, Waiter]] = {}
+        """The latest pending request with each id, by connection."""
         self._usage = Usage()
         self._wake = anyio.Event()
 
@@ -63,6 +67,7 @@ class Waiting:
             return False
         self._usage.add(waiter.holder, waiter.weight)
         self._waiters[waiter], waiter.deadline = None, anyio.current_time() + WAIT_S
+        self._by_asker.setdefault(waiter.asker, {})[waiter.number] = waiter
         self._wake.set()
         return True
 
@@ -71,8 +76,20 @@ class Waiting:
         if waiter in self._waiters:
             del self._waiters[waiter]
             self._usage.add(waiter.holder, -waiter.weight)
+            if (own := self._by_asker.get(waiter.asker, {})).get(waiter.number) is waiter:
+                del own[waiter.number]
             self._forget(waiter)
             waiter.reply(AdminResponse(waiter.number, body, refusal=refusal))
+
+    def cancel(self, asker: Hashable, number: int) -> None:
+        """Release one request of a connection, if it is still pending."""
+        if (waiter := self._by_asker.get(asker, {}).get(number)) is not None:
+            self.answer(waiter, refusal=NOTHING_NEW)
+
+    def disconnect(self, asker: Hashable) -> None:
+        """Release the requests of a closed connection."""
+        for waiter in self._by_asker.pop(asker, {}).values():
+            self.answer(waiter, refusal=NOTHING_NEW)
 
     def refuse_all(self, reason: Reason) -> None:
         """Refuse all pending requests."""

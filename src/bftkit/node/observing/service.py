@@ -112,8 +112,13 @@ class ObserverService:
 
         The reply to a subscription may be sent after this method returns.
         """
-        waiter = Waiter(ask.id, reply, asker.holder if asker else b"")
+        waiter = Waiter(ask.id, reply, asker.holder if asker else b"", asker)
         await respond(ask.id, reply, self._perform(ask.operation, waiter), lambda: self._executor.height)
+
+    def release(self, asker: ClientConnection) -> None:
+        """Release the long polls of a closed connection."""
+        self.blocks.waiting.disconnect(asker)
+        self.watches.waiting.disconnect(asker)
 
     async def _perform(self, operation: admin_messages.AdminOperation, waiter: Waiter) -> bytes | None:
         """Perform an admin operation on this observer.

@@ -59,7 +59,7 @@ PERMISSIONS = (
     Permission(
         "query the application",
         _CLIENTS,
-        ("StaleQuery", "LinearizableQuery", "AwaitChange", "Listen"),
+        ("StaleQuery", "LinearizableQuery", "AwaitChange", "CancelWatch", "Listen"),
     ),
     Permission(
         "read the status", _CLIENTS, ("GetStatus", "GetMachine", "GetExplanation", "GetEpochs", "IsChangeClosed")
