@@ -38,6 +38,7 @@ from .app.typed.table import Scan as Scan, Selection as Selection, Table as Tabl
 from .app.typed.timers import schedule as schedule, unschedule as unschedule
 from .client.client import Client as Client
 from .client.config import ClientSettings as ClientSettings
+from .client.routing import RoutingClient as RoutingClient
 from .client.following.subscriptions import Block as Block, Subscriptions as Subscriptions
 from .client.following.transactions import ExecutedTransaction as ExecutedTransaction
 from .client.ordered_reads import QueryResult as QueryResult
