@@ -31,20 +31,20 @@ from .app.typed.procedures import (
     sample_query as sample_query,
 )
 from .app.typed.replicated import Replicated as Replicated
-from .app.typed.row_proof import RowProof as RowProof
+from .app.typed.row_proof import RowProof as RowProof, advance_anchor as advance_anchor
 from .app.typed.shapes import renamed_from as renamed_from, retired as retired
 from .app.typed.signed import sign_transaction as sign_transaction
 from .app.typed.table import Scan as Scan, Selection as Selection, Table as Table
 from .app.typed.timers import schedule as schedule, unschedule as unschedule
 from .client.client import Client as Client
 from .client.config import ClientSettings as ClientSettings
-from .client.routing import RoutingClient as RoutingClient
 from .client.following.subscriptions import Block as Block, Subscriptions as Subscriptions
 from .client.following.transactions import ExecutedTransaction as ExecutedTransaction
 from .client.ordered_reads import QueryResult as QueryResult
 from .client.receipt import Receipt as Receipt
 from .client.repeated import RepeatedCommand as RepeatedCommand
 from .client.retry_policy import SessionPolicy as SessionPolicy
+from .client.routing import RoutingClient as RoutingClient
 from .client.status.node_status import NodeStatus as NodeStatus
 from .core.engine import ConsensusEngine as ConsensusEngine, EngineSpec as EngineSpec
 from .core.membership import Member as Member
@@ -101,6 +101,7 @@ from .protocol.reconfig.governance import (
     EngineChoice as EngineChoice,
     RequestedChange as RequestedChange,
 )
+from .protocol.reconfig.trust import TrustAnchor as TrustAnchor
 from .protocol.state.database import Database as Database
 from .protocol.wire.auth import SigningKey as SigningKey
 from .protocol.wire.framing import Frame as Frame, FrameType as FrameType

@@ -208,10 +208,14 @@ def test_the_client_executes_each_command_once_though_the_cluster_pauses(tmp_pat
         run(tmp_path, "bftkit", "down", "net")
 
 
-def test_the_transfer_reaches_the_other_group(tmp_path: Path) -> None:
-    example("sharded_bank.py", tmp_path)
-    output = run(tmp_path, "python", example("transfer.py", tmp_path).name)
-    assert output.splitlines() == ["ann in group 0 has 70", "eve in group 1 has 30"]
+@pytest.mark.page("docs/library/several-clusters.md")
+def test_the_transfer_reaches_the_other_cluster(page: Page) -> None:
+    """The commands for Kubernetes run in `tests/outside`."""
+    example("transfer.py", page.directory)
+    example("transfer_bank.py", page.directory)
+    example("transfer_peers.py", page.directory)
+    page.run(before="kubectl")
+    page.steps.clear()
 
 
 def test_the_hash_chain_has_the_documents_in_order(tmp_path: Path) -> None:

@@ -134,18 +134,15 @@ def judge_proof(proof: CommandProof, anchor_path: Path | None) -> ProofVerdict:
     )
 
 
-def judge_row_proof(
-    evidence: RowEvidence, anchor_path: Path | None, table: StateField | None, group: int | None = None
-) -> RowVerdict:
+def judge_row_proof(evidence: RowEvidence, anchor_path: Path | None, table: StateField | None) -> RowVerdict:
     """Verify a row proof, using the trust anchor at `anchor_path` if given.
 
-    If `table` is given, the row is decoded with the table's row type. If `group` is given, the proof must come from
-    that group.
+    If `table` is given, the row is decoded with the table's row type.
     """
     proof: RowProof[Any] = RowProof(evidence, table)
     problem, row, exists = None, None, None
     try:
-        row = proof.verify(anchor_path or evidence.genesis, group=group)
+        row = proof.verify(anchor_path or evidence.genesis)
         exists = row is not None or evidence.value() is not None
     except NotProved as error:
         problem = str(error)

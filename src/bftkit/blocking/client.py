@@ -11,6 +11,7 @@ from bftkit.client.client import Client
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, Receipt, unknown_if_closed
 from bftkit.core.shard_router import ShardKey
+from bftkit.protocol.reconfig.trust import TrustAnchor
 
 
 class BlockingClient(LoopThread[Client]):
@@ -40,6 +41,11 @@ class BlockingClient(LoopThread[Client]):
     def public_key(self) -> bytes:
         """The public key that `caller()` returns in this client's commands."""
         return self._opened.public_key
+
+    @property
+    def trust_anchor(self) -> TrustAnchor:
+        """The newest epoch that this client has verified, with which another cluster can verify this cluster's rows."""
+        return self._opened.trust_anchor
 
     @property
     def cluster_id(self) -> bytes:

@@ -7,7 +7,6 @@ import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import (
-    Integer,
     as_plain,
     emit,
     json_option,
@@ -74,10 +73,9 @@ def _verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     metavar="MODULE:CLASS",
     help="The cluster's typed class. Without it, row attributes that have their default value are omitted.",
 )
-@click.option("--group", type=Integer(0), show_default="the key's group", help="The group that a row must come from.")
 @click.option("--chain", "is_chain", is_flag=True, help="PATH is an epoch chain, not a proof.")
 @json_option
-def verify(path: Path, anchor: Path | None, application: str, group: int | None, is_chain: bool, as_json: bool) -> int:
+def verify(path: Path, anchor: Path | None, application: str, is_chain: bool, as_json: bool) -> int:
     """Verify a proof or an epoch chain offline.
 
     PATH is a file from `prove`. With --chain, it is a file from `engine history --export`, or a directory that contains
@@ -93,7 +91,7 @@ def verify(path: Path, anchor: Path | None, application: str, group: int | None,
 
     is_row = not is_chain and has_kind(path, ROW_PROOF_FORMAT)
     if not is_row:
-        refuse_options(("--group", "--application"), "applies only to row proofs")
+        refuse_options(("--application",), "applies only to row proofs")
     # The caller chooses the check. A chain without transitions needs no signature, and must not pass as a proof.
     if is_chain:
         if anchor is not None and (anchor.is_dir() or has_kind(anchor, CHAIN_FORMAT)):
@@ -104,7 +102,7 @@ def verify(path: Path, anchor: Path | None, application: str, group: int | None,
     if anchor is None and (beside := _genesis_beside(path)):
         anchor = beside.parent
     if is_row:
-        return _verify_row(path, anchor, application, group, as_json)
+        return _verify_row(path, anchor, application, as_json)
     verdict = judge_proof(read_proof(path), anchor)
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"
@@ -116,7 +114,7 @@ def verify(path: Path, anchor: Path | None, application: str, group: int | None,
     return FINE if verdict.ok else CHECK_FAILED
 
 
-def _verify_row(file: Path, anchor: Path | None, application: str, group: int | None, as_json: bool) -> int:
+def _verify_row(file: Path, anchor: Path | None, application: str, as_json: bool) -> int:
     from bftkit.admin.proof_file import judge_row_proof
     from bftkit.app.typed.keys import decode_key
     from bftkit.app.typed.machine import TypedMachine
@@ -130,7 +128,7 @@ def _verify_row(file: Path, anchor: Path | None, application: str, group: int | 
         if not isinstance(machine, TypedMachine):
             raise ConfigurationError(f"{application} is not a typed class, so it has no tables")
         table = machine.interface.table(decode_key(evidence.row)[0])
-    verdict = judge_row_proof(evidence, anchor, table, group)
+    verdict = judge_row_proof(evidence, anchor, table)
     if verdict.problem is not None:
         text = f"not proved: {verdict.problem}"
     else:

@@ -40,6 +40,7 @@ from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.host.embedding.lifetime import Openable
+from bftkit.protocol.reconfig.trust import TrustAnchor
 from bftkit.protocol.wire.auth import SigningKey
 
 if TYPE_CHECKING:
@@ -188,6 +189,11 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     def limits(self) -> Limits:
         """The limits of the newest epoch that this client knows."""
         return self._runtime.limits
+
+    @property
+    def trust_anchor(self) -> TrustAnchor:
+        """The newest epoch that this client has verified, with which another cluster can verify this cluster's rows."""
+        return self._runtime.trust_anchor
 
     async def __aenter__(self) -> Self:
         if self.groups[0]._task is not None:

@@ -29,6 +29,7 @@ from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import MalformedMessage, NotReady, Rejected
 from bftkit.protocol.reconfig.epoch_chain import links_to
 from bftkit.protocol.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
+from bftkit.protocol.reconfig.trust import TrustAnchor
 from bftkit.protocol.wire.auth import verify
 
 T = TypeVar("T")
@@ -97,7 +98,7 @@ class ClientProofs:
             evidence = RowEvidence(
                 row, genesis, tuple(self._epochs.links), answer.checkpoint, answer.steps, answer.schema_steps
             )
-            evidence.value()
+            evidence.value_since(TrustAnchor.of(genesis, evidence.links))
             evidence.table_schema()
             return evidence
 

@@ -50,11 +50,12 @@ from bftkit.core.epoch import EpochConfig, Genesis, Limits
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import Activity, ActivityCode, NotReady
+from bftkit.errors import Activity, ActivityCode, ConfigurationError, NotReady
 from bftkit.host.clock import SystemClock
 from bftkit.host.embedding.home import Home
 from bftkit.host.embedding.scheduled_call import ScheduledCall
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
+from bftkit.protocol.reconfig.trust import TrustAnchor
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.trace_note import TraceNote, encode_note
 
@@ -601,6 +602,13 @@ class ClientRuntime:
     def links(self) -> Sequence[EpochTransition]:
         """The epoch transitions that the client has verified."""
         return self._epochs.links
+
+    @property
+    def trust_anchor(self) -> TrustAnchor:
+        """The newest epoch that the client has verified."""
+        if self._epochs.genesis is None:
+            raise ConfigurationError("this client has no trust anchor: it was opened without the cluster's genesis")
+        return TrustAnchor.of(self._epochs.genesis, self._epochs.links)
 
     @property
     def application_version(self) -> int:

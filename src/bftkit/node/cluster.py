@@ -46,6 +46,7 @@ from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.history.own_feed import own_feed
 from bftkit.node.node import Node
 from bftkit.plugins import load_engine
+from bftkit.protocol.reconfig.trust import TrustAnchor
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.replication.replica.inputs import TimeWanted
 from bftkit.replication.replica.settings import ReplicaSettings, ReplicaTuning
@@ -161,6 +162,11 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self.tuning: ReplicaTuning | None = None
         self.operator: SigningKey | None = None
         """The operator key that the nodes use to request reconfigurations."""
+
+    @property
+    def trust_anchor(self) -> TrustAnchor:
+        """The newest epoch of the first running node, with which another cluster can verify this cluster's rows."""
+        return TrustAnchor.of(self.genesis, self._first_node().runtime.replica.transitions)
 
     @property
     def cluster_id(self) -> bytes:

@@ -2,7 +2,7 @@
 
 from bftkit.app.execution.shard import Shard
 from tests.batteries import test_ledger
-from tests.client.routing import test_members, test_transfer
+from tests.client.routing import test_members
 from tests.host.config import test_groups
 from tests.mutants.runner import Mutant, answering, doing_nothing, fails, rewriting
 
@@ -43,34 +43,6 @@ MUTANTS = (
         "bftkit.app.typed.active_schema:ActiveSchema._require",
         rewriting("shard().groups > 1", "False"),
         fails(test_members.test_only_members_of_a_sharded_cluster_compare_shard_by),
-    ),
-    Mutant(
-        "routing: any group proves a row",
-        "A row that exists is proved absent.",
-        "bftkit.app.typed.row_proof:RowProof.verify",
-        rewriting("self.group != expected", "False"),
-        fails(test_members.test_no_other_group_proves_that_a_row_is_absent),
-    ),
-    Mutant(
-        "routing: a genesis that lists the groups is one of them",
-        "A client forges money with a group of its own.",
-        "bftkit.app.execution.shard:Shard.has_group",
-        rewriting("first.cluster_digest() in self.digests", "True"),
-        fails(test_transfer.test_forged_proofs_move_no_money),
-    ),
-    Mutant(
-        "routing: the key in a proof nests without bound",
-        "Members disagree on the result of a command that verifies a proof.",
-        "bftkit.app.typed.keys:_decode",
-        rewriting("depth >= MAX_DEPTH", "False"),
-        fails(test_transfer.test_the_verdict_on_a_nested_proof_does_not_depend_on_the_stack),
-    ),
-    Mutant(
-        "routing: trust anchors outlive a restore",
-        "A restored group refuses all proofs of another group.",
-        "bftkit.app.typed.row_proof:_anchor_key",
-        rewriting("first.cluster_digest()", "bytes([first.config.group])"),
-        fails(test_transfer.test_a_restored_cluster_accepts_its_own_proofs_and_no_earlier_ones),
     ),
     Mutant(
         "routing: a ledger ignores its group",

@@ -1,32 +1,32 @@
 """Proofs of a table row's value or absence, which can be verified using only the cluster's trust anchor.
 
-Verification takes three steps: follow the signed epoch transitions from the first genesis to the members of an epoch,
+Verification takes three steps: follow the signed epoch transitions from a trusted genesis to the members of an epoch,
 verify their signatures on a state root, and follow the hashes from that root to the row.
+
+An application that verifies the rows of another cluster stores a `TrustAnchor` in its own state, and advances it one
+epoch at a time (decision 0134). Nothing in this module reads or writes the replicated state.
 """
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, Generic, Literal, TypeVar, cast
+from typing import Any, Final, Generic, Literal, Self, TypeVar, cast
 
 import msgspec
 
 from bftkit.app.execution.command_proof import NotProved
-from bftkit.app.execution.shard import Shard
 from bftkit.app.typed.encoding import decode_plain
-from bftkit.app.typed.keys import KeyCodec, decode_key, encode_key
+from bftkit.app.typed.keys import decode_key, encode_key
 from bftkit.app.typed.replicated import StateField
 from bftkit.app.typed.schema import FieldSchema, decode_field_schema, field_differences, schema_row_of
 from bftkit.app.typed.table import Table
-from bftkit.app.typed.timers import LIBRARY_FIELDS, executing_state
-from bftkit.app.typed.values import ValueCodec
 from bftkit.core.bounds import Payload
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
-from bftkit.core.ids import DECODE_ERRORS
+from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ConfigurationError, StateDamaged
 from bftkit.host.config.chain_file import read_anchor
 from bftkit.host.config.file_format import read_json_file
-from bftkit.protocol.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
+from bftkit.protocol.reconfig.epoch_chain import BrokenChain, EpochTransition, WholeChain, links_to, verify_epoch_chain
 from bftkit.protocol.reconfig.inclusion_proof import certification_problem, genesis_for_checkpoint
 from bftkit.protocol.reconfig.trust import TrustAnchor
 from bftkit.protocol.state.proof import ProofSteps, proved_value
@@ -35,8 +35,6 @@ from bftkit.protocol.wire.auth import verify
 V = TypeVar("V")
 
 ROW_PROOF_FORMAT: Final = "bftkit row proof 1"
-_FIELD = LIBRARY_FIELDS + "anchors"
-_ANCHORS = _FIELD, KeyCodec(_FIELD, bytes, _FIELD), ValueCodec(TrustAnchor, _FIELD)
 
 _MALFORMED = ValueError, IndexError, TypeError, RecursionError, OverflowError
 
@@ -50,7 +48,7 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     row: Payload
     """The encoded row key (see `bftkit.app.typed.keys`)."""
     genesis: Genesis
-    """The genesis of the first epoch, which the verifier must compare with its trusted genesis."""
+    """The genesis of the first epoch, or of a later one after `since`. The verifier compares it with its anchor."""
     links: WholeChain
     """The epoch transitions after `genesis`, at least up to the epoch whose members certified the checkpoint."""
     checkpoint: CheckpointCertificate
@@ -66,20 +64,40 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         Raises:
             NotProved: The proof does not verify against `anchor`, which defaults to `genesis`.
         """
-        try:
-            problem = self.genesis.first_epoch_problem()
-            if problem is None:
-                verify_epoch_chain(self.genesis, self.links, verify)
-                signers = genesis_for_checkpoint(self.genesis, self.links, self.checkpoint)
-                problem = certification_problem(signers, self.checkpoint, verify, in_proof=True)
-            if problem is None:
-                anchor = anchor or TrustAnchor.of(self.genesis)
-                problem = anchor.proof_problem(self.genesis, self.links, self.checkpoint)
-            if problem is None:
-                return proved_value(self.checkpoint.checkpoint, self.row, self.steps)
-        except (BrokenChain, StateDamaged) as error:
-            problem = str(error)
-        raise NotProved(problem)
+        if (problem := self.genesis.first_epoch_problem()) is not None:
+            raise NotProved(problem)
+        return _verified_value(self, anchor or TrustAnchor.of(self.genesis))
+
+    def value_since(self, anchor: TrustAnchor) -> bytes | None:
+        """Verify the proof like `value`, but start at the anchor's epoch instead of the first epoch.
+
+        Raises:
+            NotProved: The proof does not continue from `anchor`, or does not verify.
+        """
+        return _verified_value(self.since(anchor), anchor)
+
+    def since(self, anchor: TrustAnchor) -> Self:
+        """Return this evidence without the epochs before the anchor's.
+
+        The anchor does not identify earlier epochs, and a restored cluster may have the same keys. A checkpoint from an
+        earlier epoch is therefore refused even if its signers are still members.
+
+        Raises:
+            NotProved: The evidence does not contain the anchor's epoch, or was signed before that epoch.
+        """
+        first = self.genesis.config.epoch
+        known = anchor.epoch - first
+        if known < 0:
+            raise NotProved(f"the proof starts in epoch {first}, but the trust anchor has epoch {anchor.epoch}")
+        if (signed := first + len(links_to(self.links, self.checkpoint))) < anchor.epoch:
+            raise NotProved(
+                f"the proof is signed in epoch {signed}, but the trust anchor has epoch {anchor.epoch}: request a new "
+                "proof"
+            )
+        genesis = self.links[known - 1].genesis() if known else self.genesis
+        if genesis.digest() != anchor.genesis:
+            raise NotProved("the proof is from another cluster")
+        return msgspec.structs.replace(self, genesis=genesis, links=self.links[known:])
 
     def table_schema(self) -> FieldSchema | None:
         """Return the table's schema at the checkpoint, or None if the table does not exist.
@@ -105,6 +123,59 @@ class RowEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if found and field_differences(table.name, table.schema, proved):
             return f"this program does not match the schema in the proof: {'; '.join(found)}"
         return None
+
+
+def _verified_value(evidence: RowEvidence, anchor: TrustAnchor) -> bytes | None:
+    genesis, links, checkpoint = evidence.genesis, evidence.links, evidence.checkpoint
+    try:
+        verify_epoch_chain(genesis, links, verify)
+        signers = genesis_for_checkpoint(genesis, links, checkpoint)
+        problem = certification_problem(signers, checkpoint, verify, in_proof=True)
+        problem = problem or anchor.proof_problem(genesis, links, checkpoint)
+        if problem is None:
+            return proved_value(checkpoint.checkpoint, evidence.row, evidence.steps)
+    except (BrokenChain, StateDamaged) as error:
+        problem = str(error)
+    raise NotProved(problem)
+
+
+class _AnchorStep(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """An epoch transition with the genesis that it follows, of which an anchor holds only the digest."""
+
+    genesis: Genesis
+    link: EpochTransition
+
+
+def advance_anchor(anchor: TrustAnchor, transition: bytes) -> TrustAnchor:
+    """Verify one epoch transition of another cluster, and return the anchor to store instead of the old one.
+
+    The members of the anchor's epoch have signed the transition, so the client that delivers it need not be trusted.
+
+    Args:
+        anchor: The trust anchor of the other cluster.
+        transition: One of the transitions that `RowProof.split` returns.
+
+    Returns:
+        The anchor of the next epoch, or `anchor` itself if it is already past the transition.
+
+    Raises:
+        NotProved: The transition is malformed, is from another cluster, skips an epoch, or is not validly signed.
+    """
+    try:
+        step = msgspec.msgpack.decode(transition, type=_AnchorStep)
+    except _MALFORMED as error:  # its text depends on the versions of libraries, and replicas must agree
+        raise NotProved("malformed epoch transition: expected the output of `RowProof.split`") from error
+    epoch = step.genesis.config.epoch
+    if epoch < anchor.epoch:
+        return anchor
+    if epoch > anchor.epoch:
+        raise NotProved(f"the transition starts in epoch {epoch}, but the trust anchor has epoch {anchor.epoch}")
+    if step.genesis.digest() != anchor.genesis:
+        raise NotProved("the transition is from another cluster")
+    try:
+        return TrustAnchor.of(verify_epoch_chain(step.genesis, (step.link,), verify))
+    except BrokenChain as error:
+        raise NotProved(str(error)) from error
 
 
 def table_field(table: Table[Any, Any]) -> StateField:
@@ -149,53 +220,42 @@ class RowProof(Generic[V]):
 
         Later commands may have changed the row.
         """
-        self.group: int = evidence.genesis.config.group if evidence.genesis.groups else 0
-        """Number of the group that certified the state, or 0 without sharding."""
 
-    def verify(self, anchor: str | Path | Genesis | Shard, *, group: int | None = None) -> V | None:
+    def verify(self, anchor: str | Path | Genesis | TrustAnchor) -> V | None:
         """Verify the proof without the cluster or its engines.
 
         The signers must have the keys and the fault model of the newest epoch that the anchor or the proof contains.
         A genesis is the weakest anchor: an attacker with a quorum of the keys of any past epoch can prove anything.
 
+        Verification changes nothing, so commands, checks and queries may all call it with a `TrustAnchor`.
+
         Args:
             anchor: What the verifier trusts: a `chain.json`, a client's directory (its `chain.json` if it has one), a
-                `genesis.toml`, or the `genesis` of a `Cluster`. A command passes `shard()` to verify a row of another
-                group. Its group then stores the newest epoch of that group, as the anchor for later commands.
-            group: The group that the proof must come from; by default the group of its key.
+                `genesis.toml`, the `genesis` of a `Cluster`, or a `TrustAnchor`. A `TrustAnchor` accepts only proofs
+                that were signed in its epoch or later.
 
         Returns:
             The row, or None if the key has no row.
 
         Raises:
-            NotProved: The proof is from another cluster or group, its signers are no longer trusted, it is invalid, or
-                the table has an incompatible schema.
+            NotProved: The proof is from another cluster, its signers are no longer trusted, it is invalid, or the table
+                has an incompatible schema.
             ConfigurationError: The anchor cannot be read.
         """
-        evidence, trusted = self._evidence, None
-        stored = _stored_anchors() if isinstance(anchor, Shard) else {}
-        if isinstance(anchor, Genesis) and anchor.groups:
-            anchor = Shard.of(anchor)
-        if isinstance(anchor, Shard):
-            problem = None if anchor.has_group(evidence.genesis) else "the proof is from another cluster"
-            trusted = None if problem else stored.get(_anchor_key(evidence.genesis))
+        evidence = self._evidence
+        if isinstance(anchor, TrustAnchor):
+            data = evidence.value_since(anchor)
         elif isinstance(anchor, Genesis):
-            problem = None if anchor.digest() == evidence.genesis.digest() else "the proof is from another cluster"
+            if anchor.digest() != evidence.genesis.digest():
+                raise NotProved("the proof is from another cluster")
+            data = evidence.value()
         else:
             trusted, problem = read_anchor(Path(anchor), evidence.genesis)
-        if problem is not None:
-            raise NotProved(problem)
-        # Every other group can prove that it lacks the row.
-        expected = Shard.of(evidence.genesis).group_of(self.key) if group is None else group
-        if self.group != expected:
-            raise NotProved(
-                f"group mismatch: the proof is from group {self.group}, but the row belongs to group {expected}"
-            )
-        data = evidence.value(trusted)
+            if problem is not None:
+                raise NotProved(problem)
+            data = evidence.value(trusted)
         if self._field is not None and (problem := evidence.schema_problem(self._field)):
             raise NotProved(problem)
-        if len(evidence.links) > (trusted.epoch if trusted else 0):
-            stored[_anchor_key(evidence.genesis)] = TrustAnchor.of(evidence.genesis, evidence.links)
         try:
             # A key of the wrong type is always absent, but could be mistaken for a key that exists.
             if self._field is not None:
@@ -206,19 +266,41 @@ class RowProof(Generic[V]):
             raise NotProved(f"key or row type mismatch: {error}") from error
 
     def encode(self) -> bytes:
-        """Serialize the proof, for example to pass it to a command.
+        """Serialize the proof with all of its epoch transitions.
+
+        The result grows with each epoch. To pass a proof to a command, use `split`.
 
         Returns:
             JSON bytes that `decode` accepts.
         """
         return msgspec.json.encode(self._evidence)
 
+    def split(self, anchor: TrustAnchor) -> tuple[list[bytes], bytes]:
+        """Serialize the proof for another cluster, in pieces whose size does not depend on the number of epochs.
+
+        Args:
+            anchor: The trust anchor that the other cluster stores for this proof's cluster.
+
+        Returns:
+            The epoch transitions that the other cluster lacks, to pass to `advance_anchor` in order; and the proof
+            without any transition, for `decode`, which verifies against the advanced anchor.
+
+        Raises:
+            NotProved: The anchor is from another cluster, or is newer than the proof.
+        """
+        evidence = self._evidence.since(anchor)
+        genesis, transitions = evidence.genesis, []
+        for link in links_to(evidence.links, evidence.checkpoint):
+            transitions.append(canonical(_AnchorStep(genesis, link)))
+            genesis = link.genesis()
+        return transitions, msgspec.json.encode(msgspec.structs.replace(evidence, genesis=genesis, links=()))
+
     @classmethod
     def decode(cls, data: bytes, table: Table[Any, V]) -> "RowProof[V]":
         """Deserialize a proof without verifying it.
 
         Args:
-            data: The bytes returned by `encode`.
+            data: The bytes returned by `encode` or `split`.
             table: The expected table, such as `Bank.accounts`.
 
         Returns:
@@ -275,17 +357,6 @@ class RowProof(Generic[V]):
 
     def __repr__(self) -> str:
         return f"<RowProof of {self.table}[{self.key!r}] at height {self.height}>"
-
-
-def _anchor_key(first: Genesis) -> bytes:
-    """Identify a group by its digest, because a restored cluster keeps the group numbers but starts new chains."""
-    return first.cluster_digest()
-
-
-def _stored_anchors() -> Table[bytes, TrustAnchor] | dict[bytes, TrustAnchor]:
-    """Return the stored trust anchors of the groups, or an empty dict outside a typed command or hook."""
-    state = executing_state()
-    return {} if state is None else Table(state, *_ANCHORS)
 
 
 def read_row_evidence(path: Path) -> RowEvidence:

@@ -197,12 +197,6 @@ def unschedule(number: int) -> bool:
     return _current_timers().remove(number)
 
 
-def executing_state() -> ObjectState | None:
-    """Return the state of the running typed application, or None outside a command or hook."""
-    current = current_block.get()
-    return current[1].state if current is not None and isinstance(current[1], Timers) else None
-
-
 def executing_schema() -> ActiveSchema | None:
     """Return the active schema of the running typed application, or None outside a command or hook."""
     current = current_block.get()

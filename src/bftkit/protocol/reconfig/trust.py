@@ -73,10 +73,15 @@ def first_fork(one: Sequence[EpochTransition], other: Sequence[EpochTransition])
     return next((a.config.epoch for a, b in pairs if a.digest() != b.digest()), None)
 
 
-class TrustAnchor(msgspec.Struct, frozen=True, array_like=True):
-    """The newest epoch that a verifier knows to be genuine."""
+class TrustAnchor(msgspec.Struct, frozen=True):
+    """The newest epoch of a cluster that a verifier knows to be genuine.
+
+    `Client.trust_anchor` returns one. An application may store it in a field or a table, pass it to `RowProof.verify`,
+    and replace it with the result of `advance_anchor`.
+    """
 
     epoch: int
+    """The number of the epoch."""
     genesis: bytes
     """Digest of the epoch's genesis."""
     signers: bytes
@@ -87,8 +92,8 @@ class TrustAnchor(msgspec.Struct, frozen=True, array_like=True):
         """Create a trust anchor from a verified epoch chain.
 
         Args:
-            first: The genesis of the first epoch.
-            links: The transitions since the first epoch, already verified by the caller.
+            first: A trusted genesis.
+            links: The transitions since that genesis, already verified by the caller.
 
         Returns:
             The anchor for the last epoch in the chain.
@@ -106,16 +111,16 @@ class TrustAnchor(msgspec.Struct, frozen=True, array_like=True):
         keys can sign any height.
 
         Args:
-            first: The first genesis in the proof.
+            first: The first genesis in the proof, which must not be later than the anchor's epoch.
             links: The transitions in the proof, already verified by the caller.
             checkpoint: The checkpoint in the proof.
 
         Returns:
             The reason why the signers are not trusted, or None if they are.
         """
-        newest = self
-        if len(links) >= self.epoch:
-            if self.of(first, links[: self.epoch]) != self:
+        newest, known = self, self.epoch - first.config.epoch
+        if len(links) >= known:
+            if self.of(first, links[:known]) != self:
                 return f"epoch {self.epoch} in the proof does not match the trust anchor"
             newest = self.of(first, links)
         signed = self.of(first, links_to(links, checkpoint))
