@@ -43,13 +43,16 @@ from bftkit.admin.testnet import AUTHORITY_DIR, NewCluster
 from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.requests import (
     CloseSession,
+    ReadRequest,
+    RefusalCode,
     SignedCommands,
     request_statement,
     request_weight,
     sign_opening,
     sign_revocation,
 )
-from bftkit.client.admin_messages import SubmitChange
+from bftkit.cli.reconfiguration import dry_run_text, try_change
+from bftkit.client.admin_messages import GetBlocks, GetStatus, PauseGoverning, StaleQuery, SubmitChange, TryChange
 from bftkit.client.config import client_parts
 from bftkit.client.reconfigure import prepare
 from bftkit.core.authority import CertificateRole, Grant
@@ -66,6 +69,8 @@ from bftkit.node.frontend import client_listener
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.protocol.reconfig.change import Change, ChangeRequest
 from bftkit.protocol.reconfig.commands import ProposeChange
+from bftkit.protocol.wire.framing import FrameType, encode_frame
+from bftkit.protocol.wire.permissions import SenderRole
 from bftkit.replication.replica.inputs import OrderControlCommand, Submission, Submitted
 from tests.admin.organizations.parties import NAMES
 from tests.ports import base_port
@@ -310,35 +315,44 @@ async def test_it_cannot_lock_out_the_clients_or_operators_of_others():
 
 
 async def test_its_operator_cannot_harm_the_nodes_of_others():
-    async def ask(**fields: Any) -> Any:
-        answers = await client.admin.ask_until(["acme-1"], replace(request, **fields), anyio.current_time() + TIMEOUT_S)
-        return answers["acme-1"]
+    async def refusal(client: Client, operation: Any) -> str:
+        answers = await client.admin.ask_until(["acme-1"], operation, anyio.current_time() + TIMEOUT_S)
+        return str(answers["acme-1"].refusal)
 
-    async with attacked() as attack:
+    async with attacked() as attack, AsyncExitStack() as stack:
         client, node, options = await attack.client_of("dune"), attack.honest[0], BackupOptions(timeout_s=TIMEOUT_S)
         request = signed_snapshot_request(attack.genesis, client.public_key, attack.operator)
-        assert "own organization" in str((await ask(height=1, compacts=True)).refusal)
-
-        with patch("bftkit.node.backup.server.FOREIGN_SNAPSHOT_MS", 10**9):
-            wanted = set()
-            for _ in range(2):
-                await attack.order(attack.opening(attack.grant()))
-                for height in (10**9, attack.executor.height):
-                    await ask(height=height)
-                wanted.add(node.replica.commits._wanted_height)
-        assert len(wanted) == 1
-        assert 0 < min(wanted) < attack.executor.height
-
+        await attack.order(attack.opening(attack.grant()))
+        for fields in ({"compacts": True}, {}, {"chunk": 0}):
+            assert "own organization" in await refusal(client, replace(request, height=1, **fields))
+        assert node.replica.commits._wanted_height == 0
         with patch.object(node.audit._writer, "put") as recorded:
-            for _ in range(2 * KINDS):
-                await ask(height=1, chunk=0)
-        assert recorded.call_count == KINDS
+            for height in range(2 * KINDS):
+                await refusal(client, replace(request, height=height, chunk=0))
+        assert recorded.call_count <= KINDS
+
+        # With its operator's certificate, it gets no work done but the status and the delivery of signed requests.
+        opened = Client.open(attack.root / "dune", as_operator=True, sessions=0, open_timeout_s=TIMEOUT_S)
+        foreign = await stack.enter_async_context(opened)
+        change = Change(with_leader_share(attack.genesis.config, "dune-1", 2), 10**6)
+        for operation in (TryChange(change), PauseGoverning(1), request, StaleQuery(b""), GetBlocks(0)):
+            assert "an operator of another organization may not" in await refusal(foreign, operation)
+        assert await refusal(foreign, GetStatus()) == "None"
+        assert await foreign.admin.barrier(timeout=TIMEOUT_S) > 0
+        connection, before = await attack.connect(0, "admin"), node.member.requests.refusals[RefusalCode.INVALID]
+        read = attack.signed(ReadRequest(attack.key.public_key, bytes(16), b"query", b""))
+        with patch("bftkit.replication.member.requests.denial", return_value="denied") as denied:
+            connection.send(encode_frame(FrameType.REQUEST, canonical(read)))
+            await until(lambda: node.member.requests.refusals[RefusalCode.INVALID] > before)
+        denied.assert_called_once_with(SenderRole.FOREIGN_OPERATOR, "ReadRequest")
 
         async with Operator.open(attack.root / "dune", timeout=TIMEOUT_S) as operator:
             with patch("bftkit.node.reconfig.dry_run._time_roots", return_value=0) as measured:
-                change = Change(with_leader_share(attack.genesis.config, "dune-1", 2), 10**6)
-                assert len(await operator.dry_run(change)) == 4
-        assert all(call.args[0] is attack.member.apply_loop.executor for call in measured.call_args_list)
+                lines = dry_run_text(await try_change(operator, change, None)).splitlines()
+        assert [call.args[0] for call in measured.call_args_list] == [attack.member.apply_loop.executor]
+        assert lines[0] == "acme-1: not tried, because it belongs to another organization"
+        assert lines[3].startswith("dune-1: pbft")
+        assert lines[-1].endswith("if the members of the other organizations are ready too")
 
         # An honest organization still saves a backup, and compacts its own member.
         await save_backup(attack.root / "acme", attack.root / "backup", options)

@@ -66,7 +66,7 @@ async def test_it_cannot_invalidate_a_request_with_new_epochs_during_a_pause():
     async with attacked(governs=True) as attack, Operator.open(attack.root / "acme", timeout=TIMEOUT_S) as operator:
         for name in ("acme", "bolt"):
             assert await anyio.to_thread.run_sync(run, ["org", "pause", "--cluster", str(attack.root / name)]) == FINE
-        with pytest.raises(Rejected, match="its own organization"):
+        with pytest.raises(Rejected, match="your own organization"):
             await operator.pause_governing("bolt", 0)
         command = await signed_by_three(attack, operator)
         await attack.calls.call(Diaries.share, "dune-1", 2)

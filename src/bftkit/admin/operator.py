@@ -104,6 +104,7 @@ class Operator:
         genesis: Genesis,
         keys: Sequence[PrivateKey] = (),
         book: AddressBook | None = None,
+        organization: str = "",
     ) -> None:
         """Create an operator from an existing connection.
 
@@ -114,6 +115,7 @@ class Operator:
             genesis: The genesis of the first epoch.
             keys: The operator keys that sign requests.
             book: The known member addresses.
+            organization: The authority that issued the connection's certificate, or empty without TLS.
         """
         self.first = genesis
         self.genesis: Genesis = genesis
@@ -124,6 +126,7 @@ class Operator:
         self.book: AddressBook = book or AddressBook(genesis.cluster_digest())
         """The known member addresses."""
         self._keys = tuple(keys)
+        self._organization = organization
         self.requested: EpochConfig | None = None
         """The most recently requested configuration, which may not have taken effect yet."""
         self._pauses: dict[int, dict[str, tuple[int, int]]] = {}
@@ -157,7 +160,8 @@ class Operator:
         settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)
         async with Client(**{**parts, "settings": settings}) as client:
             keys, book = read_operator_keys(Path(where)), parts["connector"].book
-            yield cls(client.admin, parts["settings"].genesis, keys, book)
+            files = parts["connector"].dial.credentials
+            yield cls(client.admin, parts["settings"].genesis, keys, book, files.grant.authority if files else "")
 
     @property
     def configs(self) -> list[EpochConfig]:
@@ -354,35 +358,54 @@ class Operator:
             raise Rejected(problem)
         return change
 
+    def _others(self) -> list[str]:
+        """Return the members of other organizations, which do not try this operator's changes."""
+        members = self.genesis.config.members if self._organization else ()
+        return [each.name for each in members if each.authority != self._organization]
+
+    async def _try(self, change: Change) -> dict[str, tuple[DryRun | None, str]]:
+        """Return the result of a dry run, or the reason why there is none, for each member of this organization."""
+        own = set(self.genesis.config.names()).difference(others) if (others := self._others()) else None
+        answers = await self._replicas.ask(TryChange(change), timeout=ANSWER_S, only=own)
+        return {name: read_answer(answer, DryRun) for name, answer in answers.items()}
+
     async def _next_schema(self, upgrade: Change) -> bytes:
-        """Return the upgraded schema that the most replicas report, or empty bytes if too few agree.
+        """Return the upgraded schema that this organization's members report, or empty bytes if too few agree.
 
         Each member checks the result against its own schema before declaring itself ready.
+
+        Raises:
+            Rejected: The organization has no member.
         """
         offers: dict[bytes, list[bytes]] = {}
-        for answer in (await self._replicas.ask(TryChange(upgrade), timeout=ANSWER_S)).values():
-            if (result := read_answer(answer, DryRun)[0]) is not None and result.schema:
+        if not (results := await self._try(upgrade)):
+            raise Rejected(f"cannot plan an upgrade: {self._organization} has no member that reports the new schema")
+        for result, _ in results.values():
+            if result is not None and result.schema:
                 offers.setdefault(unpack_schema(result.schema), []).append(result.schema)
         most = max(offers.values(), key=len, default=[])
-        return min(most, key=len) if len(most) >= self.genesis.config.quorum.weak else b""
+        return min(most, key=len) if len(most) >= (1 if self._others() else self.genesis.config.quorum.weak) else b""
 
     async def dry_run(self, change: Change) -> dict[str, dict[str, Any]]:
-        """Ask every replica to test a change without applying it.
+        """Ask the members of this operator's organization to test a change without applying it.
 
         Args:
             change: The result of `plan`.
 
         Returns:
-            Each replica's `DryRun` as a dict, by name. If a replica gives no result, its dict has only `problem`.
+            Each member's `DryRun` as a dict, by name. If a member gives no result, its dict has only `problem`. For
+            the member of another organization, `problem` is None if the member responds.
         """
-        answers = await self._replicas.ask(TryChange(change), timeout=ANSWER_S)
-        results = {name: read_answer(answer, DryRun) for name, answer in answers.items()}
-        return {
+        results: dict[str, dict[str, Any]] = {
             name: {"problem": problem}
             if result is None
             else msgspec.to_builtins(msgspec.structs.replace(result, schema=msgspec.UNSET))
-            for name, (result, problem) in results.items()
+            for name, (result, problem) in (await self._try(change)).items()
         }
+        if others := self._others():
+            answers = await self._replicas.ask(GetEpochs(change.config.epoch), timeout=ANSWER_S, only=others)
+            results |= {name: {"problem": each.refusal and each.refusal.text} for name, each in answers.items()}
+        return results
 
     async def lacks_key(self, name: str, change: Change) -> bool:
         """Ask the member `name` whether it lacks the private key that `change` requires.

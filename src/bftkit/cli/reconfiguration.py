@@ -276,7 +276,7 @@ def print_problems(directory: "ClusterDirectory") -> None:
 
 
 async def try_change(operator: "Operator", change: "Change", second_step: "NextConfig | None") -> dict[str, Any]:
-    """Dry-run a change on every replica, and return the results as a JSON document."""
+    """Dry-run a change on the operator's own members, and return the results as a JSON document."""
     import msgspec
 
     from bftkit.protocol.reconfig.commands import ready_needed, ready_voters
@@ -294,7 +294,9 @@ async def try_change(operator: "Operator", change: "Change", second_step: "NextC
         "engine": change.config.engine,
         "epoch": change.config.epoch,
         "possible": len(ready) >= ready_needed(operator.genesis.config, change),
-        "predicted_pause_ms": max((answer["predicted_pause_ms"] for answer in ready), default=None),
+        "predicted_pause_ms": max(
+            (answer["predicted_pause_ms"] for answer in ready if "engine" in answer), default=None
+        ),
         "replicas": [{"id": name, **answer} for name, answer in sorted(answers.items())],
     }
 
@@ -308,11 +310,17 @@ def dry_run_text(document: dict[str, Any]) -> str:
     lines = [f"{answer['id']}: {answer['problem'] or _readiness(answer)}" for answer in document["replicas"]]
     if document["possible"]:
         lines += [f"afterwards: {line}" for line in msgspec.convert(document["tolerance"], Tolerance).sentences()]
-        return "\n".join([*lines, f"possible, with a pause of about {document['predicted_pause_ms']} ms"])
+        pause_ms = document["predicted_pause_ms"]
+        verdict = "possible" if pause_ms is None else f"possible, with a pause of about {pause_ms} ms"
+        if not all(answer["problem"] or "engine" in answer for answer in document["replicas"]):
+            verdict += ", if the members of the other organizations are ready too"
+        return "\n".join([*lines, verdict])
     return "\n".join([*lines, "not possible now"])
 
 
 def _readiness(answer: dict[str, Any]) -> str:
+    if "engine" not in answer:
+        return "not tried, because it belongs to another organization"
     size = f", with {answer['state_bytes']:,} bytes of state" if answer["state_bytes"] else ""
     return f"{answer['engine']} {answer['version']} is ready{size}"
 

@@ -199,6 +199,7 @@ class ClientAdmin:
         expected: Collection[str] = (),
         by_all: bool = True,
         retry: bool = False,
+        only: Collection[str] | None = None,
     ) -> dict[str, AdminResponse]:
         """Send an admin request to every replica.
 
@@ -211,21 +212,27 @@ class ClientAdmin:
             by_all: Whether to wait briefly for all replicas to connect first. Ignored if `expected` is given.
             retry: Whether to retry until some replica responds or all are unreachable. This helps after a membership
                 change, which may replace every connection. Use it only for read-only requests.
+            only: The replicas to ask, if not all of them. The others are missing from the result.
 
         Returns:
             The responses by replica name. A missing response is replaced by a refusal that gives the reason.
         """
+
+        def send(replica: int, request: AdminRequest) -> bool:
+            return (only is None or self.names[replica] in only) and self._send(replica, request)
+
         self._require_open()
         if by_all and not expected:
             await self._epochs.wait_until_known()
         deadline = anyio.current_time() + timeout
-        responses = await self._queries.ask_all(operation, self._send, timeout)
+        responses = await self._queries.ask_all(operation, send, timeout)
         while retry and not any(responses) and self._any_may_answer() and anyio.current_time() + RETRY_S < deadline:
             await anyio.sleep(RETRY_S)
             self._require_open()
-            responses = await self._queries.ask_all(operation, self._send, deadline - anyio.current_time())
-        answers = {name: each or self._failed(name) for name, each in zip(self.names, responses, strict=True)}
-        late = [name for name, each in zip(self.names, responses, strict=True) if each is None and name in expected]
+            responses = await self._queries.ask_all(operation, send, deadline - anyio.current_time())
+        asked = {name: each for name, each in zip(self.names, responses, strict=True) if only is None or name in only}
+        answers = {name: each or self._failed(name) for name, each in asked.items()}
+        late = [name for name, each in asked.items() if each is None and name in expected]
         return answers | await self.ask_until(late, operation, deadline)
 
     async def ask_until(

@@ -134,7 +134,8 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             where: A directory written by `testnet new`, or its `client` subdirectory.
             address: The "host:port" of any member, used to discover the others if the stored addresses are outdated.
             as_operator: Whether to use the operator certificate, if the directory has one. Members accept that
-                certificate even at their connection limit.
+                certificate even at their connection limit. Members of other organizations then answer only requests
+                about the status, reconfigurations and revocations.
             group: Restricts the client to one group of a sharded cluster.
             observer: The "host:port" or "name@host:port" of an observer to connect to and trust instead of the members.
                 Write "authority/name@host:port" if the observer belongs to another organization.

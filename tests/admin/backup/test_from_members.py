@@ -65,8 +65,8 @@ def forge_state(node: Node) -> None:
         data = b"".join(server._state.parts(height)).replace(b"\xc4\x01n\xc4\x011", b"\xc4\x01n\xc4\x019")
         return data, MerkleTree(len(data), 1 << 18, [sha256(data).digest()])
 
-    def listed(height: int, operator: bytes | None) -> SnapshotList:
-        held, offers = honest(height, operator), []
+    def listed(height: int) -> SnapshotList:
+        held, offers = honest(height), []
         for certificate, _ in held.snapshots:
             with suppress(StorageError):  # another thread has just removed the older one
                 offers.append((certificate, forged(certificate.checkpoint.height)[1].head))

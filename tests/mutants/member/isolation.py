@@ -45,17 +45,17 @@ MUTANTS = (
         (GroupTest(hostile.test_it_cannot_lock_out_the_clients_or_operators_of_others),),
     ),
     Mutant(
-        "isolation: any operator compacts",
+        "isolation: any operator compacts or forces snapshots",
         "An organization cannot erase the log of another.",
         "bftkit.node.backup.server:BackupServer._authority_problem",
-        rewriting("request.compacts and", "False and"),
+        rewriting("settings.name not in", "False and settings.name not in"),
         (GroupTest(hostile.test_its_operator_cannot_harm_the_nodes_of_others),),
     ),
     Mutant(
-        "isolation: any operator forces snapshots",
-        "The snapshots for another organization are rate-limited.",
-        "bftkit.node.backup.server:BackupServer._list",
-        rewriting("now + FOREIGN_SNAPSHOT_MS", "now"),
+        "isolation: every operator is the node's own",
+        "Another organization gets no dry runs, and cannot pause a member.",
+        "bftkit.node.frontend.client_listener:ClientConnection.__init__",
+        rewriting("and is_foreign", "and False"),
         (GroupTest(hostile.test_its_operator_cannot_harm_the_nodes_of_others),),
     ),
     Mutant(

@@ -13,6 +13,7 @@ class Edge:
     def __init__(self):
         self.channels = []
         self.taken = []
+        self.requests = self
         self.has_enough = anyio.Event()
 
     def connect(self, channel):

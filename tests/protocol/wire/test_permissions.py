@@ -15,7 +15,7 @@ from bftkit.core.batch import BatchBody
 from bftkit.errors import Rejected
 from bftkit.node.frontend import client_listener
 from bftkit.protocol.reconfig.change import Change
-from bftkit.protocol.wire.permissions import ALLOWED, ENGINE_MESSAGES, PERMISSIONS
+from bftkit.protocol.wire.permissions import ALLOWED, BARRIER, ENGINE_MESSAGES, PERMISSIONS, SenderRole
 from bftkit.replication.member.gossip.messages import ToSource
 from bftkit.replication.replica.messages import AnyReplicaMessage
 from tests.ports import base_port
@@ -24,7 +24,14 @@ from tests.ports import base_port
 def test_each_request_has_one_row():
     requests = get_args(AdminOperation | AnyRequest | ToSource | AnyReplicaMessage | BatchBody)
     listed = [name for row in PERMISSIONS for name in row.requests]
-    assert sorted(listed) == sorted([ENGINE_MESSAGES, *(each.__name__ for each in requests)])
+    assert sorted(listed) == sorted([BARRIER, ENGINE_MESSAGES, *(each.__name__ for each in requests)])
+
+
+def test_an_operator_of_another_organization_has_a_fixed_set_of_requests():
+    assert {request for role, request in ALLOWED if role is SenderRole.FOREIGN_OPERATOR} == {
+        *("GetStatus", "GetMachine", "GetExplanation", "GetEpochs", "GetConfirmations", "Listen", BARRIER),
+        *("SubmitChange", "IsChangeClosed", "RevokeGrant", "GetRevocations"),
+    }
 
 
 @pytest.mark.anyio

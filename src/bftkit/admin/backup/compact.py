@@ -54,7 +54,7 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
         request = replace(request, height=await admin.barrier(timeout=options.timeout_s), compacts=True)
         deadline, reported, done = anyio.current_time() + options.wait_s, "", set(others)
         while True:
-            answers = await admin.ask(request, timeout=options.timeout_s)
+            answers = await admin.ask(request, timeout=options.timeout_s, only=own)
             stages = {name: _stage_in(answer) for name, answer in answers.items() if name not in done}
             done.update(name for name, stage in stages.items() if stage is CompactionStage.DONE)
             if not (remaining := _remaining(stages)):

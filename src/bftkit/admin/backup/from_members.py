@@ -6,6 +6,9 @@ that height, which they take at their next checkpoint. Additional barriers advan
 A checkpoint certificate proves the state roots, but not always the snapshot bytes. The backup therefore uses a snapshot
 that f + 1 members offer, and verifies each chunk. One offer suffices if the checkpoint also covers the bytes (decision
 0100).
+
+In a cluster of several organizations, members serve only their own operators. One offer then suffices, and bytes that
+the checkpoint does not cover are verified with the application.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
@@ -38,6 +41,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import BftkitError, ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.host.clock import SystemClock
+from bftkit.node.backup.compaction import replicas_of_operator
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.server import BACKUP_CHUNKS, SNAPSHOT_LISTS, SnapshotList, signed_snapshot_request
 from bftkit.protocol.reconfig.trust import includes_correct_member
@@ -112,7 +116,8 @@ async def save_backup(where: Path, path: Path, options: BackupOptions | None = N
         A description of the backup.
 
     Raises:
-        ConfigurationError: The directory has no operator key, or the file cannot be written.
+        ConfigurationError: The directory has no operator key, the operator's organization has no member, or the file
+            cannot be written.
         Rejected: The members do not accept the key.
         NotReady: The cluster is not committing, or no member delivers a certified state.
     """
@@ -174,6 +179,18 @@ class _Members:
         self._open_session = open_session
         self._problems: dict[str, str] = {}
         """The last problem with each member, for the error message."""
+        self._own: list[str] | None = None
+        """The members of the operator's organization, or None if it runs all members."""
+        config = chain.genesis.config
+        if not set(config.names()) <= set(own := replicas_of_operator(config, request.operator)):
+            self._own = [name for name in config.names() if name in own]
+            if not self._own:
+                raise ConfigurationError("cannot save a backup: the operator's organization runs no member")
+
+    @property
+    def _needed(self) -> int:
+        """The number of members that must offer a snapshot whose bytes no checkpoint covers."""
+        return self._admin.equal_answers_needed if self._own is None else 1
 
     # -- choosing a snapshot ----------------------------------------------------------------------
 
@@ -201,7 +218,7 @@ class _Members:
         deadline, unconfirmed_from = anyio.current_time() + self._options.wait_s, float("inf")
         tried, failed = set[_OfferKey](), set[str]()
         while anyio.current_time() < deadline:
-            lists, needed = await self._lists(height), self._admin.equal_answers_needed
+            lists, needed = await self._lists(height), self._needed
             offers = await self._offers(lists, height)
             if (
                 len({member for offer in offers for member in offer.members})
@@ -219,7 +236,8 @@ class _Members:
                 if key not in tried and (is_confirmed or is_due):
                     tried.add(key)
                     if is_confirmed:
-                        saved = await self._try(offer, is_confirmed=True)
+                        has_correct_member = len(offer.members) >= self._admin.equal_answers_needed
+                        saved = await self._try(offer, is_confirmed=has_correct_member)
                     else:
                         saved = await self._try_until_confirmed(offer, height, tried)
                     if saved is not None:
@@ -266,7 +284,7 @@ class _Members:
 
         If no correct member is known to be waiting for a checkpoint, sleep briefly instead.
         """
-        needed = self._admin.equal_answers_needed
+        needed = self._needed
         missing = sorted([0] * needed + [each.positions_missing for each in lists.values()])[-needed]
         for _ in range(min(missing, BARRIERS_PER_POLL)):
             await self._admin.barrier(timeout=self._options.timeout_s)
@@ -298,10 +316,12 @@ class _Members:
         Raises:
             Rejected: The members refuse the request, for example because they do not accept the operator key.
         """
-        answers = await self._admin.ask(self._request_for(height), timeout=self._options.timeout_s, by_all=False)
+        answers = await self._admin.ask(
+            self._request_for(height), timeout=self._options.timeout_s, by_all=False, only=self._own
+        )
         lists = {name: held for name, answer in answers.items() if (held := self._list_in(name, answer)) is not None}
         refusals = sum(answer.refusal is not None and answer.is_final for answer in answers.values())
-        if len(lists) < self._admin.equal_answers_needed <= refusals:
+        if len(lists) < self._needed <= refusals:
             raise Rejected(self._described_problems())
         return lists
 

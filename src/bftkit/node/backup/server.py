@@ -1,7 +1,8 @@
 """Serve snapshots to operators for backups, and accept their requests for compaction.
 
-A snapshot contains the entire state, including results that clients have not fetched, so requests require an operator's
-signature. The signature covers the connection's key, which prevents other clients from replaying the request.
+A snapshot contains the entire state, including results that clients have not fetched, so requests require the
+signature of an operator of the member's own organization. The signature covers the connection's key, which prevents
+other clients from replaying the request.
 """
 
 from collections import deque
@@ -36,8 +37,6 @@ from bftkit.replication.replica.inputs import SnapshotFetched, SnapshotWanted
 
 BACKUP_KIND = "backup"
 """The kind of statement that an operator signs to authorize a backup."""
-FOREIGN_SNAPSHOT_MS = 30_000
-"""Minimum interval between the snapshots that an operator of another organization can make a node take."""
 _DOWNLOADS_KEPT = 16
 
 
@@ -79,8 +78,6 @@ class BackupServer:
         self._audit = audit
         self._downloads: deque[tuple[bytes, bytes, int]] = deque(maxlen=_DOWNLOADS_KEPT)
         """Client, operator and height of recent downloads that are already in the audit log."""
-        self._next_snapshot_at: dict[bytes, int] = {}
-        """The time from which each operator of another organization may request its next snapshot."""
         self.served_at: datetime | None = None
         """The time at which the node last served a snapshot's final chunk, or None if no backup has finished."""
 
@@ -106,42 +103,33 @@ class BackupServer:
             record = partial(self._audit.compaction_started, request.operator, asker)
             return COMPACTION_STAGES.encode(self._compaction.advance(request.height, record))
         if request.chunk is None:
-            return SNAPSHOT_LISTS.encode(self._list(request.height, None if asker is None else request.operator))
+            return SNAPSHOT_LISTS.encode(self._list(request.height))
         return BACKUP_CHUNKS.encode(await self._chunk(request.height, request.chunk))
 
     def _authority_problem(self, request: GetSnapshot, asker: bytes) -> str:
-        """Check that a current operator signed the request.
+        """Check that a current operator of this member's organization signed the request.
 
         Returns:
             The reason for refusing the request, or an empty string if the request is authorized.
         """
-        if request.operator not in self._driver.replica.settings.genesis.config.operators.keys:
+        settings = self._driver.replica.settings
+        if request.operator not in settings.genesis.config.operators.keys:
             return "only operators of the group may fetch its state"
-        if request.compacts and not self._is_own(request.operator):
-            return "only an operator of the member's own organization may compact it"
+        if settings.name not in replicas_of_operator(settings.genesis.config, request.operator):
+            return "only an operator of the member's own organization may fetch its state or compact it"
         is_valid = verify(request.operator, _permission_bytes(self._first, asker), request.signature)
         return "" if is_valid else "the operator's signature is not valid"
-
-    def _is_own(self, operator: bytes) -> bool:
-        settings = self._driver.replica.settings
-        return settings.name in replicas_of_operator(settings.genesis.config, operator)
 
     def _held(self) -> tuple[tuple[CheckpointCertificate, MerkleRoot], ...]:
         serving = self._driver.replica.serving
         return tuple(held for held in (serving.snapshot, serving.older_snapshot) if held is not None)
 
-    def _list(self, height: int, operator: bytes | None) -> SnapshotList:
+    def _list(self, height: int) -> SnapshotList:
         held = self._held()
         if height <= max((certificate.checkpoint.height for certificate, _ in held), default=0):
             return SnapshotList(held, 0)
-        commits, now = self._driver.replica.commits, self._clock.now_ms()
-        if operator is None or self._is_own(operator):
-            self._driver.handle(SnapshotWanted(now, height))
-        elif height <= commits.height and now >= self._next_snapshot_at.get(operator, now):
-            # The current height serves all pending backups; any other height would replace their request.
-            self._next_snapshot_at[operator] = now + FOREIGN_SNAPSHOT_MS
-            self._driver.handle(SnapshotWanted(now, commits.height))
-        return SnapshotList(held, commits.positions_to_wanted_snapshot)
+        self._driver.handle(SnapshotWanted(self._clock.now_ms(), height))
+        return SnapshotList(held, self._driver.replica.commits.positions_to_wanted_snapshot)
 
     async def _chunk(self, height: int, number: int) -> ServedChunk:
         chunk = None

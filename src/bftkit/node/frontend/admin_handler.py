@@ -213,14 +213,12 @@ class AdminHandler:
                 node.changes.order(operation.command, asker)
                 return b""
             case admin_messages.PauseGoverning():
-                return node.changes.pause_governing(operation.duration_ms, asker)
+                return node.changes.pause_governing(operation.duration_ms)
             case admin_messages.OfferEpochs():
                 return node.changes.take_offer(operation, asker)
             case admin_messages.TryChange():
-                delays, authority = node.driver.finality_delays_ms, "" if asker is None else asker.authority
-                return msgspec.json.encode(
-                    await dry_run(node.changes, node.apply_loop, delays, operation.change, authority)
-                )
+                delays = node.driver.finality_delays_ms
+                return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))
             case admin_messages.IsChangeClosed():
                 return msgspec.json.encode(node.replica.changes.is_closed(operation.digest))
             case admin_messages.CheckSession():

@@ -82,7 +82,10 @@ class ClientFrames:
 
         Reading resumes when the count drops to zero.
         """
-        self.connect: Callable[[Connection], None] = requests.connect
+
+    def connect(self, connection: ClientConnection) -> None:
+        """Register the connection of a remote client."""
+        self.requests.connect(connection, connection.sender_role)
 
     def performers(self) -> dict[type[Any], Callable[[Any], None]]:
         """Return the handlers for the member's client-related effects, by effect type."""

@@ -98,8 +98,14 @@ class ClientConnection:
         connection: FramedConnection,
         on_backlog: Callable[[], None] = lambda: None,
         quota: InputQuota | None = None,
+        *,
+        is_foreign: bool = False,
     ) -> None:
-        """Wrap a connection; `on_backlog` is called whenever its outbox has grown by `UNREAD_STEP_BYTES`."""
+        """Wrap a connection.
+
+        `on_backlog` is called whenever its outbox has grown by `UNREAD_STEP_BYTES`. `is_foreign` is true if another
+        organization than the node's has issued its certificate.
+        """
         self._connection = connection
         self._on_backlog = on_backlog
         self._quota = quota
@@ -129,6 +135,8 @@ class ClientConnection:
         """
         if self.role == "client" and (connection.peer.is_reader or self.grant is None):
             self.sender_role = SenderRole.READER
+        elif self.role == "admin" and is_foreign:
+            self.sender_role = SenderRole.FOREIGN_OPERATOR
         self.peer: PeerIdentity = connection.peer
         """The authenticated identity, including the grant."""
         self.public_key: bytes = connection.peer.public_key
@@ -403,7 +411,7 @@ class ClientListener:
     ) -> None:
         authority = b"" if connection.peer.grant is None else connection.peer.grant.authority.encode()
         quota = self._quotas[authority] if self._endpoint.is_foreign(authority) else None
-        client = ClientConnection(connection, self._limit_unread, quota)
+        client = ClientConnection(connection, self._limit_unread, quota, is_foreign=quota is not None)
         # The grant may have become invalid during the handshake.
         fault = revocation_problem(self._revoked, client.grant)
         if is_observer := client.role == "observer":

@@ -361,7 +361,7 @@ class LocalConnector:
         """Keep the client connected to the node until cancelled."""
         channel = self._channel = LocalChannel(self._public_key, sink, self._holder)
         self.sink = sink
-        self._edge.connect(channel)
+        self._edge.requests.connect(channel)
         try:
             sink.on_up(0)
             task_status.started()

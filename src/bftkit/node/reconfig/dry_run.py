@@ -47,13 +47,10 @@ class DryRun(msgspec.Struct, frozen=True, kw_only=True):
     """The value that `Change.schema` must have in an upgrade to this node's application version."""
 
 
-async def dry_run(
-    changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Histogram, change: Change, authority: str
-) -> DryRun:
+async def dry_run(changes: Changes, apply_loop: ApplyLoop, finality_delay_ms: Histogram, change: Change) -> DryRun:
     """Check a reconfiguration on this node without submitting it to the group.
 
-    The check loads and builds the new engine and estimates how long the group would pause. Measuring the state blocks
-    the application, so that step is skipped if the requester's `authority` is another organization.
+    The check loads and builds the new engine and estimates how long the group would pause.
     """
     name, replica = change.config.engine, changes.replica
     spec, problem = None, None
@@ -63,10 +60,8 @@ async def dry_run(
     except EngineError as error:
         problem = str(error)
     executor, snapshot = apply_loop.executor, replica.serving.snapshot
-    roots_ms, state_bytes = 0.0, 0 if snapshot is None else snapshot[1].size
-    if authority in ("", replica.settings.membership.replicas[replica.settings.own].authority):
-        roots_ms = await apply_loop.call(_time_roots, executor)
-        state_bytes = state_bytes or await apply_loop.call(_state_bytes, executor)
+    roots_ms = await apply_loop.call(_time_roots, executor)
+    state_bytes = (snapshot and snapshot[1].size) or await apply_loop.call(_state_bytes, executor)
     typed, schema = typed_machine_in(executor.application), b""
     if typed is not None and change.config.application_version > executor.application_version:
         schema = await apply_loop.call(typed.schema.proposal)

@@ -183,7 +183,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         return "the change is for another cluster or group"
     if problem := raise_problem(old.limits, new.limits):
         return problem
-    if problem := bounds_problem(change):
+    # The size comes before the rules whose cost grows with it.
+    if problem := bounds_problem(change) or size_problem(old, change, len(old.operators.keys), MAX_CHANGE_BYTES):
         return problem
     if new.application != old.application:
         return "the application of a running group cannot be changed, only its version"
@@ -205,10 +206,7 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
         return str(error)
     problem = _names_problem(new) or operators_problem(new.operators) or _ownership_problem(old, new)
     problem = problem or _faults_problem(old, new, change, len(membership))
-    problem = problem or state_problem(old, new)
-    return (
-        problem or size_problem(old, change, len(old.operators.keys), MAX_CHANGE_BYTES) or _batch_problem(old, change)
-    )
+    return problem or state_problem(old, new) or _batch_problem(old, change)
 
 
 def _batch_problem(old: EpochConfig, change: Change) -> str | None:

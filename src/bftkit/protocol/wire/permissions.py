@@ -20,6 +20,9 @@ class SenderRole(StrEnum):
     READER = "reader"
     """A client whose certificate also grants access to blocks and proofs, which show the data of all clients."""
     OPERATOR = "operator"
+    """An operator of the organization that runs the node."""
+    FOREIGN_OPERATOR = "foreign operator"
+    """An operator of another organization, which may follow and deliver reconfigurations and revocations."""
     OBSERVER = "observer"
     LEARNER = "learner"
     MEMBER = "member"
@@ -42,8 +45,12 @@ class Permission(NamedTuple):
 ENGINE_MESSAGES = "engine messages"
 """Placeholder request name that covers all messages of the current engine."""
 
+BARRIER = "ReadRequest without a query"
+"""Placeholder request name for an ordered read that runs no application code."""
+
 _READERS = (SenderRole.READER, SenderRole.OPERATOR)
 _CLIENTS = (SenderRole.CLIENT, *_READERS)
+_ANY_ORGANIZATION = (*_CLIENTS, SenderRole.FOREIGN_OPERATOR)
 _REPLICAS = (SenderRole.LEARNER, SenderRole.MEMBER)
 
 PERMISSIONS = (
@@ -53,29 +60,37 @@ PERMISSIONS = (
         ("OpenSession", "SignedCommands", "ReadRequest", "CloseSession"),
         "the client's signature; an observer only forwards them",
     ),
+    Permission("order a barrier", (*_ANY_ORGANIZATION, SenderRole.OBSERVER), (BARRIER,), "the client's signature"),
+    Permission("select its replies", _ANY_ORGANIZATION, ("Listen",)),
     Permission("check a session", _CLIENTS, ("CheckSession",), "the session belongs to the connection's key"),
-    Permission("list revocations", _READERS, ("GetRevocations",)),
-    Permission("deliver a revocation", _CLIENTS, ("RevokeGrant",), "the signature of the grant's issuer"),
+    Permission("list revocations", (*_READERS, SenderRole.FOREIGN_OPERATOR), ("GetRevocations",)),
+    Permission("deliver a revocation", _ANY_ORGANIZATION, ("RevokeGrant",), "the signature of the grant's issuer"),
     Permission(
         "query the application",
         _CLIENTS,
-        ("StaleQuery", "LinearizableQuery", "AwaitChange", "CancelWatch", "Listen"),
+        ("StaleQuery", "LinearizableQuery", "AwaitChange", "CancelWatch"),
     ),
     Permission(
-        "read the status", _CLIENTS, ("GetStatus", "GetMachine", "GetExplanation", "GetEpochs", "IsChangeClosed")
+        "read the status",
+        _ANY_ORGANIZATION,
+        ("GetStatus", "GetMachine", "GetExplanation", "GetEpochs", "IsChangeClosed"),
     ),
     Permission("look up a transaction", _CLIENTS, ("FindTransaction",), "a rate limit"),
     Permission("read blocks and proofs", _READERS, ("GetBlocks", "GetBodies", "ProveBatch", "ProveRow")),
-    Permission("deliver a signed reconfiguration", _CLIENTS, ("SubmitChange",), "the signatures of enough operators"),
     Permission(
-        "fetch a backup, or compact", _CLIENTS, ("GetSnapshot",), "an operator's signature of the connection's key"
+        "deliver a signed reconfiguration", _ANY_ORGANIZATION, ("SubmitChange",), "the signatures of enough operators"
+    ),
+    Permission(
+        "fetch a backup, or compact",
+        _CLIENTS,
+        ("GetSnapshot",),
+        "a signature of the connection's key by an operator of the member's own organization",
     ),
     Permission("try a reconfiguration or move a group", (SenderRole.OPERATOR,), ("TryChange", "OfferEpochs")),
     Permission(
         "pause the application's reconfigurations",
         (SenderRole.OPERATOR,),
         ("PauseGoverning",),
-        "the member's own authority",
     ),
     Permission(
         "follow the group",
@@ -97,7 +112,7 @@ PERMISSIONS = (
         "the signatures and proofs in them",
     ),
     Permission("have the epoch confirmed", _REPLICAS, ("ConfirmEpoch",)),
-    Permission("have confirmations relayed", _CLIENTS, ("GetConfirmations",), "a rate limit"),
+    Permission("have confirmations relayed", _ANY_ORGANIZATION, ("GetConfirmations",), "a rate limit"),
     Permission("sign for the next epoch", _REPLICAS, ("ReadyVote", "TransitionVote"), "the sender's signature"),
     Permission("report on the epoch", (SenderRole.MEMBER,), ("OfferBodies", "Probe", "VotedPosition")),
     Permission(
@@ -121,5 +136,7 @@ def denial(role: SenderRole, request: str) -> str:
     row = next((row for row in PERMISSIONS if request in row.requests), None)
     if row is None:
         return f"no role may send {request}"
+    if role is SenderRole.FOREIGN_OPERATOR:
+        return f"an operator of another organization may not {row.purpose}: ask a member of your own organization"
     advice = "; `bftkit clients add --reader` creates a reader" if row.roles == _READERS else ""
     return f"the role {role} may not {row.purpose}: that needs the role {' or '.join(row.roles)}{advice}"

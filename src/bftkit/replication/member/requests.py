@@ -53,7 +53,7 @@ from bftkit.core.pipeline import Ticket
 from bftkit.errors import Rejected
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import FrameType, message_header
-from bftkit.protocol.wire.permissions import ALLOWED, SenderRole, denial
+from bftkit.protocol.wire.permissions import ALLOWED, BARRIER, SenderRole, denial
 from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.context import MemberContext, TurnContext, Verifier
 from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
@@ -141,22 +141,24 @@ class ConnectedClient:
         "public_key",
         "reply_bytes",
         "requests",
+        "role",
         "tag",
         "ticket",
     )
 
-    def __init__(self, connection: Connection, *, is_observer: bool) -> None:
-        self.is_observer: bool = is_observer
+    def __init__(self, connection: Connection, role: SenderRole) -> None:
+        self.role = role
+        self.is_observer: bool = role is SenderRole.OBSERVER
         """Whether this is an observer forwarding its clients' requests.
 
         Observers compute the replies themselves.
         """
-        self.connection: Connection | None = None if is_observer else connection
+        self.connection: Connection | None = None if self.is_observer else connection
         """The client's connection, or None once the connection has closed.
 
         The reference is cleared so that outstanding request tokens do not keep the connection's buffers alive.
         """
-        self.public_key: bytes = b"" if is_observer else connection.public_key
+        self.public_key: bytes = b"" if self.is_observer else connection.public_key
         self.holder: bytes = connection.holder
         self.tag: bytes | None = None
         self.one_suffices: bool = False
@@ -224,12 +226,12 @@ class ClientRequests(ABC):
 
     # -- connections ------------------------------------------------------------------------------
 
-    def connect(self, connection: Connection) -> None:
+    def connect(self, connection: Connection, role: SenderRole = SenderRole.CLIENT) -> None:
         """Register a client connection.
 
         The connection receives all replies for its public key until `listen` sets a filter.
         """
-        self._clients[connection] = client = ConnectedClient(connection, is_observer=False)
+        self._clients[connection] = client = ConnectedClient(connection, role)
         self._add_listener(client)
 
     def listen(self, connection: Connection, tag: bytes | None, *, one_suffices: bool) -> None:
@@ -380,9 +382,8 @@ class ClientRequests(ABC):
         """Return whether the local state is untrusted and about to be replaced by a snapshot."""
 
     def _problem(self, client: ConnectedClient, request: AnyRequest) -> Reason | None:
-        # Readers and operators have no additional permissions here, so they are treated as ordinary clients.
-        role = SenderRole.OBSERVER if client.is_observer else SenderRole.CLIENT
-        if (asked := (role, type(request).__name__)) not in ALLOWED:
+        is_barrier = type(request) is ReadRequest and request.request is None
+        if (asked := (client.role, BARRIER if is_barrier else type(request).__name__)) not in ALLOWED:
             return Reason.invalid(denial(*asked))
         signer = client.public_key
         if client.is_observer:
@@ -502,7 +503,7 @@ class Requests(ClientRequests):
             return
         if connection.holder not in self._observers:
             queue = RelayQueue(MAX_PASSED_BYTES, PASSED_TURN_BYTES)
-            self._observers[connection.holder] = ConnectedClient(connection, is_observer=True), queue
+            self._observers[connection.holder] = ConnectedClient(connection, SenderRole.OBSERVER), queue
         self._observers[connection.holder][1].extend((connection.holder, *message.via), message.requests)
         self._context.timers.set(self._take_passed, self._context.now)
 
