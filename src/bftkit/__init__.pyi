@@ -17,7 +17,7 @@ from .app.execution.governing import (
 from .app.execution.requests import CommandFailure as CommandFailure
 from .app.execution.shard import Shard as Shard, shard as shard
 from .app.execution.state_machine import StateMachine as StateMachine
-from .app.typed.calls import HasResult as HasResult, TypedCalls as TypedCalls
+from .app.typed.calls import TypedCalls as TypedCalls
 from .app.typed.events import emit as emit
 from .app.typed.first_state import genesis as genesis
 from .app.typed.hooks import end_of_block as end_of_block, on_change as on_change, on_evidence as on_evidence
@@ -30,6 +30,7 @@ from .app.typed.procedures import (
     sample_command as sample_command,
     sample_query as sample_query,
 )
+from .app.typed.relay import HasResult as HasResult
 from .app.typed.replicated import Replicated as Replicated
 from .app.typed.row_proof import RowProof as RowProof, advance_anchor as advance_anchor
 from .app.typed.shapes import renamed_from as renamed_from, retired as retired

@@ -197,7 +197,7 @@ class ActivityCode(StrEnum):
     CHANGING_EPOCH = "changing_epoch"
     NO_LEADER = "no_leader"
     SLOW_APPLICATION = "slow_application"
-    """The call was waiting for slow commands, queries or checks, or was itself interrupted as a slow query.
+    """The call was waiting for slow commands or queries, or was itself interrupted as a slow query.
 
     Only errors carry this code; the node remains ready.
     """
@@ -316,8 +316,8 @@ class Rejected(ClientError):
     A state machine raises this exception to send the client a reason of up to 1,000 characters. The reason must be
     identical on every replica. When a command of a typed application raises, its changes are rolled back.
 
-    Replicas also raise it for commands that they refuse to execute. Such a command never runs, except that a signed
-    transaction stays valid until it expires.
+    Replicas also raise it for commands that they refuse to execute. Such a command never runs, unless `is_final` is
+    false.
 
     Args:
         reason: The explanation that the client receives.
@@ -327,6 +327,8 @@ class Rejected(ClientError):
         super().__init__(reason)
         self.reason = reason
         """Human-readable reason for the rejection."""
+        self.is_final: bool = True
+        """False for a signed transaction that may still be executed: any relay can submit it until it expires."""
 
 
 class CommandFailed(ClientError):

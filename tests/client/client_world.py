@@ -12,7 +12,6 @@ from bftkit.app.execution.requests import (
     Reply,
     SignedCommands,
     client_domain,
-    decode_commands,
     decode_request,
     missing_session_problem,
 )
@@ -54,7 +53,7 @@ class Diary:
         return b"%d entries, %s" % (len(self.entries), request)
 
     def check(self, command):
-        if command == BAD:
+        if command.startswith(BAD):
             raise Rejected("a bad command")
 
 
@@ -121,10 +120,9 @@ class World:
         if replica in self.silent:
             return
         busy = self.busy[replica]
-        is_withdrawal = is_envelope and not decode_commands(request.commands)
-        if busy is not None and (busy[1] or not is_withdrawal):
+        if busy is not None:
             nonce = request.nonce if isinstance(request, ReadRequest) else b""
-            self.to_client.append((replica, canonical(Busy(*place, *busy, nonce, count))))
+            self.to_client.append((replica, canonical(Busy(*place, *busy, nonce))))
             return
         if isinstance(request, ReadRequest) and replica in self.byzantine:
             self.to_client.append((replica, canonical(ReadReply(request.nonce, 1, b"lie"))))
@@ -132,13 +130,10 @@ class World:
             if replica in self.byzantine:
                 lie = Reply(request.session, request.first, request.count, 1, (b"lie",) * request.count)
                 self.to_client.append((replica, canonical(lie)))
-            if any(command.startswith(BAD) for command in decode_commands(request.commands)):
-                self.to_client.append((replica, canonical(Busy(*place, Reason.invalid("a bad command"), count=count))))
-                return
             executor = self.executors[replica]
             if executor.sessions.owner_of(request.session) is None:
                 problem = missing_session_problem(request.session, executor.height)
-                self.to_client.append((replica, canonical(Busy(*place, problem, 100, count=count))))
+                self.to_client.append((replica, canonical(Busy(*place, problem, 100))))
                 return
         self.log.append(make_batch(0, replica, [bytes(data)], count or 1, reads=isinstance(request, ReadRequest)))
 

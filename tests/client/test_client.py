@@ -253,7 +253,7 @@ async def test_the_outcome_of_a_command_in_a_lost_session_is_unknown_for_good():
             while not connector.batches:
                 await anyio.sleep(0)
             for replica in range(3):
-                connector.sink.on_replies(replica, [canonical(Busy(session.id, 1, UNKNOWN_SESSION, 100, count=1))])
+                connector.sink.on_replies(replica, [canonical(Busy(session.id, 1, UNKNOWN_SESSION, 100))])
         with pytest.raises(OutcomeUnknown):
             await client.resubmit(outcomes[0])
 

@@ -1,10 +1,13 @@
 """Requests that replicas refuse: where they are sent next, when they are retried, and when a refusal is final."""
 
-from bftkit.app.execution.requests import OVERLOADED, Busy, Reason, Reply
+import pytest
+
+from bftkit.app.execution.requests import OVERLOADED, Busy, CommandFailure, Reason, RefusalCode, Reply
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.client.session import NotAccepted, RunExecuted, RunRefused, Split
+from bftkit.client.session import NoAnswer, NotAccepted, RunExecuted, RunRefused
 from bftkit.core.quorum import FaultModel
-from tests.client.client_world import BAD, World, opened, outcome_of, reply_to
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
+from tests.client.client_world import BAD, World, opened, reply_to
 
 CRASH = FaultModel.CRASH
 
@@ -66,18 +69,33 @@ def test_a_refusal_by_all_replicas_is_retried_in_a_byzantine_group():
     assert world.diaries[2].entries == [b"x"]
 
 
-def test_a_refused_command_does_not_affect_its_envelope():
+def test_a_failing_check_affects_only_its_command():
     world = opened()
-    places = [world.session.submit_one(command) for command in (b"good", BAD, b"better")]
+    ((run, _, _),) = world.session.submit([b"good", BAD, b"better"])
     world.flush()
     world.settle()
-    assert isinstance(places[0][0].outcome, Split)
-    outcomes = [outcome_of(*place)[0] for place in places]
-    assert [type(outcome) for outcome in outcomes] == [RunExecuted, RunRefused, RunExecuted]
-    assert outcomes[1].reason == "a bad command"
-    assert world.diaries[0].entries == [b"good", b"better"]
-    assert world.session.acknowledged == 3
-    assert world.session.open_runs == 0
+    assert run.outcome.results[1] == CommandFailure("", "a bad command")
+    assert (world.diaries[0].entries, len(world.sent)) == ([b"good", b"better"], 1)
+
+
+@pytest.mark.parametrize(("fault_model", "outcome"), [(CRASH, RunRefused), (FaultModel.BYZANTINE, NoAnswer)])
+def test_a_final_refusal_is_a_rejection_only_if_no_copy_can_be_ordered(fault_model, outcome):
+    world = opened(fault_model=fault_model)
+    world.busy = dict.fromkeys(world.busy, (Reason(RefusalCode.TOO_LONG, "too long"), 0))
+    refused, _ = world.session.submit_one(b"x")
+    world.flush()
+    world.settle()
+    assert refused.outcome == outcome("too long")
+    world.busy = dict.fromkeys(world.busy)
+    world.session.submit_one(b"y")
+    world.flush()
+    world.settle()
+    assert (world.diaries[0].entries, world.session.acknowledged) == ([b"y"], 2)
+
+
+def test_transactions_that_are_submitted_together_get_an_envelope_each():
+    places = opened().session.submit([b"a", TRANSACTION_LABEL, TRANSACTION_LABEL, b"b", b"c"])
+    assert [(run.first, offset) for run, offset, _ in places] == [(1, 0), (2, 0), (3, 0), (4, 0), (4, 1)]
 
 
 def test_one_byzantine_replica_cannot_refuse_a_command_for_good():
@@ -87,21 +105,6 @@ def test_one_byzantine_replica_cannot_refuse_a_command_for_good():
     for _ in range(3):
         reply_to(world, 0, Busy((1, 0), 1, Reason.invalid("a bad command")))
     assert run.outcome is None
-
-
-def test_a_late_refusal_of_an_envelope_does_not_refuse_its_first_command():
-    """The contact is silent, so the envelope goes to all replicas, and is split before the last one refuses it."""
-    world = opened(members=3, fault_model=CRASH)
-    (good, place), _ = (world.session.submit_one(command) for command in (b"good", BAD))
-    world.flush()
-    world.tick(3_000)
-    reply_to(world, 2, Busy((1, 0), 1, Reason.invalid("a bad command"), count=2))
-    assert isinstance(good.outcome, Split)
-    assert world.sent[-1].replicas == (1,)
-    reply_to(world, 1, Busy((1, 0), 1, Reason.invalid("a bad command"), count=2))
-    assert good.outcome.parts[place].rejection is None
-    reply_to(world, 1, Busy((1, 0), 1, Reason.invalid("a bad command"), count=1))
-    assert good.outcome.parts[place].rejection == "a bad command"
 
 
 FOR_EVER_MS = 2**53 - 1
@@ -140,14 +143,10 @@ def test_the_pause_is_bounded_if_only_byzantine_replicas_are_reachable():
 
 
 def test_final_refusals_count_together_if_their_reasons_differ():
-    """The reason may name an item of a set, and each process orders a set differently."""
     world = opened()
-    (good, place), (bad, other) = (world.session.submit_one(command) for command in (b"good", BAD))
+    run, _ = world.session.submit_one(b"x")
     world.flush()
-    reply_to(world, 0, Busy((1, 0), 1, Reason.invalid("it is none of a, b"), count=2))
-    assert good.outcome is None
-    reply_to(world, 1, Busy((1, 0), 1, Reason.invalid("it is none of b, a"), count=2))
-    assert isinstance(good.outcome, Split)
-    world.settle()
-    assert isinstance(outcome_of(good, place)[0], RunExecuted)
-    assert isinstance(outcome_of(bad, other)[0], RunRefused)
+    reply_to(world, 0, Busy((1, 0), 1, Reason.invalid("the limit is 1")))
+    assert run.outcome is None
+    reply_to(world, 1, Busy((1, 0), 1, Reason.invalid("the limit is 2")))
+    assert isinstance(run.outcome, NoAnswer)

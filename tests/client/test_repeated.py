@@ -9,7 +9,7 @@ from bftkit.batteries.counter import Counter
 from bftkit.client.config import ClientSettings
 from bftkit.client.repeated import EarlierSession, RepeatedCommand, require_session_in_backup
 from bftkit.client.runtime import ClientRuntime
-from bftkit.client.session import NoAnswer, RunRefused
+from bftkit.client.session import NoAnswer
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, GENERATION_SPAN
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
@@ -34,15 +34,27 @@ def test_only_a_session_that_the_restore_lost_is_rejected():
         assert raised.type is expected
 
 
-def test_only_a_check_of_the_state_proves_that_the_original_never_ran():
+def test_no_refusal_proves_that_the_original_never_ran():
     for code in (code for code in RefusalCode if not Reason(code, "no").is_temporary):
-        world = opened()
+        world = opened(fault_model=FaultModel.CRASH)
         world.session = earlier = EarlierSession(world.key, world.domain, b"", world.quorum)
         run = earlier.repeat(((1, 0), 1), b"again")
         world.busy = dict.fromkeys(world.busy, (Reason(code, "no"), 0))
         world.connect()
         world.settle()
-        assert run.outcome == (RunRefused if code is RefusalCode.CHECKED else NoAnswer)("no")
+        assert run.outcome == NoAnswer("no")
+
+
+def test_a_repeated_command_gets_its_result_from_a_larger_envelope():
+    world = opened()
+    ((original, _, _),) = world.session.submit([b"a", b"b", b"c"])
+    world.flush()
+    world.settle()
+    world.session = earlier = EarlierSession(world.key, world.domain, b"", world.quorum)
+    run = earlier.repeat(original.command_id(1), b"b")
+    world.connect()
+    world.settle()
+    assert run.outcome.results == original.outcome.results[1:2]
 
 
 @pytest.mark.anyio

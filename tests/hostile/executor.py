@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from bftkit import EngineChoice, SignedTransaction, encode_call
 from bftkit.app.execution.blocks import UNIX_EPOCH, BlockBody, BlockSummary
 from bftkit.app.execution.budget import bytes_for_sessions
-from bftkit.app.execution.checks import check_requests
 from bftkit.app.execution.executor import Answer, Executor
 from bftkit.app.execution.requests import (
     AnyReply,
@@ -90,7 +89,6 @@ def _order(executor: Executor, flags: int, blob: bytes) -> list[Answer]:
             return []
     with suppress(*DECODE_ERRORS):
         requests = decode_batch(blob)
-    check_requests(executor, list(map(canonical, requests)))
     count = sum(each.count if isinstance(each, SignedCommands) else 1 for each in requests)
     count, origin = count + bool(flags & FALSE_COUNT), flags % len(executor._governed_config().members)
     time_ms = executor.time_ms + (3_600_000 if flags & LATER else 1)

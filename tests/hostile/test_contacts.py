@@ -26,7 +26,7 @@ class Victim:
             session = opened(members=7).session
             session.submit_one(b"x")
             session.flush(self.now)
-            busy = Busy(session.id, 1, OVERLOADED, 2 * STEP_MS, count=1)
+            busy = Busy(session.id, 1, OVERLOADED, 2 * STEP_MS)
             self.sender, self._on_busy = session, partial(session.on_reply, reply=busy, payload=b"")
         else:
             reads = OrderedReads(CLIENT, DOMAIN, Quorum.of(FaultModel.BYZANTINE, 7))
@@ -74,7 +74,7 @@ def test_no_refusals_deny_a_command_that_a_correct_member_has_accepted(fault_mod
         world.flush()
         (_, accepted), world.to_replicas = world.to_replicas[0], []  # the contact is ordering the run
         for _ in range(extra):
-            reply_to(world, 1, Busy(world.session.id, 1, *refusal, count=count))
+            reply_to(world, 1, Busy(world.session.id, 1, *refusal))
         world.busy = dict.fromkeys(world.busy, refusal)
         world.send(world.session.on_disconnected(0, world.now))
         world.connect(0)

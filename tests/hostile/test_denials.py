@@ -9,14 +9,11 @@ from bftkit import blocking
 from bftkit.app.execution.requests import SignedCommands, decode_request
 from bftkit.client.replies import ReplyHead, decode_reply
 from bftkit.client.retry_policy import SessionPolicy
-from bftkit.client.session import RunExecuted, RunRefused
 from bftkit.core.batch import make_batch
 from bftkit.core.epoch import Limits
 from bftkit.errors import ClientError, OutcomeUnknown
 from tests.client.client_world import BAD, opened, outcome_of
 from tests.client.test_client import make
-
-EXECUTIONS: dict[type, set[int]] = {RunExecuted: {1}, RunRefused: {0}}
 
 
 def order(world, transmits):
@@ -46,9 +43,10 @@ def test_no_replay_runs_a_rejected_command():
         order(world, world.sent)
         world.settle()
         for command, place in places.items():
-            seen.add(kind := type(outcome_of(*place)[0]))
-            assert world.diaries[1].entries.count(command) in EXECUTIONS.get(kind, ()), (seed, command, kind)
-    assert seen >= {RunExecuted, RunRefused}
+            outcome, offset = outcome_of(*place)
+            seen.add(is_executed := isinstance(outcome.results[offset], bytes))
+            assert world.diaries[1].entries.count(command) == is_executed, (seed, command)
+    assert seen == {True, False}
 
 
 async def interrupt(steps, command):

@@ -85,7 +85,7 @@ class Net:
         with anyio.move_on_after(10):
             while True:
                 status = await self.nodes[name].status()
-                said = [*status.refusals, str(status.last_rejection), str(status.last_refusal)]
+                said = [*status.refusals, str(status.last_rejection)]
                 if any(words in line for line in said):
                     return
                 await anyio.sleep(0.05)

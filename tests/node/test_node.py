@@ -45,7 +45,7 @@ STATUS_KEYS = {
     "tolerance", "backfill",
     "id", "cluster", "engine", "epoch", "view", "mode", "leader", "position", "height", "applied", "stable",
     "state_root", "sessions_root", "waiting_for", "waiting_on", "peers", "clients", "counters", "stages",
-    "last_rejection", "last_refusal", "audit", "change", "damage", "frozen", "insecure", "quorum", "refusals", "tls",
+    "last_rejection", "audit", "change", "damage", "frozen", "insecure", "quorum", "refusals", "tls",
     "application", "application_version", "activity",
     "versions", "unconnected", "awaits_confirmation", "disk_full", "different_states", "address", "client_address",
     "peer_addresses", "stall", "stalled_command", "silent_peers", "fault_model", "view_for_each_position",

@@ -15,8 +15,6 @@ from bftkit.host.network.listener import UnauthenticatedConnections
 from bftkit.node.frontend.client_frames import CONCURRENT_REQUESTS, ClientFrames
 from bftkit.node.history.waiting import Waiter, Waiting
 from bftkit.protocol.reconfig.lease import ConfirmationRelay
-from bftkit.replication.member.checks import Checks
-from bftkit.replication.member.effects import Checked
 from bftkit.replication.member.gossip.messages import ClaimSlot, PassOn
 from bftkit.replication.member.gossip.server import TENURE_MS
 from bftkit.replication.member.history.server import HistoryServer
@@ -39,15 +37,6 @@ def test_signature_verification():
         rig.send(line, *requests)
     rig.turn()
     assert Counter(each.client for each in rig.submitted)[HONEST] == PER_TURN // 2
-
-
-def test_checks():
-    context: Any = SimpleNamespace(effects=[])
-    checks = Checks(context, None)
-    for holder in (*HOSTILE, HONEST):
-        checks.add(holder, holder, [holder], lambda refusals: None)
-    checks.on_checked(Checked([None]))
-    assert HONEST in context.effects[-1].requests
 
 
 def test_room_and_turns_in_the_mempool():

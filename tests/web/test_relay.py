@@ -58,6 +58,10 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
         ]:
             response = await public.http.post("/transactions", content=data)
             assert (response.status_code, detail in response.text) == (status, True), response.text
+        height = await client.newest_height(timeout=60)
+        refusals = [await public.http.post("/transactions", content=each.encode()) for each in (uncovered, unlucky)]
+        assert [each.json().get("final", True) for each in refusals] == [False, True]
+        assert await client.newest_height(timeout=60) == height
         found = (await public.http.get(f"/transactions/{first['hash']}")).json()
         assert (found["height"], found["command"]) == (first["height"], shown)
         assert (await public.http.get(f"/transactions/{unlucky.hash.hex()}")).json()["command"]["reason"] == "unlucky"

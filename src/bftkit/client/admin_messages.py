@@ -64,7 +64,7 @@ SESSION_CHECK = -4
 SLOW_APPLICATION = -5
 """Response id of notifications about slow application code, which a client uses only to explain its timeouts.
 
-`refusal` is set while commands, queries or checks keep the node busy.
+`refusal` is set while commands or queries keep the node busy.
 """
 
 OperatorsCommand = ProposeChange | CancelChange

@@ -22,6 +22,7 @@ import msgspec
 
 from bftkit.app.typed.calls import RowProofs, TypedCalls
 from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.relay import Relay
 from bftkit.app.typed.routing import GroupAccess, in_all
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.admin import ClientAdmin
@@ -368,6 +369,10 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             NotReady: No answer arrived in time.
         """
         return (await self.read(request, timeout=timeout, stale_ok=stale_ok)).answer
+
+    @cached_property
+    def _relay(self) -> Relay:
+        return Relay(self.query)
 
     async def read(self, request: bytes, *, timeout: float = 5.0, stale_ok: bool = False) -> QueryResult:
         """Run a query like `query`, and also report the height at which it was answered.

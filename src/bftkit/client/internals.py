@@ -6,6 +6,7 @@ This module is not part of the public API.
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 
+from bftkit.app.typed.relay import Relay
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.client import Client
 from bftkit.client.following.feed import Feed
@@ -30,6 +31,11 @@ class ClientInternals:
     def schema_check(self) -> SchemaCheck:
         """The component that fetches the group's schema and checks calls against it."""
         return self._client._schema
+
+    @property
+    def relay(self) -> Relay:
+        """The component that checks signed transactions before they are submitted."""
+        return self._client._relay
 
     @property
     def has_ready_observer(self) -> bool:

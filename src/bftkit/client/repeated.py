@@ -6,9 +6,10 @@ original session id and sequence number. If the backup includes the command, the
 
 from collections.abc import Awaitable, Callable
 
-from bftkit.app.execution.requests import Reason, RefusalCode, SessionId
+from bftkit.app.execution.requests import Refusal, RefusalCode, SessionId
 from bftkit.app.typed.calls import TypedCalls
 from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.relay import Relay
 from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.sender import Transmit
 from bftkit.client.session import ClientSession, CommandRun, NoAnswer
@@ -55,9 +56,7 @@ class EarlierSession(ClientSession):
         self.id, sequence = command_id
         self.is_open = True
         self.acknowledged: int = max(self.acknowledged, sequence - self._policy.window)
-        # Mark the run as a part: the original envelope may have held more commands, so a refusal does not prove that
-        # the command never ran.
-        run = CommandRun(self, sequence, [command], len(command), is_part=True)
+        run = CommandRun(self, sequence, [command], len(command))
         self._queue.append(run)
         return run
 
@@ -66,26 +65,23 @@ class EarlierSession(ClientSession):
         self.acknowledged = max(self.acknowledged, min(self._runs) - 1)
         return super()._resume(now)
 
-    def _reject(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
-        """Report a rejection only if it proves that the original command never ran.
+    def _on_refused(self, run: CommandRun, refusal: Refusal, now: int) -> list[Transmit]:
+        """Finish a refused command run with an unknown outcome, because the original command may have run.
 
-        Replicas check the state only for unused sequence numbers. They give all other refusals, such as for the wrong
-        key, without looking at the sequence number.
+        Its envelope may have held more commands, and after an eviction the earlier client may have moved it to another
+        session.
         """
-        if all(busy.retry_after_ms or busy.reason.code is RefusalCode.CHECKED for busy in run.refusals.values()):
-            return super()._reject(run, reason, now)
+        is_evicted = refusal.reason.code in (RefusalCode.EVICTED, RefusalCode.UNKNOWN_SESSION)
+        reason = "its session was evicted before the backup" if is_evicted else refusal.reason.text
         return self._finish(run, NoAnswer(reason), now)
+
+    def _is_unaccepted(self, run: CommandRun) -> bool:
+        """Return False, because refusals of the repetition prove nothing about the original command."""
+        return False
 
     def _open_again(self, now: int) -> list[Transmit]:
         """Continue under the same session id, since only the earlier client could reopen this session."""
         return self._on_opened(self.id, now)
-
-    def _on_evicted(self, run: CommandRun, reason: Reason, now: int) -> list[Transmit]:
-        """Finish a command run with an unknown outcome after its session was evicted.
-
-        The outcome is unknown because the earlier client may have moved the commands to another session.
-        """
-        return self._finish(run, NoAnswer("its session was evicted before the backup"), now)
 
 
 class RepeatedCommand(TypedCalls):
@@ -103,6 +99,10 @@ class RepeatedCommand(TypedCalls):
         self._command_id = command_id
         self._repeat = repeat
         self._client = client
+
+    @property
+    def _relay(self) -> Relay:
+        return self._client._relay
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
         try:

@@ -12,12 +12,12 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from hashlib import sha256
 from itertools import accumulate
+from operator import methodcaller
 from typing import Any
 
 import msgspec
 
 from bftkit.app.execution.requests import (
-    WITHDRAWN,
     Busy,
     CloseSession,
     Deferred,
@@ -47,6 +47,7 @@ from bftkit.core.statement import PrivateKey
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
 _LABEL_BYTES = len(TRANSACTION_LABEL)
+_is_transaction = methodcaller("startswith", TRANSACTION_LABEL)
 
 _WHOLE = -1
 """The key in `open_sends` for the envelope that a run was split from, which no refusal of the run cancels."""
@@ -88,18 +89,17 @@ class NotAccepted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Split(msgspec.Struct, frozen=True):
-    """The outcome of a command run that was split into smaller runs, preserving the sequence numbers.
+    """The outcome of a command run whose reply has only the first results, because the result budget ran out."""
 
-    This happens when one command is refused and each must be sent alone, or when a reply has only the first results.
-    """
-
-    parts: tuple["CommandRun", ...]
+    head: "CommandRun"
+    """The commands that the reply has answered."""
+    rest: "CommandRun"
+    """The remaining commands, which keep their sequence numbers."""
 
     def locate(self, offset: int) -> tuple["CommandRun", int]:
         """Map an offset in the original command run to the part that contains it and the offset within that part."""
-        sequence = self.parts[0].first + offset
-        part = self.parts[bisect_right(self.parts, sequence, key=lambda part: part.first) - 1]
-        return part, sequence - part.first
+        answered = self.rest.first - self.head.first
+        return (self.head, offset) if offset < answered else (self.rest, offset - answered)
 
 
 Outcome = RunExecuted | RunRefused | NoAnswer | NotAccepted | Split
@@ -122,11 +122,7 @@ class CommandRun(RequestInFlight, eq=False):
     timed_out: dict[int, CommandId] = msgspec.field(default_factory=dict)
     """The ids of timed-out commands, by offset (not used by the session)."""
     is_alone: bool = False
-    """Whether the command run holds a signed transaction, whose refusal must not affect other users' commands."""
-    is_part: bool = False
-    """Whether the command run was split from an envelope that a replica may still order as a whole."""
-    rejection: str | None = None
-    """Why the run's only command was refused, if a withdrawal is being sent in its place."""
+    """Whether the command run holds a signed transaction, which must be the only command in its envelope."""
     sent_at: int = 0
     """When the command run was first sent, or resent after being deferred."""
     acknowledged: int = 0
@@ -155,14 +151,6 @@ class CommandRun(RequestInFlight, eq=False):
         """
         known = self.signed_in or self.session.id
         return known if known[0] else (0, int.from_bytes(self.session.nonce[:8])), self.first + offset
-
-
-def _may_have_passed(run: CommandRun) -> bool:
-    """Return whether a replica may have accepted a copy of a command run.
-
-    Refusals by other replicas do not rule this out: their checks may have seen another state, or run another release.
-    """
-    return any(run.open_sends.values())
 
 
 class ClientSession(RequestSender[CommandRun]):
@@ -342,6 +330,8 @@ class ClientSession(RequestSender[CommandRun]):
 
         The next `flush` signs and sends them, together with all other commands submitted until then.
         """
+        if any(map(_is_transaction, commands)):
+            return [(*self.submit_one(command), 1) for command in commands]
         places: list[tuple[CommandRun, int, int]] = []
         start = 0
         while start < len(commands):
@@ -446,7 +436,7 @@ class ClientSession(RequestSender[CommandRun]):
         return self._send(run, contact, now)
 
     def _signed(self, run: CommandRun) -> bytes:
-        encoded = canonical(run.commands if run.rejection is None else [])
+        encoded = canonical(run.commands)
         count = len(run.commands)
         statement = envelope_statement(self._domain, self.id, run.first, count, self.acknowledged, encoded)
         signature = self._key.sign(statement)
@@ -551,8 +541,6 @@ class ClientSession(RequestSender[CommandRun]):
         self._timer.record_latency(now - run.sent_at)
         self.contact.record_latency(self._route, now - run.sent_at, now, self.quorum)
         self._served = run.first, now
-        if run.rejection is not None and results == (WITHDRAWN,):
-            return self._finish(run, RunRefused(run.rejection), now)
         if TOO_EARLY in results:  # A Byzantine origin can hold back the agreed time of an idle group.
             self.replicas.avoid(run.sent_to, now)
         if len(results) < len(run.commands):
@@ -570,7 +558,7 @@ class ClientSession(RequestSender[CommandRun]):
         head.signed_in = rest.signed_in = run.signed_in
         rest.traces = run.traces
         self._deferred.add(rest.first)
-        self._conclude(run, Split((head, rest)))
+        self._conclude(run, Split(head, rest))
         return head
 
     def _on_deferred(self, replica: int, reply: Deferred, payload: bytes | memoryview, now: int) -> list[Transmit]:
@@ -588,8 +576,7 @@ class ClientSession(RequestSender[CommandRun]):
     def _on_refused(self, run: CommandRun, refusal: Refusal, now: int) -> list[Transmit]:
         if refusal.reason.code in (RefusalCode.EVICTED, RefusalCode.UNKNOWN_SESSION):
             return self._on_evicted(run, refusal.reason, now)
-        # The whole envelope that a part was split from may have been executed before the part was refused.
-        if refusal.executed or run.is_part:
+        if refusal.executed:
             return self._finish(run, NoAnswer(refusal.reason.text), now)
         return self._finish(run, RunRefused(refusal.reason.text), now)
 
@@ -629,10 +616,6 @@ class ClientSession(RequestSender[CommandRun]):
         run = self._runs.get(busy.first) if self.is_open else self._opening
         if run is None or busy.session != (self.id if self.is_open else NO_SESSION) or run.first in self._deferred:
             return []
-        if busy.count not in (0, len(run.commands)):
-            return []  # A late refusal of the envelope that this run was split from.
-        if run.rejection is not None and not busy.retry_after_ms:
-            return []  # A late refusal of the command that is being withdrawn.
         if not run.open_sends.get(replica):
             return []  # A replica can refuse only the copies that it was sent.
         run.refusals[replica], was_held = busy, replica in run.sent_to
@@ -644,34 +627,14 @@ class ClientSession(RequestSender[CommandRun]):
             if len(self._unknown_session_at) >= self.quorum.quorum:
                 return self._lose(now)
         if self.is_open and not busy.retry_after_ms and has_refusal_quorum(run.refusals, self.quorum):
-            return self._reject(run, busy.reason.text, now) if len(run.commands) == 1 else self._split(run, now)
+            # The envelope is invalid or too long, but a copy could still be ordered under other limits.
+            outcome = RunRefused if self._is_unaccepted(run) else NoAnswer
+            return self._finish(run, outcome(busy.reason.text), now)
         # A repeated refusal must not extend the pause before the next attempt.
         if run.sent_to or not (was_held or self._is_unaccepted(run)):
             return []
         contact = self._next_contact(run)
         return self._reroute(run, contact, now) if contact else self._on_all_busy(run, now)
-
-    def _reject(self, run: CommandRun, reason: str, now: int) -> list[Transmit]:
-        """Reject a single command, or withdraw it first if a replica may still order it (decision 0131)."""
-        # Withdrawing a transaction would not stop a Byzantine replica, which can relay it in a session of its own.
-        if not _may_have_passed(run) and (self.quorum.weak == 1 or run.is_alone):
-            return self._finish(run, RunRefused(reason), now)
-        run.rejection, run.refusals, run.sent_to = reason, {}, set()
-        return self._start(run, now)
-
-    def _split(self, run: CommandRun, now: int) -> list[Transmit]:
-        """Send each command of a run alone, to find out which one was refused."""
-        del self._runs[run.first]
-        # Each part keeps its sequence. If a replica orders the whole envelope too, only one of the two is executed.
-        parts = tuple(
-            CommandRun(self, run.first + offset, [command], len(command), is_part=True, traces=run.traces)
-            for offset, command in enumerate(run.commands)
-        )
-        for part in parts if _may_have_passed(run) else ():
-            part.open_sends[_WHOLE] = 1
-        run.outcome = Split(parts)
-        self.finished.append(run)
-        return [send for part in parts for send in self._start(part, now)]
 
     def _on_all_busy(self, run: CommandRun, now: int) -> list[Transmit]:
         """Back off after every reachable replica has refused a command run.
@@ -701,7 +664,7 @@ class ClientSession(RequestSender[CommandRun]):
         Refusals alone do not prove this. A Byzantine replica may refuse a run and order it later, and a replica may
         have forwarded the run before crashing.
         """
-        return self.quorum.weak == 1 and not _may_have_passed(run) and not run.is_part
+        return self.quorum.weak == 1 and not any(run.open_sends.values())
 
     def _lose(self, now: int) -> list[Transmit]:
         """Finish all in-flight command runs with an unknown outcome, because the session's tombstone was evicted."""

@@ -18,6 +18,7 @@ from bftkit.app.execution.state_machine import StateMachine, supported_version
 from bftkit.app.typed.calls import RowProofs, TypedCalls
 from bftkit.app.typed.machine import Application, state_machine_of
 from bftkit.app.typed.procedures import Procedure
+from bftkit.app.typed.relay import Relay
 from bftkit.app.typed.routing import GroupAccess, in_all
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.following.feed import Feed
@@ -93,6 +94,10 @@ class _SignedCalls(TypedCalls):
         The signing key is not used, because queries have no caller.
         """
         return await self._node().query(request, timeout=timeout)
+
+    @property
+    def _relay(self) -> Relay:
+        return self._node()._relay
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
         await self._node()._require_schema(procedure, call, timeout)
@@ -495,6 +500,10 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             The state machine's answer.
         """
         return await self._first_node().query(request, timeout=timeout)
+
+    @property
+    def _relay(self) -> Relay:
+        return self._first_node()._relay
 
     async def newest_height(self, *, timeout: float = 5.0) -> int:
         """Get the current height from the first running node (see `Node.newest_height`).

@@ -107,7 +107,7 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     Recent blocks are always kept in memory.
     """
     query_timeout_s: float = QUERY_TIMEOUT_S
-    """Seconds after which a query or check is interrupted."""
+    """Seconds after which a query is interrupted."""
     max_observers: int = 1
     """Maximum number of observers served concurrently."""
     workers: int = 0

@@ -16,7 +16,6 @@ from typing import Any, Generic, TypeVar
 import anyio
 import msgspec
 
-from bftkit.app.execution.checks import check_requests
 from bftkit.host.clock import Clock
 from bftkit.host.embedding.scheduled_call import ScheduledCall
 from bftkit.node.apply_loop import ApplyLoop
@@ -261,11 +260,6 @@ class MachineDriver(Generic[M]):
         return effects.Synced(index)
 
     # -- the state --------------------------------------------------------------------------------
-
-    async def run_checks(self, job: effects.RunChecks) -> None:
-        """Run the application's checks in its worker thread and pass the results to the member or observer."""
-        loop = self._application
-        self.done(effects.Checked(await loop.call(check_requests, loop.executor, job.requests)))
 
     def _read_for_observer(self, job: ReadGossipChunk) -> None:
         read = partial(served_chunk, self._disk.state, job.snapshot, job.request)

@@ -2,6 +2,7 @@
 
 from abc import abstractmethod
 from collections.abc import Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
@@ -11,6 +12,7 @@ from bftkit.app.execution.machine_check import require_machine
 from bftkit.app.execution.state_machine import READY_QUERY, StateMachine
 from bftkit.app.typed.calls import RowProofs, TypedCalls
 from bftkit.app.typed.machine import Application, state_machine_of, typed_machine_in
+from bftkit.app.typed.relay import Relay
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
@@ -221,6 +223,10 @@ class Node(EmbeddedNode):
             return await local.query(request, timeout, stale_ok=stale_ok)
         with local.spans.call("bftkit.query"):
             return await local.query(request, timeout, stale_ok=stale_ok)
+
+    @cached_property
+    def _relay(self) -> Relay:
+        return Relay(self.query)
 
     async def newest_height(self, *, timeout: float = 5.0) -> int:
         """Get the current height with a linearizable read.

@@ -440,7 +440,6 @@ class NodeRuntime(NodeTasks):
             effects.RunQueries: self.reads.on_due,
             effects.RefuseRead: self.reads.on_refused,
             effects.StillReading: self.reads.on_still_reading,
-            effects.RunChecks: partial(self._start_task, driver.run_checks),
             effects.Verify: self.workers.verify,
             effects.Announce: lambda effect: self._announce(AVAILABILITY, effect.problem),
             effects.AnnounceLead: lambda effect: self._announce(

@@ -6,7 +6,6 @@ from hashlib import sha256
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from bftkit.app.execution.blocks import BlockHeader, after_block, block_body, block_hash, milliseconds_of
-from bftkit.app.execution.context import CommandContext, executing, set_context
 from bftkit.app.execution.events import BlockEvent, with_shapes
 from bftkit.app.execution.first_state import run_genesis
 from bftkit.app.execution.requests import Result
@@ -14,7 +13,9 @@ from bftkit.app.execution.user_code import CommandRunner, FailedCall
 from bftkit.app.typed.calls import value_in
 from bftkit.app.typed.events import events_of
 from bftkit.app.typed.machine import TypedMachine
-from bftkit.app.typed.procedures import Procedure, procedure_of
+from bftkit.app.typed.procedures import procedure_of
+from bftkit.app.typed.relay import may_execute_later
+from bftkit.app.typed.replay import decode_outcome
 from bftkit.app.typed.replicated import Replicated
 from bftkit.app.typed.signed import first_result, transaction_call
 from bftkit.client.replies import value_of
@@ -90,7 +91,9 @@ class Sandbox:
         self._failures: list[FailedCall] = []
         self._events: list[BlockEvent] = []
         run_genesis(self._machine, encode_arguments(genesis_arguments), self._version, self._limits)
-        self._runner = CommandRunner(self._machine, report=self._failures.append, cluster_id=self.cluster_id)
+        self._runner = CommandRunner(
+            self._machine, report=self._failures.append, cluster_id=self.cluster_id, version=lambda: self._version
+        )
 
     @property
     def now(self) -> datetime:
@@ -117,7 +120,7 @@ class Sandbox:
                 only log. The original exception is the `__cause__`.
         """
         procedure = procedure_of(method)
-        return cast(R, value_in(procedure, self._execute(procedure, procedure.encode(args, kwargs))))
+        return cast(R, value_in(procedure, self._execute(procedure.encode(args, kwargs), is_query=procedure.is_query)))
 
     def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
         """Execute a signed transaction, with the same errors as `Client.relay`.
@@ -133,16 +136,19 @@ class Sandbox:
         """
         procedure = procedure_of(method)
         transaction_call(transaction, procedure)
-        return cast(R, value_in(procedure, first_result(self._execute(procedure, transaction.encode()))))
+        data = transaction.encode()
+        with may_execute_later():
+            result = self._execute(data, is_query=True) or self._execute(data, is_query=False)
+        return cast(R, value_in(procedure, first_result(decode_outcome(result))))
 
-    def _execute(self, procedure: Procedure, call: bytes) -> bytes:
+    def _execute(self, call: bytes, *, is_query: bool) -> bytes:
         if len(call) > self._limits.max_command_bytes:
             raise Rejected(excess("the call", len(call), self._limits, "max_command_bytes"))
-        with after_block(self._header, self._limits):
-            result = self._runner.query(call, self._header.height, None if procedure.is_query else self._check)
-        self._raise_failure()
-        if not procedure.is_query:
-            value_of(result)
+        if is_query:
+            with after_block(self._header, self._limits):
+                result = self._runner.query(call, self._header.height)
+            self._raise_failure()
+        else:
             (result,) = self._run_block(self._header.time_ms, [call])
             self._run_timers(self._header.time_ms)
         return value_of(result)
@@ -173,13 +179,6 @@ class Sandbox:
             The events in emission order, excluding those of failed commands.
         """
         return events_of(kind, self._events)
-
-    def _check(self, call: bytes) -> bytes:
-        if self._machine.interface.checks:
-            with executing(self.caller):
-                set_context(CommandContext(self.caller, self._version, cluster_id=self.cluster_id))
-                self._machine.check_state(call)
-        return b""
 
     def _run_timers(self, end_ms: int) -> None:
         blocks = 0

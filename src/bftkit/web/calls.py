@@ -3,7 +3,6 @@
 import re
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
-from functools import partial
 from typing import Any, get_args, get_origin
 from urllib.parse import unquote
 
@@ -30,7 +29,7 @@ from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
 from bftkit.web.guard import ADMISSION, AnonymousTurns, require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
-from bftkit.web.tokens import Right, Token
+from bftkit.web.tokens import Right
 
 HASH_PATTERN = "^[0-9a-f]{64}$"
 KEY_PATTERN = "^[!-~]{1,255}$"
@@ -130,19 +129,12 @@ class CallRoutes:
         await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         with self._traced(request):
             async with self._relays.turn(admission):
-                outcome = await self._outcome_of(data, admission.token)
+                outcome = await ClientInternals(self._client).relay.send(
+                    transaction, lambda timeout: self.clients.submit(admission.token, data), self._settings.timeout_s
+                )
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise Rejected(REFUSALS[outcome.state])
         return _command_response(calls, outcome, hash=transaction.hash.hex())
-
-    async def _outcome_of(self, transaction: bytes, token: Token | None) -> ClaimOutcome:
-        # Anonymous users could otherwise create blocks for free, by repeating any transaction. The stale read is only a
-        # hint, which spares new transactions a linearizable read.
-        read = partial(self._client.read, transaction, timeout=self._settings.timeout_s)
-        if token is None and (await read(stale_ok=True)).answer and (first := (await read()).answer):
-            return decode_outcome(first)
-        receipt = await self.clients.submit(token, transaction)
-        return decode_outcome(receipt.result, receipt.height)
 
     async def transaction(self, request: Request) -> Response:
         """Return the executed transaction whose hash is in the request path."""

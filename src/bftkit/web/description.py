@@ -45,6 +45,7 @@ _PROBLEM = {
         "detail": _TEXT,
         "retry_after": _INTEGER,
         "activity": {"type": "string"},
+        "final": {"type": "boolean"},
     },
 }
 _IDEMPOTENCY_KEY = {

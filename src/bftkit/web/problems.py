@@ -119,7 +119,7 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
         case HttpProblem():
             return error
         case Rejected():
-            return HttpProblem(ProblemCode.REJECTED, error.reason)
+            return HttpProblem(ProblemCode.REJECTED, error.reason, **_finality_of(error))
         case CommandFailed():
             return HttpProblem(ProblemCode.FAILED, str(error), exception=error.kind)
         case HistoryLost():
@@ -138,6 +138,10 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
                 ProblemCode.OUTCOME_UNKNOWN, f"the command has no result: {error.reason}; {advice}", **_cause_of(error)
             )
     return HttpProblem(ProblemCode.DEFECT, str(error))
+
+
+def _finality_of(error: Rejected) -> dict[str, Any]:
+    return {} if error.is_final else {"final": False}
 
 
 def _cause_of(error: NotReady | OutcomeUnknown) -> dict[str, Any]:

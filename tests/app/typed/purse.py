@@ -15,8 +15,6 @@ class Purse(Replicated):
 
     @command
     def pay(self, amount: int) -> int:
-        if amount > self.money:
-            raise Rejected("refused by the command")
         self.money -= amount
         return self.money
 

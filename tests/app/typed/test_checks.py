@@ -1,17 +1,30 @@
 """`@name.check`: what a class may declare, and what callers see."""
 
-from datetime import datetime
-from threading import Event
-from typing import Any, ClassVar, assert_type
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from functools import partialmethod
+from typing import Any, assert_type
 
-import anyio
-import anyio.to_thread
 import pytest
 
-from bftkit import Cluster, ConfigurationError, Rejected, Replicated, caller, command, encode_call, now, query
-from bftkit.app.execution.context import executing
+from bftkit import (
+    Cluster,
+    CommandFailed,
+    ConfigurationError,
+    Rejected,
+    Replicated,
+    Table,
+    caller,
+    command,
+    encode_call,
+    now,
+    schedule,
+)
+from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.execution.user_code import CommandRunner
 from bftkit.app.typed.machine import TypedMachine, interface_of
-from bftkit.testing import Profile, simulate
+from bftkit.core.batch import CommittedBatch
+from bftkit.testing import Profile, Sandbox, simulate
 from bftkit.testing.sim.workload import Sum
 from tests.app.typed.purse import Purse
 
@@ -19,11 +32,9 @@ pytestmark = pytest.mark.anyio
 
 
 class Moody(Purse):
-    began: ClassVar[Event] = Event()
-    may_end: ClassVar[Event] = Event()
-
     @command
     def act(self, how: str, *, times: int = 1) -> bytes:
+        self.money += 1
         return caller()
 
     @act.check
@@ -32,19 +43,17 @@ class Moody(Purse):
             self.money = 100
         elif how == "tell":
             raise Rejected(f"{caller().hex()} {times}")
-        elif how == "time":
-            raise Rejected(now().isoformat())
+        elif how == "answer":
+            return False  # type: ignore[return-value]
         elif how:
-            raise {"key": KeyError, "memory": MemoryError, "exit": SystemExit}[how]
+            raise KeyError
+        return None
 
-    @query
-    def time(self) -> datetime:
-        return now()
 
-    @command
-    def dawdle(self) -> None:
-        self.began.set()
-        self.may_end.wait(60)
+def run(machine: Any, *commands: bytes) -> list[str]:
+    """Execute a block as a Byzantine member may order it, and return each failure, or an empty string."""
+    results = CommandRunner(machine).run(CommittedBatch(0, 1, list(commands), ((b"key", len(commands)),)))
+    return [each.kind or each.reason if isinstance(each, CommandFailure) else "" for each in results]
 
 
 def test_commands_and_checks_stay_typed_methods():
@@ -84,131 +93,163 @@ def test_a_check_cannot_take_the_name_of_its_command():
         interface_of(type("Wrong", (Purse,), {"pay": Purse.pay.check(pay)}))
 
 
+def test_a_check_that_would_never_run_is_refused():
+    class SameName(Purse):
+        @Purse.pay.check
+        def _(self, amount: int) -> None: ...
+
+        @Purse.earn.check
+        def _(self, amount: int) -> None: ...
+
+    class Wrapped(Purse):
+        @partialmethod
+        @Purse.pay.check
+        def small(self, amount: int) -> None: ...
+
+    for kind in SameName, Wrapped:
+        with pytest.raises(ConfigurationError, match="would never run"):
+            interface_of(kind)
+    with pytest.raises(ConfigurationError, match="overrides a check"):
+        interface_of(type("Static", (Purse,), {"affordable": staticmethod(print)}))
+    with pytest.raises(ConfigurationError, match="ordinary method"):
+        Purse.pay.check(staticmethod(print))
+    with pytest.raises(ConfigurationError, match="in the body of a class"):
+        exec("@Purse.pay.check\ndef outside(self, amount: int) -> None: ...", {"Purse": Purse})
+
+
 def test_a_subclass_adds_checks_and_leaves_its_base_alone():
     class Thrifty(Purse):
+        @Purse.earn.check
         @Purse.pay.check
         def small(self, amount: int) -> None:
             if amount > 5:
                 raise Rejected("too much")
 
-    with executing(b"key"):
-        TypedMachine(Purse(money=9)).check_state(encode_call(Purse.pay, 6))
-        for amount, reason in ((6, "too much"), (10, "there are only 9")):
-            with pytest.raises(Rejected, match=reason):
-                TypedMachine(Thrifty(money=9)).check_state(encode_call(Purse.pay, amount))
+    calls = encode_call(Purse.pay, 10), encode_call(Purse.pay, 6), encode_call(Purse.earn, 6)
+    assert run(TypedMachine(Thrifty(money=9)), *calls) == ["there are only 9", "too much", "too much"]
+    assert run(TypedMachine(Purse(money=9)), *calls) == ["there are only 9", "", ""]
 
 
-def test_a_check_cannot_change_the_state():
-    with executing(b"key"), pytest.raises(RuntimeError, match="read-only"):
-        TypedMachine(Moody()).check_state(encode_call(Moody.act, "write"))
+def test_an_override_of_a_check_is_a_check():
+    class Frozen(Purse):
+        def affordable(self, amount: int) -> None:
+            raise Rejected("frozen")
+
+    assert run(TypedMachine(Frozen(money=9)), encode_call(Purse.pay, 1)) == ["frozen"]
 
 
-def test_a_command_of_a_later_version_is_not_checked():
-    class Later(Replicated):
-        @command(since=2)
-        def new(self) -> None: ...
+def test_an_override_of_a_command_is_checked_once():
+    class WithFee(Purse):
+        @command
+        def pay(self, amount: int) -> int:
+            self.money -= 1
+            return super().pay(amount)
 
-        @new.check
-        def never(self) -> None:
-            raise Rejected("never")
-
-    check, call = TypedMachine(Later()).check_state, encode_call(Later.new)
-    with executing(b"key", 1):
-        check(call)
-    with executing(b"key", 2), pytest.raises(Rejected, match="never"):
-        check(call)
+    assert run(TypedMachine(WithFee(money=5)), *[encode_call(Purse.pay, 5)] * 2) == ["", "there are only -1"]
+    assert WithFee(money=5).pay(5) == -1
 
 
-@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
-async def test_a_check_refuses_by_the_state_that_the_caller_has_seen(engine):
-    async with Cluster.in_memory(4, Purse, engine=engine) as cluster:
-        for turn in range(4):
-            await cluster.nodes[turn].call(Purse.earn, 5)
-            assert assert_type(await cluster.nodes[turn - 1].call(Purse.pay, 5), int) == 0
-            with pytest.raises(Rejected, match="there are only 0"):
-                await cluster.nodes[turn - 1].call(Purse.pay, 5)
+def test_a_failing_check_fails_its_command_and_changes_nothing():
+    moody, ways = Moody(), ("write", "tell", "answer", "raise", "")
+    failures = run(TypedMachine(moody), *(encode_call(Moody.act, how, times=3) for how in ways))
+    assert (failures, moody.money) == (["RuntimeError", f"{b'key'.hex()} 3", "TypeError", "KeyError", ""], 1)
 
 
-async def test_a_refusal_concerns_one_of_the_calls_that_travel_together():
-    outcomes: dict[int, Any] = {}
+class Home(Replicated):
+    purse: Purse
 
-    async def pay(amount: int) -> None:
-        try:
-            outcomes[amount] = await cluster.call(Purse.pay, amount)
-        except Rejected as refusal:
-            outcomes[amount] = refusal
+    @command
+    def shop(self, amount: int) -> None:
+        self.purse.pay(amount)
 
-    async with Cluster.in_memory(4, Purse) as cluster:
-        await cluster.call(Purse.earn, 10)
-        async with anyio.create_task_group() as tasks:
-            for amount in (1, 50, 2):
-                tasks.start_soon(pay, amount)
-        assert [amount for amount, outcome in outcomes.items() if isinstance(outcome, Rejected)] == [50]
-        assert await cluster.call(Purse.left) == 7
+    @Purse.pay.check
+    def is_positive(self, amount: int) -> None:
+        if amount < 0:
+            raise Rejected("negative")
 
+    @command
+    def plan(self, amount: int) -> None:
+        schedule(now() + timedelta(seconds=1), Home.refund, amount)
 
-async def test_a_check_has_the_caller_and_its_exceptions_refuse_the_call_alone(caplog):
-    async with Cluster.in_memory(4, Moody) as cluster:
-        key = await cluster.call(Moody.act, "")
-        with pytest.raises(Rejected, match=f"{key.hex()} 3"):
-            await cluster.call(Moody.act, "tell", times=3)
-        for how, kind in (("key", "KeyError"), ("memory", "MemoryError"), ("exit", "SystemExit")):
-            with pytest.raises(Rejected, match=f"its check raised {kind}"):
-                await cluster.call(Moody.act, how)
-            assert f"a check raised {kind}" in caplog.text
-        with pytest.raises(Rejected, match="Moody has no such command"):
-            await cluster.submit(b"garbage")
-        assert await cluster.call(Purse.earn, 1) == 1
+    @command(internal=True)
+    def refund(self, amount: int) -> None:
+        self.purse.money += amount
+
+    @refund.check
+    def is_small(self, amount: int) -> None:
+        if amount > 5:
+            raise Rejected("too much")
 
 
-async def test_a_check_has_the_time_of_the_last_block():
-    async with Cluster.in_memory(1, Moody, engine="raft") as cluster:
-        await cluster.call(Purse.earn, 1)
-        with pytest.raises(Rejected) as refusal:
-            await cluster.call(Moody.act, "time")
-        assert datetime.fromisoformat(refusal.value.reason) == await cluster.call(Moody.time)
+def test_a_direct_call_is_checked():
+    for amount, reason in (1, "there are only 0"), (-1, "negative"):
+        assert run(TypedMachine(Home()), encode_call(Home.shop, amount)) == [reason]
+        with pytest.raises(Rejected, match=reason):
+            Home().purse.pay(amount=amount)
 
 
-async def test_the_event_loop_goes_on_while_a_check_waits_for_a_slow_command():
-    Moody.began.clear()
-    Moody.may_end.clear()
-    async with Cluster.in_memory(1, Moody, engine="raft") as cluster, anyio.create_task_group() as tasks:
-        counters = cluster.nodes[0].runtime.member.counters
-        tasks.start_soon(cluster.within(60).call, Moody.dawdle)
-        await anyio.to_thread.run_sync(Moody.began.wait)
-        before, height = counters.requests, cluster.nodes[0].runtime.apply_loop.executor.height
-        tasks.start_soon(cluster.within(60).call, Purse.pay, 0)
-        while counters.requests == before:
-            await anyio.wait_all_tasks_blocked()
-        await anyio.wait_all_tasks_blocked()
-        assert cluster.nodes[0].runtime.apply_loop.executor.height == height
-        Moody.may_end.set()
+def test_a_timer_is_checked():
+    sandbox = Sandbox(home := Home())
+    sandbox.call(Home.plan, 5)
+    sandbox.call(Home.plan, 6)
+    with pytest.raises(CommandFailed, match="in a timer"):
+        sandbox.advance(timedelta(seconds=1))
+    assert home.purse.money == 5
 
 
-@pytest.mark.parametrize("engine", ["raft", "pbft", "hotstuff"])
-@pytest.mark.quick("hotstuff")
-def test_no_refused_command_runs_in_simulated_clusters_with_faults(engine):
-    outcomes = [simulate(Purse, seed=seed, engine=engine) for seed in range(4)]
-    assert [outcome.violations for outcome in outcomes] == [()] * 4
-    assert any(name.startswith("refused: there are only") for outcome in outcomes for name in outcome.counters)
+class Assets(Replicated):
+    owners: Table[str, str]
+
+    @command
+    def create(self, name: str) -> None:
+        self.owners[name] = "ann"
+
+    @command
+    def give(self, name: str) -> None:
+        self.owners[name] = "bob"
+
+    @give.check
+    def exists(self, name: str) -> None:
+        if name not in self.owners:
+            raise Rejected("no such asset")
+
+
+async def test_a_check_sees_the_earlier_calls_of_its_request():
+    calls = [encode_call(step, str(number)) for number in range(20) for step in (Assets.create, Assets.give)]
+    async with Cluster.in_memory(4, Assets) as cluster:
+        with pytest.raises(Rejected, match="no such asset") as raised:
+            await cluster.nodes[0].submit_many([encode_call(Assets.give, "0"), *calls], timeout=60)
+    assert list(raised.value.failures) == [0]
+
+
+def test_simulated_clusters_run_checks():
+    outcome = simulate(Purse)
+    assert outcome.ok, outcome.violations
+    assert outcome.raised["Rejected"]
 
 
 class SmallSum(Sum):
+    def check(self, command: bytes) -> None:
+        if not command.isdigit():
+            raise Rejected("not a number")
+
     def check_state(self, command: bytes) -> None:
         if self.total + int(command) > 9:
-            raise Rejected(f"the sum is {self.total}, says a check with a caller of {len(caller())} bytes")
+            raise Rejected(f"{caller()!r} finds {self.total}")
 
 
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_a_state_machine_of_bytes_checks_by_its_state_too():
-    async with Cluster.in_memory(4, SmallSum) as cluster:
-        await cluster.nodes[0].submit(b"5", timeout=60)
-        with pytest.raises(Rejected, match="the sum is 5, says a check with a caller of 32 bytes"):
-            await cluster.nodes[1].submit(b"5", timeout=60)
-        assert (await cluster.nodes[1].submit(b"4", timeout=60)).result == b"9"
+class BatchedSum(SmallSum):
+    def apply_batch(self, commands: Sequence[bytes]) -> Iterator[bytes]:
+        yield from list(map(self.apply, commands))
+
+
+@pytest.mark.parametrize("kind", [SmallSum, BatchedSum])
+def test_a_state_machine_of_bytes_is_checked_at_execution(kind):
+    assert run(machine := kind(), b"5", b"x", b"5", b"4") == ["", "not a number", "b'key' finds 5", ""]
+    assert machine.total == 9
 
 
 def test_a_simulated_state_machine_of_bytes_is_checked_too():
     outcome = simulate(SmallSum, faults=Profile(clients=1, envelopes=8), commands=lambda random: b"2")
     assert outcome.ok, outcome.violations
-    assert any(name.startswith("refused: the sum is") for name in outcome.counters)
+    assert outcome.raised["Rejected"]

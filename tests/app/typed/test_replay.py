@@ -7,7 +7,6 @@ import msgspec
 import pytest
 
 from bftkit import Rejected, Replicated, command, encode_call
-from bftkit.app.execution.context import executing
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.app.typed import replay
@@ -44,7 +43,7 @@ class Tally(Replicated):
 
     @add.check
     def small(self, amount: int) -> None:
-        if self.total + amount > 100:
+        if self.total + amount > 1_000:
             raise Rejected("too much")
 
     @command
@@ -177,16 +176,11 @@ def test_a_key_opens_no_internal_command_and_no_malformed_one():
 
 def test_checks_see_a_new_call_and_let_a_repeat_pass():
     replica = Replica()
-    replica.add(b"k", 60)
-    with executing(EVE):
-        replica.machine.check_state(keyed(b"k", encode_call(Tally.add, 60)))
-        try:
-            replica.machine.check_state(keyed(b"new", encode_call(Tally.add, 60)))
-        except Rejected as error:
-            reason = error.reason
-        else:
-            reason = None
-    assert reason == "too much"
+    replica.add(b"k", 600)
+    assert decode_outcome(replica.run(keyed(b"k", encode_call(Tally.add, 600)))).state is ClaimState.REPEATED
+    rows = replica.rows()
+    assert replica.run(keyed(b"new", encode_call(Tally.add, 600))).reason == "too much"
+    assert replica.rows() == rows
 
 
 def test_a_command_without_a_key_adds_no_row():

@@ -27,10 +27,9 @@ from bftkit import (
     sign_transaction,
 )
 from bftkit.app.execution.blocks import BlockHeader, after_block
-from bftkit.app.execution.context import CommandContext
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.execution.shard import Shard
-from bftkit.app.execution.user_code import CommandRunner, call_in
+from bftkit.app.execution.user_code import CommandRunner
 from bftkit.app.typed import schema
 from bftkit.app.typed.machine import Interface, TypedMachine
 from bftkit.app.typed.procedures import procedure_of
@@ -114,12 +113,12 @@ class Member:
         ]
 
     def check(self, command: bytes, at: int = 0) -> str:
-        try:
-            with after_block(BlockHeader(1, at), self.limits):
-                call_in(CommandContext(RELAY, 1, self.limits, cluster_id=CLUSTER), self.machine.check_state, command)
-        except Rejected as error:
-            return error.reason.partition(":")[0]
-        return ""
+        """Return what a relay's query reports for a transaction, or an empty string if it passes."""
+        with after_block(BlockHeader(1, at), self.limits):
+            answer = self.runner.query(command, 1)
+        if isinstance(answer, CommandFailure):
+            return answer.reason.partition(":")[0]
+        return decode_outcome(answer).state.name if answer else ""
 
     def refusal(self, command: bytes) -> str:
         """Return the reason, which must be the same before ordering and at execution, and leave no trace."""
@@ -134,7 +133,7 @@ def test_a_transaction_runs_once_as_its_signer_among_bad_ones():
     states = member.run(signed()[:-1], signed(60), signed(60), encode_call(Coins.mint, b"x", 1))
     assert states == ["malformed transaction", "EXECUTED", "REPEATED", "EXECUTED"]
     assert (member.runner.emitted.transactions, member.results[-1]) == ([1], canonical(RELAY))
-    assert member.check(signed(60)) == ""
+    assert member.check(signed(60)) == "REPEATED"
     assert member.run(signed(60), relay=b"s" * 32, holder="b/other") == ["REPEATED"]
     assert member.coins.balances[ANN.public_key] == 40
 
@@ -173,8 +172,8 @@ def test_only_open_commands_are_reachable():
 
 def test_the_check_guards_every_way_to_an_open_command():
     member, call = Member(), encode_call(Coins.pay, b"x", 5)
-    for each in (signed(key=STRANGER), call, canonical(KeyedCall(b"k", 0, call))):
-        assert member.refusal(each) == "not covered"
+    assert member.refusal(signed(key=STRANGER)) == "not covered"
+    assert member.run(call, canonical(KeyedCall(b"k", 0, call))) == ["not covered"] * 2
     member.run(*(signed(60, method="pay_later", nonce=nonce) for nonce in "12"))
     member.run(at=1_000)
     assert member.coins.balances[ANN.public_key] == 40
@@ -198,9 +197,7 @@ def test_a_rejection_by_the_command_is_final():
 def test_a_nonce_belongs_to_one_transaction_of_one_signer():
     member = Member()
     assert member.run(signed(), signed(6), signed(key=BOB)) == ["EXECUTED", "REUSED", "EXECUTED"]
-    assert member.check(signed(6)) == "nonce reused"
-    assert decode_outcome(member.machine.query(signed())).result == canonical(95)
-    assert member.machine.query(signed(6)) == member.machine.query(signed(nonce="2")) == b""
+    assert [member.check(each) for each in (signed(), signed(6), signed(nonce="2"))] == ["REPEATED", "REUSED", ""]
 
 
 def test_a_transaction_is_never_valid_for_longer_than_its_record():
@@ -212,7 +209,7 @@ def test_a_transaction_is_never_valid_for_longer_than_its_record():
 
 
 def test_an_expired_transaction_is_refused():
-    assert Member().check(signed(), at=60_000) == "transaction expired"
+    assert Member().check(signed(), at=60_000) == "LATE"
     assert Member().run(signed(), at=60_000) == ["LATE"]
     assert Member(clock_ms=0).refusal(signed()) == "agreed time is disabled"
 
@@ -348,10 +345,11 @@ def test_a_new_program_reads_the_arguments_like_the_old_one():
 
 def test_an_open_command_keeps_its_check():
     class Unchecked(Coins):
-        def is_covered(self, to: bytes, amount: int) -> None:
-            pass
+        @command(open_to_all=True)
+        def mint(self, to: bytes, amount: int) -> bytes:
+            return caller()
 
-    with pytest.raises(ConfigurationError, match=r"Coins\.pay has no check"):
+    with pytest.raises(ConfigurationError, match=r"Unchecked\.mint has no check"):
         Interface(Unchecked)
     (difference,) = schema.differences(Interface(NewCoins).program.schema, Interface(Coins).program.schema)
     assert "mint has open_to_all=True" in difference
@@ -398,8 +396,8 @@ async def test_a_sharded_cluster_routes_a_transaction_and_names_its_signer():
     async with Cluster.in_memory(1, Coins, engine="raft", groups=2) as cluster:
         transaction = sign_transaction(ANN, cluster.cluster_id, Coins.pay, {"to": b"x", "amount": 60})
         group = cluster.group(cluster.group_of(ANN.public_key))
-        for is_first in (True, False):
+        for _ in range(2):
             assert await cluster.within(60).relay(Coins.pay, transaction) == 40
             block = await group.block_at(await group.newest_height(timeout=60), timeout=60)
-            assert (block.callers == (ANN.public_key,)) == is_first
+            assert block.callers == (ANN.public_key,)
         assert {each.cluster_id for each in cluster.groups} == {cluster.cluster_id}

@@ -149,14 +149,14 @@ MUTANTS = (
         "transactions: a plain call skips the check",
         "Every execution of an open command runs its check (decision 0118).",
         "bftkit.app.typed.machine:TypedMachine.apply",
-        rewriting("self._run_checks(procedure, command)", "pass"),
+        rewriting("self._run_checks(procedure, call)", "pass"),
         fails(signed.test_the_check_guards_every_way_to_an_open_command),
     ),
     Mutant(
         "transactions: a new part checks before the upgrade",
         "Old and new programs agree until the upgrade (decision 0118).",
-        "bftkit.app.typed.machine:TypedMachine._run_checks",
-        rewriting("not procedure.is_open", "True"),
+        "bftkit.app.typed.checks:active_checks",
+        rewriting("part.prefix not in state.absent_parts", "True"),
         fails(signed.test_a_new_program_opens_and_checks_nothing_before_the_upgrade),
     ),
     Mutant(

@@ -12,7 +12,19 @@ import anyio.to_thread
 import msgspec
 import pytest
 
-from bftkit import Client, NotReady, OutcomeUnknown, Rejected, Replicated, Table, command, encode_call, query
+from bftkit import (
+    Client,
+    NotReady,
+    OutcomeUnknown,
+    Rejected,
+    Replicated,
+    SigningKey,
+    Table,
+    command,
+    encode_call,
+    query,
+    sign_transaction,
+)
 from bftkit.app.execution.user_code import INTERRUPTED, CommandRunner
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.cli.main import run
@@ -81,7 +93,7 @@ class Runaway(Replicated):
 
 
 class Checked(Runaway):
-    @command
+    @command(open_to_all=True)
     def guarded(self) -> None:
         self.rows.clear()
 
@@ -176,7 +188,7 @@ def durations_ms(count, *, has_backlog, is_window_filling=False):
     loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine, height=0))
     monitor = slow_code.SlowCodeMonitor(loop, None, 5, lambda: None, lambda: is_window_filling)
     for _ in range(count):
-        runner.running_query, loop.has_backlog = RunningQuery(is_check=False), has_backlog
+        runner.running_query, loop.has_backlog = RunningQuery(), has_backlog
         took_ms.append(next(ms for ms in range(0, 60_000, 100) if monitor.sample() or monitor.overdue))
         runner.running_query, loop.has_backlog = None, False
         monitor.sample()
@@ -200,7 +212,7 @@ def test_floods_of_short_queries_lose_the_full_deadline_if_no_command_runs_betwe
     for _ in range(10):
         took_ms = -100
         while not runner.pauses_queries:
-            runner.running_query, loop.has_backlog, took_ms = RunningQuery(is_check=False), True, took_ms + 100
+            runner.running_query, loop.has_backlog, took_ms = RunningQuery(), True, took_ms + 100
             loop.executor.height += progress
             monitor.sample()
         runner.running_query, loop.has_backlog = None, False
@@ -213,7 +225,7 @@ def test_a_slow_command_after_a_slow_query_is_not_blamed_on_queries():
     runner, notices = CommandRunner(machine := TypedMachine(Runaway())), []
     loop = SimpleNamespace(executor=SimpleNamespace(runner=runner, application=machine, height=0), has_backlog=False)
     monitor = slow_code.SlowCodeMonitor(loop, SimpleNamespace(announce=notices.append), 5, lambda: None)
-    for running in (RunningQuery(is_check=False), None), (None, (1, [])), (None, None):
+    for running in (RunningQuery(), None), (None, (1, [])), (None, None):
         runner.running_query, runner._progress = running
         for _ in range(10):
             monitor.sample()
@@ -227,7 +239,8 @@ async def test_endless_queries_and_checks_end_at_the_deadline():
         await fails_as_slow(node.query(encode_call(Runaway.spin), timeout=PATIENT_S, stale_ok=True))
         assert "interrupted" in str(await outcome_of(node.within(PATIENT_S).call(Runaway.spin)))
         await until(lambda: not node.runtime.apply_loop.executor.runner.pauses_queries)
-        assert "interrupted" in str(await outcome_of(node.within(PATIENT_S).call(Checked.guarded)))
+        transaction = sign_transaction(SigningKey.generate(), cluster.cluster_id, Checked.guarded, {})
+        assert "interrupted" in str(await outcome_of(node.within(PATIENT_S).relay(Checked.guarded, transaction)))
 
 
 async def outcome_of(call):

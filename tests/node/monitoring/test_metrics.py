@@ -9,19 +9,23 @@ from datetime import datetime, timedelta
 
 import anyio
 import anyio.to_thread
+import msgspec
 import pytest
 from msgspec.structs import replace
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge, generate_latest
 
-from bftkit import Cluster, ConfigurationError, Node, OutcomeUnknown, Rejected
+from bftkit import Cluster, ConfigurationError, Node, OutcomeUnknown
 from bftkit.admin import swap_engine
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.batteries.counter import Counter
 from bftkit.blocking import Node as BlockingNode
+from bftkit.core.ids import canonical
 from bftkit.host.clock import SystemClock
 from bftkit.node.monitoring import collector
 from tests.machines import KeyValue
 from tests.node.monitoring.scraping import metric
+from tests.replication.member.parts import Line
+from tests.replication.replica.parts import open_session
 
 ONE_LOOP = pytest.mark.parametrize("anyio_backend", ["asyncio"], indirect=True)
 
@@ -175,13 +179,12 @@ async def test_series_that_would_collide_are_refused():
 @pytest.mark.anyio
 @ONE_LOOP
 async def test_refusals_are_counted_by_reason():
-    class Strict(KeyValue):
-        def check(self, command: bytes) -> None:
-            raise Rejected("never")
-
-    async with Cluster.in_memory(1, Strict, engine="raft") as cluster:
-        with pytest.raises(Rejected):
-            await cluster.submit(b"x")
+    async with Cluster.in_memory(1, KeyValue, engine="raft") as cluster:
+        requests = cluster.nodes[0].runtime.member.requests
+        requests.connect(line := Line())
+        requests.receive(line, [canonical(msgspec.structs.replace(open_session(), signature=bytes(64)))])
+        requests.take()
+        requests.disconnect(line)
         counts = [metric(cluster.nodes[0], "bftkit_refusals_total", reason) for reason in ("invalid", "overloaded")]
         assert counts == [1, 0]
 

@@ -26,7 +26,6 @@ from bftkit.protocol.wire.trace_note import TraceContext, TraceNote, encode_note
 from bftkit.replication.member.effects import TraceReceived
 from bftkit.replication.replica.outputs import Append
 from bftkit.replication.replica.recovery import recover
-from tests.machines import KeyValue, put
 from tests.replication.member.test_ingress import PBFT
 from tests.virtual_time import run_in_virtual_time
 
@@ -118,24 +117,6 @@ async def test_calls_that_share_an_envelope_keep_their_own_traces(sdk):
     assert (failed.status.status_code, dict(failed.attributes)) == (StatusCode.ERROR, {"error.type": "Rejected"})
     assert "secret" not in failed.to_json()
     assert len(sdk.named("bftkit.query")) == 1
-
-
-@pytest.mark.anyio
-async def test_a_context_follows_its_command_out_of_a_refused_envelope(sdk):
-    class Picky(KeyValue):
-        def check(self, command: bytes) -> None:
-            if command == b"no call":
-                raise Rejected("not this one")
-
-    async def refused() -> None:
-        with remote(is_sampled=False), pytest.raises(Rejected):
-            await cluster.submit(b"no call")
-
-    async with Cluster.in_memory(1, Picky, engine="raft") as cluster, anyio.create_task_group() as tasks:
-        tasks.start_soon(refused)
-        tasks.start_soon(cluster.submit, put(b"a", b"1"))
-    (member,) = sdk.named("bftkit.member")
-    assert member.attributes["bftkit.batch.commands"] == 1
 
 
 @pytest.mark.anyio

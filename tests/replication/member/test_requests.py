@@ -22,7 +22,6 @@ from bftkit.app.execution.requests import (
 )
 from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.core.ids import canonical
-from bftkit.errors import Rejected
 from bftkit.protocol.wire.framing import FrameType
 from bftkit.replication.member import requests as requests_module
 from bftkit.replication.member.effects import Applied, BatchAnswers, Disconnect, PauseClient, Respond
@@ -40,9 +39,8 @@ SESSION = (1, 0)
 class Rig(Driven):
     """A member with one session, and one connection of its client."""
 
-    def __init__(self, check=None, owner=CLIENT.public_key) -> None:
+    def __init__(self, owner=CLIENT.public_key) -> None:
         executor = executor_with(SESSION, owner)
-        executor.application.check = check
         super().__init__(executor=executor)
         self.requests = self.member.requests
         self.line = self.connect()
@@ -174,7 +172,6 @@ def test_an_invalid_request_is_refused_with_a_reason(request_, reason):
     assert (busy.session, busy.first) == (getattr(request_, "session", (0, 0)), getattr(request_, "first", 0))
     assert busy.nonce == (request_.nonce if isinstance(request_, ReadRequest) else b"")
     assert [submission.data for submission in rig.submitted] == [canonical(good)]
-    assert rig.requests.last_refusal == busy.reason.text
 
 
 def test_an_overloaded_node_refuses_requests_without_verification():
@@ -210,26 +207,10 @@ def test_a_client_cannot_use_another_clients_session():
     assert rig.submitted == []
 
 
-def check(command: bytes) -> None:
-    if command == b"no":
-        raise Rejected("this is no command")
-    if command == b"broken":
-        raise ZeroDivisionError
-
-
-@pytest.mark.parametrize(("command", "reason"), [(b"no", "this is no command"), (b"broken", "cannot be checked")])
-def test_the_check_of_the_state_machine_refuses_commands(command, reason):
-    rig = Rig(check)
-    (busy,) = rig.take(envelope(SESSION, 1, [b"yes", command]), envelope(SESSION, 3, [b"yes"]))
-    assert reason in busy.reason.text
-    assert len(rig.submitted) == 1
-
-
 def test_a_long_reason_is_truncated():
-    def refuse(command: bytes) -> None:
-        raise Rejected("x" * 5000)
-
-    (busy,) = Rig(refuse).take(envelope(SESSION, 1, [b"a"]))
+    rig = Rig()
+    rig.requests.closed = "x" * 5000
+    (busy,) = rig.take(envelope(SESSION, 1, [b"a"]))
     assert len(busy.reason.text) == 200
 
 
@@ -258,7 +239,7 @@ def test_a_refusal_by_the_replica_is_sent_to_its_client_once():
     for _ in range(2):
         rig.put_out(Refuse(token, OVERLOADED, 250))
     rig.put_out(Refuse(999, OVERLOADED, 250))
-    assert rig.line.replies == [Busy(SESSION, 5, OVERLOADED, 250, count=1)]
+    assert rig.line.replies == [Busy(SESSION, 5, OVERLOADED, 250)]
 
 
 def test_a_refused_read_is_identified_by_its_nonce():

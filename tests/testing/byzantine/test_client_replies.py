@@ -7,6 +7,7 @@ import pytest
 
 from bftkit.app.execution.requests import (
     Busy,
+    CloseSession,
     Deferred,
     OpenSession,
     ReadReply,
@@ -14,6 +15,7 @@ from bftkit.app.execution.requests import (
     Reason,
     Refusal,
     Reply,
+    SessionClosed,
     SessionOpened,
     SessionRefused,
     SignedCommands,
@@ -21,7 +23,6 @@ from bftkit.app.execution.requests import (
 from bftkit.client.replies import decode_reply
 from bftkit.core.ids import canonical
 from bftkit.plugins import load_engine
-from bftkit.replication.member.requests import request_id
 from bftkit.testing.byzantine.client_replies import false_replies
 from bftkit.testing.faults.profile import Profile
 from bftkit.testing.sim.world import World
@@ -29,6 +30,13 @@ from bftkit.testing.simulation import finish
 
 SESSION, NONCE, KEY = (7, 1), b"n" * 16, b"k" * 32
 BUSY = Profile(clients=3, envelopes=12, think_ms=20, reads=0.5)
+
+
+def place_of(message):
+    """Return the fields by which a client finds the request that a reply answers."""
+    if isinstance(message, OpenSession | CloseSession | SessionOpened | SessionRefused | SessionClosed):
+        return (0, 0), 0, b""
+    return getattr(message, "session", (0, 0)), getattr(message, "first", 0), getattr(message, "nonce", b"")
 
 
 @pytest.mark.parametrize(
@@ -47,13 +55,10 @@ def test_false_replies_match_the_request_and_differ_from_the_correct_reply(messa
     replies = false_replies(message)
     assert {type(reply) for reply in replies} == kinds
     assert message not in replies
-    place = request_id(message)
     for reply in replies:
         decode_reply(canonical(reply))
-        if isinstance(reply, Busy):
-            assert (reply.session, reply.first, reply.nonce) == (place.session, place.first, place.nonce)
-        else:
-            assert request_id(reply) == place
+        assert place_of(reply) == place_of(message)
+        assert getattr(reply, "count", None) in (None, getattr(message, "count", None))
 
 
 def test_a_busy_reply_has_no_false_variants():

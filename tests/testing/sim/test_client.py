@@ -9,7 +9,6 @@ import pytest
 from bftkit.app.execution.requests import (
     OVERLOADED,
     UNKNOWN_SESSION,
-    WITHDRAWN,
     Busy,
     OpenSession,
     Reason,
@@ -236,30 +235,14 @@ def test_a_refusal_by_enough_members_is_accepted():
     assert watched.client.height == 0
 
 
-def test_a_run_refused_for_good_is_split_and_each_part_concludes():
+def test_a_run_that_is_refused_permanently_is_neither_checked_nor_replaced():
     watched = Watched(envelopes=1).open()
     watched.run(20)
     (envelope,) = watched.envelopes()
-    assert envelope.count > 1
-    commands = decode_commands(envelope.commands)
-    contact, _ = watched.sent[0]
-    watched.sent.clear()
+    (contact, _), believed = watched.sent[0], list(watched.believed)
     for member in (contact, (contact + 1) % 4):
-        watched.client.receive(member, Busy(SESSION, envelope.first, Reason.invalid("one of them is bad")))
-    parts = watched.envelopes()
-    assert [part.first for part in parts] == list(range(envelope.first, envelope.first + envelope.count))
-    for member in (contact, (contact + 1) % 4):
-        watched.client.receive(member, Busy(SESSION, envelope.first, Reason.invalid("one of them is bad")))
-    for member in (1, 3):
-        watched.client.receive(member, Reply(SESSION, envelope.first, 1, 9, (WITHDRAWN,)))
-    (reply, versions) = watched.believed.pop()
-    assert (reply, versions) == (
-        Refusal(SESSION, envelope.first, 1, Reason.invalid("one of them is bad")),
-        ((commands[0],),),
-    )
-    for part in parts[1:]:
-        watched.answer(part, 1, 3)
-    assert [versions for _, versions in watched.believed] == [((command,),) for command in commands[1:]]
+        watched.client.receive(member, Busy(SESSION, envelope.first, Reason.invalid("it is too long")))
+    assert watched.believed == believed
     assert watched.client.done
 
 

@@ -81,7 +81,7 @@ def test_only_custom_queries_must_have_an_answer():
 
 
 class Checked(Sum):
-    """Refuses bad commands before they are ordered, and would fall over them."""
+    """Refuses bad commands in its check, and would fail if it executed them."""
 
     def check(self, command):
         if command == BAD:
@@ -94,10 +94,10 @@ class Checked(Sum):
 
 @ENGINES
 @pytest.mark.quick("raft-3")
-def test_commands_are_checked_before_they_are_ordered(engine, replicas):
+def test_commands_are_checked_before_they_are_executed(engine, replicas):
     outcome = simulate(Checked, faults=READS, engine=engine, replicas=replicas, commands=number_or_bad)
     assert outcome.ok, outcome.violations
-    assert outcome.counters["refused: a bad command"] > 5
+    assert list(outcome.raised) == ["Rejected"]
     assert outcome.acknowledged > 5
 
 
@@ -111,16 +111,7 @@ def test_a_check_that_depends_on_more_than_the_command_is_detected():
 
     profile = Profile(clients=2, envelopes=10, think_ms=20, repeat=1.0)
     outcome = simulate(Moody, faults=profile, engine="pbft")
-    assert "on another member" in outcome.violations[0]
-
-
-def test_a_check_that_raises_is_detected():
-    class Failing(Sum):
-        def check(self, command):
-            raise LookupError("no such thing")
-
-    outcome = simulate(Failing, faults=READS, engine="solo", replicas=1)
-    assert "the command cannot be checked: LookupError('no such thing')" in outcome.violations[0]
+    assert not outcome.ok
 
 
 class Plain:

@@ -207,6 +207,11 @@ def block() -> BlockHeader:
     return _current()[0]
 
 
+def block_limits() -> Limits:
+    """Return the limits that apply to the running command or query."""
+    return _current()[2]
+
+
 def generation() -> int:
     """Return the generation of the cluster, which increases with each restore from a backup.
 

@@ -19,7 +19,7 @@ class CommandContext(msgspec.Struct, frozen=True, gc=False):
     holder: str = ""
     """The holder of the command's session, such as ``acme/shop``.
 
-    The name is empty in a hook, in a check before ordering, and in a group without authorities.
+    The name is empty in a hook, in a query that checks a transaction, and in a group without authorities.
     """
     cluster_id: bytes = b""
     """The ID that a signed transaction must name."""

@@ -31,7 +31,6 @@ from bftkit.app.execution.grants import IDLE_PERIOD_MS, SessionGrant, issuer_pro
 from bftkit.app.execution.library_rows import LibraryRows, progress_row
 from bftkit.app.execution.ordered_queries import OrderedQueries
 from bftkit.app.execution.requests import (
-    WITHDRAWN,
     AnyReply,
     AnyRequest,
     CloseSession,
@@ -162,8 +161,9 @@ class Executor:
         self._limits = genesis.config.limits
         """The limits that applied to the last executed batch, which the session table also uses."""
         self.shard: Shard = Shard.of(first or genesis)
+        cluster_id, version = (first or genesis).cluster_id(), lambda: self.application_version
         self.runner: CommandRunner = CommandRunner(
-            application, skip, report, self._governed_config, self.shard, cluster_id=(first or genesis).cluster_id()
+            application, skip, report, self._governed_config, self.shard, cluster_id=cluster_id, version=version
         )
         """The runner that passes commands to the state machine."""
         self._reads = OrderedQueries(self.runner)
@@ -490,12 +490,11 @@ class Executor:
         def runs() -> Iterator[ClientRun]:
             for index, session, envelope, commands in current.accepted:
                 start, room = len(results), sessions.room(session, envelope.first)
-                if commands:
-                    yield session.public_key, session.holder, commands, room
-                own = tuple(results[start:]) if commands or not room else (WITHDRAWN,)
+                yield session.public_key, session.holder, commands, room
+                own = tuple(results[start:])
                 reply = sessions.finish(session, envelope.first, envelope.count, envelope.acknowledged, height, own)
                 current.answers[index] = Answer(session.public_key, reply, session.tag)
-                if own and commands:
+                if own:
                     executed.extend(commands[: len(own)])
                     clients.append((session.public_key, len(own)))
                     holders.append(session.holder)

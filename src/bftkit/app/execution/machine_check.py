@@ -4,12 +4,12 @@ import inspect
 import sys
 from typing import Any
 
-from bftkit.app.execution.state_machine import DurableStateMachine, LargeStateMachine
+from bftkit.app.execution.state_machine import CHECK_METHODS, DurableStateMachine, LargeStateMachine
 from bftkit.app.execution.user_code import HIGHEST_LIMIT, shown
 from bftkit.errors import ConfigurationError
 
 _REQUIRED = ("apply", "snapshot", "restore")
-_SYNCHRONOUS = (*_REQUIRED, "query", "check", "genesis", "on_change", "on_evidence", "state_root")
+_SYNCHRONOUS = (*_REQUIRED, *CHECK_METHODS, "query", "genesis", "on_change", "on_evidence", "state_root")
 
 
 def require_machine(machine: Any) -> None:

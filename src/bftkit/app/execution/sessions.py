@@ -442,7 +442,7 @@ class SessionTable:
                 f"the sequences are beyond the session's window: {ahead:,}, and session_window is {window:,}"
             )
         elif session.executed >> (first - session.low - 1) & ((1 << count) - 1):
-            # A client splits a refused envelope into single commands, but a member may still order the whole.
+            # After a restore, a client repeats a single command, whose original envelope may have held more.
             if count == 1:
                 start = session.kept_order[bisect_right(session.kept_order, first) - 1]
                 whole = session.kept[start]

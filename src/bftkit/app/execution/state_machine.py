@@ -27,13 +27,9 @@ class StateMachine(Protocol):
       it, a lagging replica needs identical snapshots from f + 1 members.
     - `query(request: bytes) -> bytes` answers a read. It must not change the state, and its answer must depend on the
       state and the request alone: clients compare the answers of several replicas.
-    - `check(command: bytes) -> None` raises `bftkit.Rejected` to refuse a command before it is ordered. The replica
-      that receives the command from its client calls it, on another thread, while `apply` may be running. So it must
-      look at the command alone, and read no state that changes. Use `check_state` for checks that depend on the state.
-    - `check_state(command: bytes) -> None` also refuses commands, but based on the last executed state. It runs as
-      `query` does, between commands, and must not change the state; it may call `bftkit.caller()`. Any exception
-      refuses the command without stopping the node. This is the equivalent of `@name.check` in a typed class, and costs
-      a round trip to the thread that runs `apply`.
+    - `check(command: bytes) -> None` and `check_state(command: bytes) -> None` run on every replica just before
+      `apply`, in this order. If one raises, the exception is the command's result, and `apply` is not called. They must
+      be deterministic and must not change the state. A state machine that has either is not given to `apply_batch`.
     - `next_due() -> datetime | None` returns the time of the first timer in the state, and `on_time()` runs before the
       commands of each block whose `bftkit.now()` has reached it. The group creates such a block even if it is idle.
       `on_time` should do a bounded amount of work: more blocks follow while `next_due` is not in the future.
@@ -50,9 +46,6 @@ class StateMachine(Protocol):
 
     A class attribute `application_name = "bank"` declares the name by which the cluster and its backups know the
     application. The default is the class name.
-
-    Checks are an optimization, not a security boundary: a Byzantine member can get a refused command ordered anyway.
-    Ordered commands are not checked again, so `apply` must refuse such commands too.
     """
 
     def apply(self, command: bytes) -> bytes:
@@ -209,6 +202,9 @@ def supported_version(application: StateMachine) -> int:
         )
     return version
 
+
+CHECK_METHODS = ("check", "check_state")
+"""The optional methods of a bytes state machine that run before each command."""
 
 READY_QUERY = b"\xc1bftkit/ready"
 """A readiness probe that never reaches the application.

@@ -16,7 +16,7 @@ from typing import Any, ParamSpec, TypeVar
 
 import msgspec
 
-from bftkit.app.execution.blocks import BlockHeader, current_block
+from bftkit.app.execution.blocks import BlockHeader, block_limits, current_block
 from bftkit.app.execution.context import CommandContext, executing, set_context
 from bftkit.app.execution.events import BlockEvents, current_events
 from bftkit.app.execution.governing import GroupCalls, GroupView, in_group
@@ -24,7 +24,7 @@ from bftkit.app.execution.hooks import BlockHooks, BytesHooks, Hook, group_hooks
 from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.app.execution.sessions import RESULT_OVERHEAD_BYTES
 from bftkit.app.execution.shard import Shard, current_shard, in_shard
-from bftkit.app.execution.state_machine import SCHEMA_QUERY, schema_of
+from bftkit.app.execution.state_machine import CHECK_METHODS, SCHEMA_QUERY, schema_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.bounds import clipped
 from bftkit.core.epoch import EpochConfig, Limits
@@ -32,6 +32,7 @@ from bftkit.core.limits import excess
 from bftkit.core.skip import skip_advice
 from bftkit.errors import ApplicationError, Rejected
 from bftkit.protocol.state.rows import QueryInterrupted, RunningQuery, StateFailure
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
 P = ParamSpec("P")
 A = TypeVar("A")
@@ -79,12 +80,13 @@ _DECIMALS = Context(
 """Python's default decimal context, pinned because the embedding program may have changed it."""
 
 _NO_GROUP = nullcontext()
+_LABEL_BYTES = len(TRANSACTION_LABEL)
 
 SKIPPED = CommandFailure("Skipped")
 """The result of a command that the operators have excluded with the `skip` setting."""
 
 INTERRUPTED = CommandFailure(QueryInterrupted.__name__)
-"""The result of a query or check that the node has interrupted."""
+"""The result of a query that the node has interrupted."""
 
 
 class FailedCall(msgspec.Struct, frozen=True):
@@ -98,8 +100,6 @@ class FailedCall(msgspec.Struct, frozen=True):
     Hooks and scheduled commands count down from -1.
     """
     error: BaseException
-    is_check: bool = False
-    """Whether the exception came from a check rather than a query."""
 
 
 ClientRun = tuple[bytes, str, Sequence[bytes], int]
@@ -121,17 +121,23 @@ class CommandRunner:
         shard: Shard | None = None,
         *,
         cluster_id: bytes = b"",
+        version: Callable[[], int] = lambda: 1,
     ) -> None:
         """Wrap a state machine.
 
         Commands whose (height, index) is in `skip` fail without being executed.
 
         `report` is called for exceptions other than `Rejected`, and for all exceptions of hooks. `config` returns the
-        configuration that queries see, if the application governs.
+        configuration that queries see, if the application governs. `version` returns the active application
+        version, under which a query checks a signed transaction.
         """
         self._machine = machine
         self._apply: Callable[[bytes], Any] = machine.apply
         self._apply_batch: Callable[[Sequence[bytes]], Iterator[Any]] | None = getattr(machine, "apply_batch", None)
+        if checks := [getattr(machine, name) for name in CHECK_METHODS if hasattr(machine, name)]:
+            # Not in batches: a check must see the effects of the command before it.
+            self._apply, self._apply_batch = partial(_apply_checked, checks, machine.apply), None
+        self._version = version
         self.skip = skip
         self._report = report
         self._progress: tuple[int, list[Result]] | None = None
@@ -144,9 +150,9 @@ class CommandRunner:
         self.group_calls: GroupCalls | None = None
         """The reconfiguration requests made in the last block, or None if that block had no `GroupView`."""
         self.running_query: RunningQuery | None = None
-        """The query or check that is being executed, if any. Any thread may read this attribute."""
+        """The query that is being executed, if any. Any thread may read this attribute."""
         self.pauses_queries: bool = False
-        """Whether no further query or check should begin, because they have delayed commands for too long."""
+        """Whether no further query should begin, because they have delayed commands for too long."""
         self.hooks_run: int = 0
         """Number of hooks and scheduled commands run in the last block."""
         self.hook_failures: list[CommandFailure] = []
@@ -350,25 +356,25 @@ class CommandRunner:
             self._report(FailedCall(height, index, error))
         return failure_of(error)
 
-    def query(self, request: bytes, height: int, check: Callable[[bytes], bytes] | None = None) -> Result:
+    def query(self, request: bytes, height: int) -> Result:
         """Run a query against the current state, which is at `height`.
 
         Only database errors propagate.
-
-        If given, `check` is called instead of the state machine's `query`.
         """
         config = self._config()
         with _NO_GROUP if config is None else in_group(config), in_shard(self._shard):
-            return at_fixed_depth(partial(self._query, height, check), request)
+            return at_fixed_depth(partial(self._query, height), request)
 
-    def _query(self, height: int, check: Callable[[bytes], bytes] | None, request: bytes) -> Result:
-        if check is None and request == SCHEMA_QUERY and schema_of(self._machine) is None:
+    def _query(self, height: int, request: bytes) -> Result:
+        if request == SCHEMA_QUERY and schema_of(self._machine) is None:
             return b""
-        query = check or getattr(self._machine, "query", None)
+        query = getattr(self._machine, "query", None)
         if query is None:
             return CommandFailure("", NO_QUERIES)
+        if request[:_LABEL_BYTES] == TRANSACTION_LABEL and schema_of(self._machine) is not None:
+            query = self._check_transaction
         # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
-        running = RunningQuery(check is not None)
+        running = RunningQuery()
         try:
             with localcontext(_DECIMALS):
                 try:
@@ -384,9 +390,27 @@ class CommandRunner:
             raise failure.error from None
         except BaseException as error:
             if not isinstance(error, Rejected):
-                self._report(FailedCall(height, None, error, is_check=check is not None))
+                self._report(FailedCall(height, None, error))
             return INTERRUPTED if running.is_interrupted else failure_of(error)
         return answer
+
+    def _check_transaction(self, transaction: bytes) -> Any:
+        """Pass a signed transaction to a typed application's `query`, in the context that its check needs."""
+        with executing(b""):
+            set_context(CommandContext(None, self._version(), block_limits(), cluster_id=self.cluster_id))
+            return self._machine.query(transaction)
+
+
+def run_check(check: Callable[..., object], /, *arguments: Any, **options: Any) -> None:
+    """Call a check, and fail if it returns a verdict instead of raising, which would otherwise be ignored."""
+    if check(*arguments, **options) is not None:
+        raise TypeError("a check must return None: it refuses a call by raising `Rejected`")
+
+
+def _apply_checked(checks: list[Callable[[bytes], object]], apply: Callable[[bytes], Any], command: bytes) -> Any:
+    for check in checks:
+        run_check(check, command)
+    return apply(command)
 
 
 def _within_limit(result: Result, limits: Limits) -> Result:

@@ -217,6 +217,7 @@ class ActiveSchema:
         state.absent_fields = {
             name: each.is_retired for name, each in program.schema.fields.items() if name not in schema.fields
         }
+        state.absent_parts = [prefix for prefix in program.schema.parts if prefix not in schema.parts]
         state.restricted = {
             field.values: (field.values.restricted(old.values), old.default)
             for name, field in program.fields.items()

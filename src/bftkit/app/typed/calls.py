@@ -2,12 +2,13 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
 
 from bftkit.app.typed.procedures import Procedure, procedure_of
+from bftkit.app.typed.relay import HasResult, Relay
 from bftkit.app.typed.routing import Routed, in_all
 from bftkit.app.typed.row_proof import RowEvidence, RowProof, table_field
-from bftkit.app.typed.signed import first_result, shard_key_of, transaction_call
+from bftkit.app.typed.signed import first_result, require_authentic, shard_key_of, transaction_call
 from bftkit.app.typed.table import Table
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import ApplicationError, ConfigurationError
@@ -18,17 +19,11 @@ R = TypeVar("R")
 K = TypeVar("K")
 
 
-class HasResult(Protocol):
-    """The receipt interface that typed calls depend on."""
-
-    @property
-    def result(self) -> bytes:
-        """The bytes returned by the state machine."""
-        ...
-
-
 class TypedCalls(Routed, ABC):
     """Mixin that provides `call`, `relay`, `query_all` and `within` for nodes and clients."""
+
+    _seconds: float = 10.0
+    """The timeout for relaying a transaction."""
 
     @abstractmethod
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> HasResult:
@@ -53,6 +48,11 @@ class TypedCalls(Routed, ABC):
         Returns:
             The encoded answer.
         """
+
+    @property
+    @abstractmethod
+    def _relay(self) -> Relay:
+        """The component that checks signed transactions, which all views of a node or client share."""
 
     def within(self, seconds: float) -> "TypedCalls":
         """Override the timeout for calls: ``await node.within(2).call(Bank.deposit, "eve", 5)``.
@@ -95,7 +95,8 @@ class TypedCalls(Routed, ABC):
     async def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
         """Submit a transaction that an end user has signed, so that `caller()` is the signer.
 
-        The transaction is executed at most once, so it is always safe to relay it again, through any client.
+        The transaction is executed at most once, so it is always safe to relay it again, through any client. A query
+        runs its check first, so a transaction that the check refuses is not ordered.
 
         Args:
             method: The open command that the transaction calls, such as `Chain.pay`.
@@ -105,7 +106,8 @@ class TypedCalls(Routed, ABC):
             The method's return value in the transaction's first execution.
 
         Raises:
-            Rejected: The transaction is invalid or has expired, or the command or its check rejected it.
+            Rejected: The transaction is invalid or has expired, or the command or its check rejected it. Unless
+                `is_final` is true, the transaction may still be executed until it expires.
             CommandFailed: The method raised another exception, or a repeated transaction's result was not kept.
             Overloaded: The cluster is busy, or this client's budget for replay records is exhausted.
             NotReady: The cluster is unavailable, or the expiry is too far ahead of the agreed time.
@@ -115,8 +117,10 @@ class TypedCalls(Routed, ABC):
         call = transaction_call(transaction, procedure)
         group = self._for_key(shard_key_of(transaction, procedure, call))
         await group._require_schema(procedure, b"", 10.0)
-        receipt = await group.submit(transaction.encode())
-        return cast(R, value_in(procedure, first_result(receipt.result)))
+        require_authentic(transaction, transaction.cluster_id)  # the members compare the cluster ID
+        data = transaction.encode()
+        outcome = await group._relay.send(transaction, lambda left: group.submit(data, timeout=left), self._seconds)
+        return cast(R, value_in(procedure, first_result(outcome)))
 
     async def query_all(
         self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
@@ -192,6 +196,10 @@ class _Within(TypedCalls):
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
         await self._target._require_schema(procedure, call, self._seconds)
+
+    @property
+    def _relay(self) -> Relay:
+        return self._target._relay
 
     async def submit(self, command: bytes, *, timeout: float | None = None) -> HasResult:
         """Submit one command, using this view's timeout by default."""

@@ -14,17 +14,18 @@ from bftkit.app.execution.events import current_events
 from bftkit.app.execution.hooks import AT_ONCE, Hook
 from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine, application_class, application_name
 from bftkit.app.typed.active_schema import ActiveSchema, Calls, Program
+from bftkit.app.typed.checks import Checks, active_checks, checks_of
 from bftkit.app.typed.events import declared_events
 from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_methods
 from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
-from bftkit.app.typed.procedures import Check, Procedure, checks_of, procedures_of, run_check, sampler_of
-from bftkit.app.typed.replay import KEYED_CALL, ClaimState, ReplayRecords, keyed_call_in
+from bftkit.app.typed.procedures import Procedure, procedures_of, sampler_of, validate_check
+from bftkit.app.typed.replay import KEYED_CALL, ClaimOutcome, ClaimState, ReplayRecords, keyed_call_in
 from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
 from bftkit.app.typed.samples import random_call
 from bftkit.app.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
-from bftkit.app.typed.signed import REFUSALS, claim_of, verified_call
+from bftkit.app.typed.signed import verified_call
 from bftkit.app.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.app.typed.transaction import STATE, ObjectState, ReportLargeField
 from bftkit.app.typed.values import ValueCodec
@@ -32,7 +33,7 @@ from bftkit.core.shard_router import group_of
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.protocol.state.rows import Rows, StateFailure
 from bftkit.protocol.state.stream import Trees, whole_stream
-from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL, SignedTransaction
+from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
 Application = StateMachine | Replicated
 """An application that a node can run: an instance of a typed class, or a bytes state machine."""
@@ -66,21 +67,9 @@ class Interface:
         procedures = list(self.part_of)
         self.procedures: dict[str, Procedure] = {each.name: each for each in procedures if not each.schema.is_internal}
         """The commands and queries that clients can call, by name."""
-        self.checks: dict[str, list[tuple[Part, Check]]] = {}
-        """Checks by command name.
-
-        A check may belong to a different part than its command.
-        """
-        for part in self.parts:
-            for name, check in checks_of(part.owner, self.procedures):
-                self.checks.setdefault(name, []).append((part, check))
         commands = [procedure for procedure in procedures if not procedure.is_query]
-        for procedure in commands:
-            if procedure.is_open and self.part_of[procedure] not in dict(self.checks.get(procedure.name, ())):
-                raise ConfigurationError(
-                    f"the open command {procedure.method.__qualname__} has no check: add a method with "
-                    f"`@{procedure.method.__name__}.check` that refuses unknown keys; the command cannot be internal"
-                )
+        self.checks: Checks = checks_of(owner)
+        _validate_checks(self.checks, {each: self.part_of[each] for each in commands})
         self._public = [procedure for procedure in commands if not procedure.is_internal]
         if not self._public:
             raise ConfigurationError(f"{owner.__name__} has no @command for clients: define at least one")
@@ -158,6 +147,26 @@ def _place_procedures(parts: list[Part]) -> dict[Procedure, Part]:
     return placed
 
 
+def _validate_checks(checks: Checks, commands: dict[Procedure, Part]) -> None:
+    """Raise ConfigurationError unless each check fits a command, and each open command has a check in its own part."""
+    by_name = {each.name: each for each in commands}
+    for name, declared in checks.items():
+        for part, check in declared:
+            if name not in by_name:
+                raise ConfigurationError(
+                    f"invalid check {check.__qualname__}: {name} is not a command of {part.classes[0].__name__}; a "
+                    "check must not have the same name as its command"
+                )
+            validate_check(check, by_name[name])
+    for command, own in commands.items():
+        is_guarded = any(part.prefix == own.prefix for part, _ in checks.get(command.name, ()))
+        if command.is_open and (command.schema.is_internal or not is_guarded):
+            raise ConfigurationError(
+                f"the open command {command.method.__qualname__} has no check: add a method with "
+                f"`@{command.method.__name__}.check` that refuses unknown keys; the command cannot be internal"
+            )
+
+
 @cache
 def interface_of(owner: type) -> Interface:
     """Return the interface of a typed class.
@@ -222,8 +231,6 @@ class TypedMachine:
         self.rows.put(initial)
         if self.interface.genesis:
             self.genesis: Callable[[dict[str, Any]], None] = self._genesis
-        if self.interface.checks:
-            self.check_state: Callable[[bytes], None] = self._check
 
     @property
     def at_end(self) -> list[Hook]:
@@ -275,15 +282,15 @@ class TypedMachine:
             # A program that does not know the command yet must give the same answer as one that does.
             raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
         if keyed is not None:
-            admit = partial(self._run_checks, procedure, call) if procedure.is_open else None
+            admit = partial(self._run_checks, procedure, call) if procedure.name in self.interface.checks else None
             claim = keyed.claim(caller())
             return self.records.apply(claim, command_context(), admit, partial(self._run, procedure, arguments))
-        if procedure.is_open:
-            self._run_checks(procedure, command)
+        if procedure.name in self.interface.checks:
+            self._run_checks(procedure, call)
         return self._run(procedure, arguments)
 
     def _apply_transaction(self, command: bytes, commands: Calls) -> bytes:
-        """Execute a signed transaction, trusting neither its relay nor the member that checked it."""
+        """Execute a signed transaction, without trusting that its relay has checked it."""
         relay = command_context()
         self._state.limits = relay.limits
         claim, procedure, call, arguments = verified_call(command, commands, relay)
@@ -304,14 +311,23 @@ class TypedMachine:
         procedure, arguments = binding.queries.decode(request)
         if procedure is None or procedure.is_internal:
             if request.startswith(TRANSACTION_LABEL):
-                return self._first_outcome(SignedTransaction.decode(request))
+                return self._check_transaction(request, binding.commands)
             raise Rejected(self.interface.queries.problem)
         return self._run(procedure, arguments)
 
-    def _first_outcome(self, transaction: SignedTransaction) -> bytes:
-        """Return the result that repeating a transaction would have, or empty bytes if it has no record."""
-        earlier = self.records.find(claim_of(transaction, self._state.limits))
-        return earlier.encode() if earlier is not None and earlier.state is ClaimState.REPEATED else b""
+    def _check_transaction(self, transaction: bytes, commands: Calls) -> bytes:
+        """Return empty bytes if a transaction passes its checks, or the `ClaimOutcome` that makes them unnecessary."""
+        relay = command_context()
+        require_time(relay.limits)
+        claim, procedure, call, _ = verified_call(transaction, commands, relay)
+        if (earlier := self.records.find(claim)) is not None:
+            return earlier.encode()
+        # The last block of an idle group may be old, so only the execution can tell that a transaction is early.
+        if block().time_ms >= claim.valid_ms.stop:
+            return ClaimOutcome(ClaimState.LATE).encode()
+        with acting_as(claim.caller):
+            self._run_checks(procedure, call)
+        return b""
 
     def _find_command(self, call: bytes) -> tuple[Procedure | None, Any]:
         return self.schema.binding().commands.decode(call)
@@ -321,45 +337,11 @@ class TypedMachine:
         methods = [(part.of(self.application), each) for part, each in self.interface.genesis if part.prefix in parts]
         self._run_hook(partial(call_genesis, methods, values=arguments), self.application)
 
-    def _check(self, command: bytes) -> None:
-        """Run the checks for an encoded call.
-
-        Malformed, internal and not yet active calls are left for `apply` to reject.
-        """
-        if (keyed := keyed_call_in(command)) is not None:
-            # A retry must get the first call's outcome, even if its effect would now fail the check.
-            if self.records.find(keyed.claim(caller())):
-                return
-            command = keyed.call
-        procedure, arguments = self._find_command(command)
-        if procedure is None and keyed is None and command.startswith(TRANSACTION_LABEL):
-            self._check_transaction(command)
-        version = command_context().application_version
-        if procedure is not None and not procedure.is_internal and procedure.since <= version:
-            procedure.require_own(arguments)
-            self._run_checks(procedure, command)
-
-    def _check_transaction(self, command: bytes) -> None:
-        relay = command_context()
-        require_time(relay.limits)
-        claim, procedure, call, _ = verified_call(command, self.schema.binding().commands, relay)
-        if (earlier := self.records.find(claim)) is not None:
-            if earlier.state is ClaimState.REUSED:
-                raise Rejected(REFUSALS[earlier.state])
-            return
-        # The last block of an idle group may be old, so only the execution can tell that a transaction is early.
-        if block().time_ms >= claim.valid_ms.stop:
-            raise Rejected(REFUSALS[ClaimState.LATE])
-        with acting_as(claim.caller):
-            self._run_checks(procedure, call)
-
     def _run_checks(self, procedure: Procedure, call: bytes) -> None:
-        for part, check in self.interface.checks.get(procedure.name, ()):
-            # Until the upgrade, a new part must not change the result of an open command.
-            if not procedure.is_open or part.prefix in self.schema.binding().schema.parts:
-                # Each check gets its own copy. Only the active schema decodes a call identically in all programs.
-                _, arguments = self._find_command(call)
-                self._state.run(run_check, check, part.of(self.application), procedure, arguments, may_write=False)
+        for check in active_checks(self.application, procedure.name):
+            # Each check gets its own copy. Only the active schema decodes a call identically in all programs.
+            _, arguments = self._find_command(call)
+            self._state.run(procedure.check, check, arguments, may_write=False)
 
     def next_due_ms(self) -> int | None:
         """Return the time at which a backfill or a timer needs the next block (see `BlockHooks`)."""
@@ -384,8 +366,7 @@ class TypedMachine:
         if procedure is None:
             raise Rejected(self.interface.commands.problem)
         self._state.limits = command_context().limits
-        if procedure.is_open:
-            self._run_checks(procedure, call)
+        self._run_checks(procedure, call)
         self._run(procedure, arguments)
 
     def _hooks(self, mark: str) -> list[Callable[..., None]]:

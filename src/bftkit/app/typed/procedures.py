@@ -6,7 +6,7 @@ annotations, so no bytes from a client or a peer can create an object that the a
 
 import inspect
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from copy import copy
 from functools import cache, cached_property, partial, wraps
 from random import Random
@@ -17,6 +17,8 @@ import msgspec
 from msgspec import inspect as types
 
 from bftkit.app.execution.shard import current_shard
+from bftkit.app.execution.user_code import run_check
+from bftkit.app.typed.checks import active_checks, declare_check
 from bftkit.app.typed.encoding import dump, require_bounded
 from bftkit.app.typed.keys import is_scalar_key
 from bftkit.app.typed.schema import MethodSchema
@@ -43,12 +45,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 S = TypeVar("S", bound=Callable[[Random], bytes])
-Check = Callable[..., object]
 
 _MARK = "__bftkit_operation__"
 _SAMPLES = "__bftkit_samples__"
-CHECKS = "__bftkit_checks__"
-"""Name of the attribute in which `@name.check` records the command that a method checks."""
 
 
 class _Mark(msgspec.Struct, frozen=True):
@@ -81,20 +80,20 @@ class CommandMethod(Protocol[P, R_co]):
     def __get__(self, application: object, owner: type | None = None, /) -> Callable[P, R_co]: ...
 
     def check(self, method: F, /) -> F:
-        """Register a check that can refuse a call before it is ordered, by raising `Rejected`.
+        """Register a precondition of the command, which refuses a call by raising `Rejected`.
 
-        Only the member that receives the call runs the check. The check has read-only access to the last executed state
-        and may use `caller()`. Any other exception also refuses the call, and is logged.
-
-        A check is an optimization, not a security boundary. The state may change before the command runs, so the
-        command must enforce the same conditions. Open commands are the exception: every replica runs their checks again
-        just before the command, so these checks must be deterministic. A direct call of the method runs no check.
+        Every replica runs the check just before the command, whether a client, a timer or another method calls it. If
+        the check raises, the command fails without running. The check may use `caller()`, must be deterministic, and
+        must not change the state. A relay also runs the check of a signed transaction before submitting it.
 
         Args:
             method: A method with the same parameters as the command.
 
         Returns:
             The same method.
+
+        Raises:
+            ConfigurationError: `method` is not an ordinary method in the body of a class.
         """
         ...
 
@@ -172,7 +171,18 @@ def query(
 
 def _marked(mark: _Mark, method: F) -> F:
     """Wrap a method so that a direct call runs as a transaction, just like a call from the node."""
-    is_command = mark.kind == "command"
+    is_command, name = mark.kind == "command", mark.former_name or method.__name__
+
+    def run_checks(application: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
+        checks = active_checks(application, name)
+        # An override that calls `super()` has passed the checks already, and may have changed the state since.
+        if checks and inspect.unwrap(getattr(type(application), method.__name__)) is inspect.unwrap(method):
+            bound = inspect.signature(method).bind(application, *arguments, **options)
+            bound.apply_defaults()
+            for check in checks:
+                application.__dict__[STATE].run(
+                    partial(run_check, check, *bound.args[1:], **bound.kwargs), may_write=False
+                )
 
     @wraps(method)
     def call(application: Any, /, *arguments: Any, **options: Any) -> Any:
@@ -180,6 +190,8 @@ def _marked(mark: _Mark, method: F) -> F:
         if state.thread == get_ident():
             if mark.shard_by and (own := current_shard.get()) is not None:
                 own.require(procedure_of(call).key_among(arguments, options))
+            if is_command:
+                run_checks(application, arguments, options)
             return method(application, *arguments, **options)
         if is_command and state.initial is not None:
             raise RuntimeError(
@@ -193,19 +205,16 @@ def _marked(mark: _Mark, method: F) -> F:
             return result
 
         try:
+            if is_command:
+                run_checks(application, arguments, options)
             return state.run(checked, may_write=is_command)
         except StateFailure as failure:
             raise failure.error from None
 
     setattr(call, _MARK, mark)
     if is_command:
-        vars(call)["check"] = partial(_marked_as_check, mark.former_name or method.__name__)
+        vars(call)["check"] = partial(declare_check, name)
     return cast(F, call)
-
-
-def _marked_as_check(command: str, method: F) -> F:
-    setattr(method, CHECKS, command)
-    return method
 
 
 def sample_command(function: S) -> S:
@@ -380,6 +389,13 @@ class Procedure:
             raise Rejected(excess(f"the result of {self.name}", len(result), limits, "max_result_bytes"))
         return result
 
+    def check(self, check: Callable[..., object], arguments: msgspec.Struct) -> None:
+        """Call one of the command's checks, which may modify `arguments`."""
+        if self._has_keywords:
+            run_check(check, **msgspec.structs.asdict(arguments))
+        else:
+            run_check(check, *msgspec.structs.astuple(arguments))
+
     def decode_result(self, data: bytes) -> Any:
         """Decode the result of a call.
 
@@ -501,26 +517,8 @@ def sampler_of(owner: type, kind: str) -> Callable[[Random], bytes] | None:
     return None
 
 
-def checks_of(owner: type, procedures: Mapping[str, Procedure]) -> Iterator[tuple[str, Check]]:
-    """Yield (command name, check) for each check of a class.
-
-    Raises:
-        ConfigurationError: A check is invalid.
-    """
-    for method in class_attributes(owner).values():
-        if not inspect.isfunction(method) or not hasattr(method, CHECKS):
-            continue
-        command = procedures.get(getattr(method, CHECKS))
-        if command is None or command.is_query:
-            raise ConfigurationError(
-                f"invalid check {method.__qualname__}: {getattr(method, CHECKS)} is not a command of "
-                f"{owner.__name__}; a check must not have the same name as its command"
-            )
-        _validate_check(method, command)
-        yield command.name, method
-
-
-def _validate_check(check: Check, command: Procedure) -> None:
+def validate_check(check: Callable[..., object], command: Procedure) -> None:
+    """Raise ConfigurationError unless a method can serve as a command's check."""
     title = check.__qualname__
     if inspect.iscoroutinefunction(check) or inspect.isgeneratorfunction(check) or inspect.isasyncgenfunction(check):
         raise ConfigurationError(f"{title} must be an ordinary method, not a coroutine or generator")
@@ -536,11 +534,3 @@ def _parameters(method: Callable[..., Any]) -> list[tuple[str, Any, Any]]:
     hints = type_hints(method, method.__qualname__)
     parameters = list(inspect.signature(method).parameters.values())[1:]
     return [(each.name, each.kind, hints.get(each.name, Any)) for each in parameters]
-
-
-def run_check(check: Check, application: Any, command: Procedure, arguments: msgspec.Struct) -> None:
-    """Run a command's check, which may modify `arguments`."""
-    bound = command.signature.bind_partial(application)
-    bound.arguments.update(msgspec.structs.asdict(arguments))
-    if check(*bound.args, **bound.kwargs) is not None:
-        raise TypeError(f"{check.__qualname__} must return None: a check refuses a call by raising `Rejected`")

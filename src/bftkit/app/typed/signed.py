@@ -16,7 +16,7 @@ from bftkit.app.execution.shard import shard
 from bftkit.app.typed.active_schema import Calls
 from bftkit.app.typed.json_values import call_for_shape, json_form, parse_json
 from bftkit.app.typed.procedures import Procedure, procedure_of
-from bftkit.app.typed.replay import ClaimState, ReplayClaim, decode_outcome, period_ms
+from bftkit.app.typed.replay import ClaimOutcome, ClaimState, ReplayClaim, period_ms
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import CommandFailed, NotReady, Overloaded, Rejected
@@ -170,12 +170,11 @@ def verified_call(
     return claim_of(transaction, context.limits), procedure, call, arguments
 
 
-def first_result(result: bytes) -> bytes:
-    """Return the result of a transaction's first execution, given the result of relaying it.
+def first_result(outcome: ClaimOutcome) -> bytes:
+    """Return the result of a transaction's first execution, given the outcome of relaying it.
 
     See `TypedCalls.relay` for the errors.
     """
-    outcome = decode_outcome(result)
     if outcome.state is ClaimState.NO_ROOM:
         raise Overloaded(REFUSALS[outcome.state], NO_ROOM_S)
     if outcome.state in REFUSALS:

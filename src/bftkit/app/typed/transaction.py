@@ -82,6 +82,8 @@ class ObjectState:
 
         No size limit applies to them: a write that is never stored must not fail where the old program succeeds.
         """
+        self.absent_parts: list[str] = []
+        """The prefixes of the parts that are absent from the active schema."""
         self.thread: int | None = None
         """Identifier of the thread that is running the current transaction, if any."""
         self.tables: dict[object, Any] = {}

@@ -207,8 +207,6 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Statistics for the stages that a request passes through."""
     last_rejection: LongText | None
     """The most recent invalid peer message, and why it was rejected."""
-    last_refusal: LongText | None
-    """The reason for the most recent refusal of a client request."""
     audit: AuditHead | None
     damage: LongText | None
     """Disk corruption found at startup, and how it is being repaired."""

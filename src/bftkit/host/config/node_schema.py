@@ -227,7 +227,7 @@ QUERY_TIMEOUT_S = 5
 """Default for `query_timeout_s`, which equals the default timeout of a client's query."""
 
 QueryTimeout = Annotated[
-    int, key("Seconds after which a query or check of a typed class is interrupted.", RESTART, ge=1, le=86_400)
+    int, key("Seconds after which a query of a typed class is interrupted.", RESTART, ge=1, le=86_400)
 ]
 
 

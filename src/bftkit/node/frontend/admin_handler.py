@@ -308,7 +308,6 @@ async def status_of(node: NodeView) -> NodeStatus:
         counters=counters_of(node),
         stages=tuple(stages_of(node)),
         last_rejection=node.member.ingress.last_rejection or None,
-        last_refusal=node.member.requests.last_refusal or None,
         audit=node.audit.head(),
         damage=node.damage or None,
         backfill=node.member.backfill.status or None,

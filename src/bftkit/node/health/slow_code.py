@@ -33,7 +33,7 @@ The event loop waits this long for the GIL after every system call. With Python'
 makes a leader so slow that it is replaced.
 """
 
-SLOW_QUERY = "the application is busy with slow queries or checks"
+SLOW_QUERY = "the application is busy with slow queries"
 SLOW_COMMAND = "the application is busy with slow commands"
 
 
@@ -135,7 +135,7 @@ class SlowCodeMonitor:
     def _share_thread(self, query: RunningQuery | None) -> None:
         """Pause queries once they have delayed commands for too long, until the backlog is gone or for `SLOW_MS`."""
         runner, height = self._runner, self._loop.executor.height
-        # Many short queries in one batch of ordered reads or checks hold up commands just like a long query.
+        # Many short queries in one batch of ordered reads hold up commands just like a long query.
         is_charged = query is not None and height == self._height and self._loop.has_backlog
         self._height = None if query is None else height
         self._debt_ms = min(max(self._debt_ms + (CHECK_MS if is_charged else -CHECK_MS / 2), 0), 2 * self._timeout_ms)
@@ -143,7 +143,7 @@ class SlowCodeMonitor:
             self._delayed_ms = max(self._delayed_ms - CHECK_MS, 0) if self._loop.has_backlog else 0
             runner.pauses_queries &= self._delayed_ms > 0
         elif not runner.pauses_queries:
-            self._delayed_ms = self._delayed_ms + CHECK_MS if self._loop.has_backlog or query.is_check else 0
+            self._delayed_ms = self._delayed_ms + CHECK_MS if self._loop.has_backlog else 0
             is_spent = max(self._delayed_ms, self._debt_ms) > self._timeout_ms
             if self._delayed_ms >= SLOW_MS and (is_spent or self._is_window_filling()):
                 runner.pauses_queries, self._delayed_ms = True, SLOW_MS

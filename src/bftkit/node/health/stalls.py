@@ -53,7 +53,7 @@ class StallSampler:
             elif self.stalled_command is not None:
                 self.reason = command_stall(*self.stalled_command, command_ms / 1_000)
             elif query_ms >= STALL_MS:
-                self.reason = f"a query or check cannot be interrupted and is {query_ms / 1_000:.0f} s overdue"
+                self.reason = f"a query cannot be interrupted and is {query_ms / 1_000:.0f} s overdue"
             else:
                 self.reason = loop_stall(blocked_in, loop_ms / 1_000) if blocked_in and loop_ms >= STALL_MS else ""
             return self.reason

@@ -46,7 +46,7 @@ class FailureLog:
             self._latest[kind, place] = (logged_at, more + 1)
             return
         self._latest[kind, place] = (now, 0)
-        which, event = ("a check", "check_failed") if failed.is_check else ("a query", "query_failed")
+        which, event = "a query", "query_failed"
         if failed.index is not None:
             event = "command_failed"
             which = f"the {'command' if failed.index >= 0 else 'hook or timer'} at {failed.height}/{failed.index}"

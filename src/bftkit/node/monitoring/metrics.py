@@ -24,7 +24,7 @@ NODE_LABELS = ("cluster_id", "group", "member")
 _MS, _US = 1_000, 1_000_000
 """Milliseconds and microseconds in a second."""
 
-_USUAL_REFUSALS = (RefusalCode.INVALID, RefusalCode.OVERLOADED, RefusalCode.UNAVAILABLE, RefusalCode.CHECKED)
+_USUAL_REFUSALS = (RefusalCode.INVALID, RefusalCode.OVERLOADED, RefusalCode.UNAVAILABLE)
 """Refusal codes whose series are initialized to 0, so that PromQL's `rate` sees the first refusal."""
 
 

@@ -1,11 +1,13 @@
 """Embed an observer in a program: ``async with ObserverNode.open("net/o1", Counter()) as observer``."""
 
+from functools import cached_property
 from pathlib import Path
 from typing import Self
 
 import anyio
 
 from bftkit.app.typed.machine import Application
+from bftkit.app.typed.relay import Relay
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.config import check_query
 from bftkit.client.following.feed import Feed
@@ -139,6 +141,10 @@ class ObserverNode(EmbeddedNode):
             The state machine's answer.
         """
         return (await self.read(request, timeout=timeout)).answer
+
+    @cached_property
+    def _relay(self) -> Relay:
+        return Relay(self.query)
 
     async def newest_height(self, *, timeout: float = 5.0) -> int:
         """Get the height of the observer's local state.

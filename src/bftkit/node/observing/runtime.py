@@ -150,7 +150,6 @@ class ObserverRuntime(NodeTasks):
         self._links = SourceLinks(parts, machine.sources, driver.wake, self._report_refusal)
         self._links.trust(chain.newest)
         driver.performers |= self.clients.performers() | gossip_performers(disk.bodies, self._report_fault)
-        driver.performers[effects.RunChecks] = partial(self._start_task, driver.run_checks)
         driver.performers[DialSource] = partial(self._start_task, self._links.dial)
         self._revocations = RevocationWatch(executor, lambda: chain.commits.lacks_state, self._refuse_revoked)
         if damage := damage_found(disk.log, disk.state):

@@ -24,13 +24,12 @@ class StateFailure(BaseException):
 
 
 class QueryInterrupted(BaseException):
-    """Ends a query or check that has run for too long, even if it uses `except Exception`."""
+    """Ends a query that has run for too long, even if it uses `except Exception`."""
 
 
 class RunningQuery(msgspec.Struct, eq=False, gc=False):
-    """One execution of a query or check, which another thread may interrupt."""
+    """One execution of a query, which another thread may interrupt."""
 
-    is_check: bool
     thread: int | None = msgspec.field(default_factory=get_ident)
     """The thread that runs the query, or None once the query has ended."""
     is_interrupted: bool = False

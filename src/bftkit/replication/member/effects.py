@@ -229,21 +229,6 @@ class Queried(msgspec.Struct, frozen=True):
     readers: list[Any]
 
 
-class RunChecks(msgspec.Struct, frozen=True):
-    """Call `check_requests` in the thread that runs queries.
-
-    The driver responds with `Checked`. At most one `RunChecks` is in flight.
-    """
-
-    requests: list[bytes]
-
-
-class Checked(msgspec.Struct, frozen=True):
-    """The result of `RunChecks`: for each request, the reason for refusing it, or None."""
-
-    refusals: list[Reason | None]
-
-
 class BatchAnswers(msgspec.Struct, frozen=True):
     """The replies to the requests of one batch."""
 
@@ -287,7 +272,6 @@ Result = (
     | ChunkStored
     | Verified
     | Queried
-    | Checked
     | Applied
     | Sampled
     | SignAnswer

@@ -23,7 +23,6 @@ from bftkit.app.execution.executor import Executor
 from bftkit.core.inputs import Received, TimerFired
 from bftkit.core.outputs import Broadcast, CancelTimer, ReadIndexReady, Send, SetTimer
 from bftkit.replication.member import effects
-from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.context import Counters, Environment, MemberContext
 from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, MAX_QUEUED_CHUNKS, Disk
 from bftkit.replication.member.egress import Egress
@@ -115,10 +114,7 @@ class MemberMachine:
             SigningQueue(context, replica, self.egress, world.verifier) if world.has_signer else None
         )
         self.reads: Readers = Readers(context, replica, world.first_read_token)
-        self._checks = Checks(context, self.reads)
-        self.requests: Requests = Requests(
-            context, replica, executor, world.verifier, self.disk, self.pipeline, self._checks
-        )
+        self.requests: Requests = Requests(context, replica, executor, world.verifier, self.disk, self.pipeline)
         self.handover: Handover = Handover(context, replica, self.disk)
         self.leadership: Leadership = Leadership(context, replica, self.egress, self.requests, world.read_clock)
         self.skip_gate: SkipGate = SkipGate(context, replica, executor.runner.skip, executor.height)
@@ -183,7 +179,6 @@ class MemberMachine:
             effects.ChunkStored: self._on_chunk_stored,
             effects.Verified: self._on_verified,
             effects.Queried: self.reads.on_queried,
-            effects.Checked: self._checks.on_checked,
             effects.Sampled: self.health.check,
             partial: lambda call: call(),
         }

@@ -11,7 +11,6 @@ A read index and a switch to the application's thread cost more than a simple qu
 reads are therefore gathered in groups that share both.
 """
 
-from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
@@ -64,11 +63,6 @@ class Read(msgspec.Struct, frozen=True):
     """The epoch against which the client validates the answer, or None for a local read."""
     is_stale: bool = False
     """Whether the reader accepts an arbitrarily stale state."""
-    then: Callable[[Reason | None], None] | None = None
-    """Completion callback for an internal read, which produces no effects.
-
-    The callback receives the refusal reason, or None on success.
-    """
     connection: int | None = None
     """A number that identifies the client's connection, or None if the read should not wait for other reads."""
 
@@ -142,10 +136,7 @@ class Readers:
         self.add(*reads)
 
     def _refuse(self, read: Read, reason: Reason) -> None:
-        if read.then is None:
-            self._context.effects.append(RefuseRead(read.reader, reason))
-        else:
-            read.then(reason)
+        self._context.effects.append(RefuseRead(read.reader, reason))
 
     def _queue_up(self, read: Read, voted: int | None) -> Reason | None:
         now, settings = self._context.now, self._context.settings
@@ -178,11 +169,7 @@ class Readers:
         """Run the reads whose read index has been executed."""
         context = self._context
         position = self._replica.readable_position(context.settings.epoch)
-        due = self._queue.due(position)
-        for read in due:
-            if read.then is not None:
-                read.then(None)
-        if reads := [read for read in due if read.then is None]:
+        if reads := self._queue.due(position):
             for read in reads:
                 self._running.setdefault(read.reader, []).append(read)
                 self._queue.count_running(read.client, 1)
@@ -200,7 +187,7 @@ class Readers:
 
     def _notify(self) -> None:
         reads = chain(*self._running.values(), self._queue.with_index())
-        readers = [read.reader for read in reads if read.client and read.then is None]
+        readers = [read.reader for read in reads if read.client]
         self._context.effects.append(StillReading(readers))
         self._context.call_later(NOTICE_MS, self._notify)
 

@@ -6,15 +6,13 @@ reason. Clients are served round robin with a limit per turn, so a flood of requ
 
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import starmap
 from typing import Any
 
 import msgspec
 
-from bftkit.app.execution.checks import state_check_of
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import (
     OVERLOADED,
@@ -24,15 +22,11 @@ from bftkit.app.execution.requests import (
     Busy,
     CloseSession,
     OpenSession,
-    ReadReply,
     ReadRequest,
     Reason,
     RefusalCode,
     RevokeGrant,
-    SessionClosed,
     SessionId,
-    SessionOpened,
-    SessionRefused,
     SignedCommands,
     authority_claims,
     contents_problem,
@@ -44,17 +38,14 @@ from bftkit.app.execution.requests import (
     request_statement,
     request_weight,
 )
-from bftkit.app.execution.user_code import failure_of, shown
 from bftkit.core.channel import CLIENTS
 from bftkit.core.epoch import Limits
 from bftkit.core.fair_share import Usage, fair_queue
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.pipeline import Ticket
-from bftkit.errors import Rejected
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import FrameType, message_header
 from bftkit.protocol.wire.permissions import ALLOWED, BARRIER, SenderRole, denial
-from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.context import MemberContext, TurnContext, Verifier
 from bftkit.replication.member.disk import FULL_DISK_RETRY_MS, HIGH_BYTES, Disk
 from bftkit.replication.member.effects import BatchAnswers, Connection, Disconnect, PauseClient, Respond
@@ -111,20 +102,6 @@ For larger requests, hashing costs more than verification.
 """
 
 
-def check_problem(check: Callable[[bytes], None] | None, commands: Sequence[bytes]) -> Reason | None:
-    """Return why the state machine's `check` rejects a command, or None if all commands pass or there is no `check`."""
-    if check is None:
-        return None
-    for command in commands:
-        try:
-            check(command)
-        except Rejected as refusal:
-            return Reason.invalid(failure_of(refusal).reason)
-        except Exception as error:
-            return Reason(RefusalCode.UNCHECKABLE, f"the command cannot be checked: {shown(error)}")
-    return None
-
-
 _encode_reply = Codec[Any](AnyReply).encode
 
 
@@ -134,7 +111,6 @@ class ConnectedClient:
     __slots__ = (
         "connection",
         "holder",
-        "is_held",
         "is_observer",
         "is_paused",
         "one_suffices",
@@ -166,18 +142,13 @@ class ConnectedClient:
         self.reply_bytes: int = 0
         """Total size of the replies queued for this client since the last flush."""
         self.is_paused: bool = False
-        self.is_held: bool = False
-        """Whether the application is still checking some of this client's requests.
-
-        If true, the client's later requests wait so that their order is preserved.
-        """
         self.ticket: Ticket | None = None
         """Tracks the queued requests after they have been submitted to the worker pipeline."""
 
     @property
     def is_ready(self) -> bool:
         """Whether this client's queued requests are ready to be processed."""
-        return not self.is_held and (self.ticket is None or not self.ticket.pending)
+        return self.ticket is None or not self.ticket.pending
 
 
 class _Token(msgspec.Struct, frozen=True):
@@ -192,13 +163,11 @@ class ClientRequests(ABC):
     Valid requests become `Submitted` inputs.
     """
 
-    def __init__(self, context: TurnContext, executor: Executor, verifier: Verifier, checks: Checks) -> None:
+    def __init__(self, context: TurnContext, executor: Executor, verifier: Verifier) -> None:
         self._context = context
         self._executor = executor
         self._verifier = verifier
         self._limits = executor.limits
-        self._check: Callable[[bytes], None] | None = getattr(executor.application, "check", None)
-        self._checks = checks if state_check_of(executor.application) is not None else None
         self.domain: bytes = executor.domain
         """Domain separator for client signatures."""
         self._clients: dict[Connection, ConnectedClient] = {}
@@ -220,7 +189,6 @@ class ClientRequests(ABC):
 
         If true, the member accepts `CloseSession` requests even when `closed` is set.
         """
-        self.last_refusal: str = ""
         self.refusals: Counter[RefusalCode] = Counter()
         """Number of requests refused since startup, by refusal code."""
 
@@ -246,8 +214,6 @@ class ClientRequests(ABC):
         client = self._clients.pop(connection)
         self._remove_listener(client)
         self.waiting.pop(client, None)
-        if self._checks is not None:
-            self._checks.drop(client)
         client.connection = None
         client.requests.clear()
 
@@ -298,16 +264,11 @@ class ClientRequests(ABC):
             self._served_last = client.holder
             count = min(PER_CLIENT, len(client.requests))
             left -= count
-            before = len(accepted)
             self._check_some(client, count, accepted)
-            if self._checks is not None and len(accepted) > before:
-                self._hold(self._checks, client, accepted[before:])
-                del accepted[before:]
             del waiting[client]
             if client.requests:
                 waiting[client] = None
-                if not client.is_held:
-                    ready.append(client)
+                ready.append(client)
                 continue
             client.ticket = None
             if client.is_paused:
@@ -317,20 +278,6 @@ class ClientRequests(ABC):
                 self._pause(client, is_paused=True)
         if accepted:
             context.inputs.append(Submitted(context.now, tuple(accepted)))
-
-    def _hold(self, checks: Checks, client: ConnectedClient, held: list[Submission]) -> None:
-        client.is_held = True
-        requests = [submission.data for submission in held]
-        checks.add(client, client.holder or client.public_key, requests, partial(self._release, client, held))
-
-    def _release(self, client: ConnectedClient, held: list[Submission], refusals: Sequence[Reason | None]) -> None:
-        """Submit the requests that passed the application's stateful checks, and refuse the rest."""
-        client.is_held = False
-        for submission, reason in zip(held, refusals, strict=True):
-            if reason is not None:
-                self.on_refuse(Refuse(submission.token, reason, LAGGING_RETRY_MS if reason.is_temporary else 0))
-        if passed := tuple(submission for submission, reason in zip(held, refusals, strict=True) if reason is None):
-            self._context.inputs.append(Submitted(self._context.now, passed))
 
     def _pause(self, client: ConnectedClient, *, is_paused: bool) -> None:
         client.is_paused = is_paused
@@ -421,8 +368,7 @@ class ClientRequests(ABC):
             commands = decode_commands(envelope.commands)
         except DECODE_ERRORS:
             return Reason.invalid("the commands are not a list of byte strings")
-        problem = contents_problem(envelope, commands, limits) or check_problem(self._check, commands)
-        if problem:
+        if problem := contents_problem(envelope, commands, limits):
             return problem
         # Read the height before the owner: the executor's thread may open the session in between.
         executed = self._executor.height
@@ -438,7 +384,6 @@ class ClientRequests(ABC):
     # -- replies ----------------------------------------------------------------------------------
 
     def _refuse(self, client: ConnectedClient, place: "RequestId", reason: Reason, retry_after_ms: int) -> None:
-        self.last_refusal = reason.text
         self.refusals[reason.code] += 1
         self.replies.setdefault(client, []).append(self._frame(place.busy(reason, retry_after_ms)))
 
@@ -478,9 +423,8 @@ class Requests(ClientRequests):
         verifier: Verifier,
         disk: Disk,
         pipeline: SignaturePipeline | None,
-        checks: Checks,
     ) -> None:
-        super().__init__(context, executor, verifier, checks)
+        super().__init__(context, executor, verifier)
         self._replica = replica
         self._disk = disk
         self._pipeline = pipeline
@@ -519,7 +463,7 @@ class Requests(ClientRequests):
                 client.requests.append(queue.popleft()[1])
                 size += len(client.requests[-1])
                 self.waiting[client] = None
-            if not (queue or client.requests or client.is_held):
+            if not (queue or client.requests):
                 del self._observers[name]
 
     @property
@@ -592,16 +536,14 @@ class RequestId(msgspec.Struct, frozen=True, gc=False):
 
     def busy(self, reason: Reason, retry_after_ms: int) -> Busy:
         """Build the reply that refuses this request."""
-        return Busy(
-            self.session, self.first, Reason(reason.code, reason.text[:200]), retry_after_ms, self.nonce, self.count
-        )
+        return Busy(self.session, self.first, Reason(reason.code, reason.text[:200]), retry_after_ms, self.nonce)
 
 
-def request_id(message: AnyRequest | AnyReply) -> RequestId:
-    """Extract the request identifier from a request or a reply."""
-    match message:
-        case OpenSession() | SessionOpened() | SessionRefused() | CloseSession() | SessionClosed():
+def request_id(request: AnyRequest) -> RequestId:
+    """Return the identifier of a request."""
+    match request:
+        case OpenSession() | CloseSession():
             return RequestId()
-        case ReadRequest() | RevokeGrant() | ReadReply():
-            return RequestId(nonce=message.nonce)
-    return RequestId(message.session, message.first, count=message.count)
+        case ReadRequest() | RevokeGrant():
+            return RequestId(nonce=request.nonce)
+    return RequestId(request.session, request.first, count=request.count)

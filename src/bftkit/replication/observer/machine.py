@@ -15,7 +15,6 @@ from typing import Any
 
 from bftkit.app.execution.executor import Executor
 from bftkit.replication.member import effects
-from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.codec import PeerCodec
 from bftkit.replication.member.context import Counters, MemberContext
 from bftkit.replication.member.disk import HIGH_BYTES, MAX_QUEUED_CHUNKS, Disk
@@ -57,10 +56,7 @@ class ObserverMachine:
         self.lease: ObserverLease = ObserverLease(context, chain, self.sources, world)
         self._fetcher = Fetcher(context, chain, self.sources, self.lease)
         self.roots: ObserverRoots = ObserverRoots(context, chain, self.sources)
-        self._checks = Checks(context, None)
-        self.requests: RelayedRequests = RelayedRequests(
-            context, executor, world.verifier, self._checks, chain, self.sources
-        )
+        self.requests: RelayedRequests = RelayedRequests(context, executor, world.verifier, chain, self.sources)
         self.observers: GossipServer = GossipServer(
             context, chain, OBSERVER_SLOTS, self.requests.on_passed, self.lease.relay, self.roots.want
         )
@@ -175,8 +171,6 @@ class ObserverMachine:
                 self.chain.on_executed(result)
             case effects.Synced(index):
                 self.disk.synced(index)
-            case effects.Checked():
-                self._checks.on_checked(result)
             case SnapshotSaved():
                 self.chain.on_saved(result)
             case SnapshotInstalled() | ChunksLost():

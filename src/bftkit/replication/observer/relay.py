@@ -13,7 +13,6 @@ from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import AnyRequest, ReadRequest, Reason, RevokeGrant, decode_request
 from bftkit.core.fair_share import Usage
 from bftkit.core.ids import DECODE_ERRORS, digest_of
-from bftkit.replication.member.checks import Checks
 from bftkit.replication.member.context import MemberContext, Verifier
 from bftkit.replication.member.effects import BatchAnswers, Connection
 from bftkit.replication.member.gossip.messages import MAX_HOPS, PassOn
@@ -60,11 +59,10 @@ class RelayedRequests(ClientRequests):
         context: MemberContext,
         executor: Executor,
         verifier: Verifier,
-        checks: Checks,
         chain: ObservedChain,
         sources: Sources,
     ) -> None:
-        super().__init__(context, executor, verifier, checks)
+        super().__init__(context, executor, verifier)
         self._chain = chain
         self._sources = sources
         self._routes: dict[bytes, bytes] = {}

@@ -86,7 +86,7 @@ def _about_commands(session: SessionId, first: int, count: int) -> tuple[AnyRepl
         Refusal(session, first, count, FALSE_REASON),
         Refusal(session, first, count, Reason(RefusalCode.EXECUTED, FALSE_REASON.text)),
         Refusal(session, first, count, EVICTED),
-        Busy(session, first, FALSE_REASON, count=count),
-        Busy(session, first, FALSE_REASON, FOR_EVER_MS, count=count),
-        Busy(session, first, UNKNOWN_SESSION, count=count),
+        Busy(session, first, FALSE_REASON),
+        Busy(session, first, FALSE_REASON, FOR_EVER_MS),
+        Busy(session, first, UNKNOWN_SESSION),
     )

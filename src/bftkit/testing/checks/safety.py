@@ -10,9 +10,7 @@ from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.requests import (
     AnyReply,
     ReadReply,
-    Reason,
     Refusal,
-    RefusalCode,
     Reply,
     Result,
     SessionId,
@@ -110,8 +108,6 @@ class Checkers:
         """Session and sequence number of each submitted command."""
         self._executed: dict[tuple[SessionId, int], bytes] = {}
         """The command that was executed for each session and sequence number."""
-        self._verdicts: dict[tuple[bytes, ...], Reason | None] = {}
-        """The reason that `check` gave for rejecting each request's commands, or None if it accepted them."""
         self._refused: set[bytes] = set()
         """Commands whose client received a final refusal."""
         self._requested_nonces: set[bytes] = set()
@@ -154,17 +150,6 @@ class Checkers:
         Of all commands with the same session and sequence number, at most one may be executed.
         """
         self._submitted[command] = None if session is None else (session, sequence)
-
-    def checked(self, member: ReplicaIndex, commands: tuple[bytes, ...], problem: Reason | None) -> None:
-        """Check that `check` gives the same result for the same commands on all members."""
-        if problem is not None and problem.code is RefusalCode.UNCHECKABLE:
-            raise Violation(f"n{member} cannot check {commands!r}: {problem.text}")
-        first = self._verdicts.setdefault(commands, problem)
-        if first != problem:
-            raise Violation(
-                f"nondeterministic check: `check` returns {problem!r} for {commands!r} on n{member}, "
-                f"but {first!r} on another member"
-            )
 
     def asks_for_session(self, nonce: bytes) -> None:
         """Record that a client requests a session."""

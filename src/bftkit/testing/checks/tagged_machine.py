@@ -5,12 +5,12 @@ which is removed before the machine receives it.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from hashlib import sha256
 
-from bftkit.app.execution.checks import state_check_of
 from bftkit.app.execution.executor import state_root_of
 from bftkit.app.execution.requests import CommandFailure
-from bftkit.app.execution.state_machine import LargeStateMachine, StateMachine
+from bftkit.app.execution.state_machine import CHECK_METHODS, LargeStateMachine, StateMachine
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.errors import ApplicationError
 
@@ -21,6 +21,10 @@ TAG_BYTES = 8
 def tagged(number: int, command: bytes) -> bytes:
     """Return a command or query prefixed with its tag."""
     return number.to_bytes(TAG_BYTES, "big") + command
+
+
+def _without_tag(check: Callable[[bytes], object], command: bytes) -> object:
+    return check(command[TAG_BYTES:])
 
 
 class TaggedMachine:
@@ -40,10 +44,9 @@ class TaggedMachine:
         for optional in ("state_root", "application_version", "__bftkit_rows__", "__bftkit_schema__", *hooks):
             if hasattr(machine, optional):
                 setattr(self, optional, getattr(machine, optional))
-        if hasattr(machine, "check"):
-            self.check: Callable[[bytes], object] = lambda command: machine.check(command[TAG_BYTES:])
-        if (state_check := state_check_of(machine)) is not None:
-            self.check_state: Callable[[bytes], None] = lambda command: state_check(command[TAG_BYTES:])
+        for name in CHECK_METHODS:
+            if hasattr(machine, name):
+                setattr(self, name, partial(_without_tag, getattr(machine, name)))
         if hasattr(machine, "apply_batch"):
             self.apply_batch: Callable[[Iterable[bytes]], Iterable[bytes]] = lambda commands: machine.apply_batch(
                 [command[TAG_BYTES:] for command in commands]

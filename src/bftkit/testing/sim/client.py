@@ -31,7 +31,16 @@ from bftkit.client.opening import SessionHolder
 from bftkit.client.replies import SessionReply, decode_reply
 from bftkit.client.retry_policy import AvoidedReplicas, SessionPolicy
 from bftkit.client.sender import Transmit
-from bftkit.client.session import NO_SESSION, ClientSession, CommandRun, NotAccepted, RunExecuted, RunRefused, Split
+from bftkit.client.session import (
+    NO_SESSION,
+    ClientSession,
+    CommandRun,
+    NoAnswer,
+    NotAccepted,
+    RunExecuted,
+    RunRefused,
+    Split,
+)
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import ReplicaIndex, canonical
 from bftkit.replication.replica.settings import ReplicaSettings
@@ -367,8 +376,8 @@ class SimulatedClient:
     def _finish(self, runs: list[CommandRun], reply: AnyReply) -> None:
         for run in runs:
             match run.outcome:
-                case Split():
-                    self._split(run, run.outcome.parts, reply)
+                case Split() if isinstance(reply, Reply):
+                    self._split(run, run.outcome, reply)
                 case RunExecuted() if isinstance(reply, Reply) and len(reply.results) < reply.count:
                     pass  # the first part of a run that `_split` has reported
                 case NotAccepted():
@@ -376,28 +385,23 @@ class SimulatedClient:
                     self._refused(run, run.outcome.reason)
                 case RunRefused() if isinstance(reply, Busy):
                     self._refused(run, reply.reason)
-                case RunRefused() if isinstance(reply, Reply):
-                    self._context.counters["commands withdrawn"] += 1
-                    self._copied.discard(run.first)  # a withdrawal stops all copies
-                    self._refused(run, Reason.invalid(run.outcome.reason))
+                case NoAnswer() if isinstance(reply, Busy) and not reply.reason.is_temporary:
+                    pass  # another request like the invalid one would be refused too
                 case _ if isinstance(reply, Reply) or (isinstance(reply, Refusal) and reply.reason.code not in _LOST):
                     self._answered(run, reply)
                 case _:
                     self._left += 1  # its session is lost, and its outcome stays unknown
 
-    def _split(self, run: CommandRun, parts: tuple[CommandRun, ...], reply: AnyReply) -> None:
-        """Record the parts into which a request was split, and report any results for the first part."""
+    def _split(self, run: CommandRun, split: Split, reply: Reply) -> None:
+        """Report the results for the first part of a request, and record the rest."""
+        rest, done = split.rest, len(reply.results)
         if run.first in self._copied:
-            self._copied.update(part.first for part in parts)
-        for part in parts:
-            self._versions.setdefault((part.first, len(part.commands)), []).append(tuple(part.commands))
-        if isinstance(reply, Reply):
-            self._context.counters["replies cut at the budget"] += 1
-            self._answered(run, reply)
-            rest, done = parts[1], len(reply.results)
-            # Members may hold more results for the conflicting commands of a two-faced client.
-            others = [each[done:] for each in self._versions[run.first, reply.count] if each != tuple(run.commands)]
-            self._versions[rest.first, len(rest.commands)] += others
+            self._copied.add(rest.first)
+        self._context.counters["replies cut at the budget"] += 1
+        self._answered(run, reply)
+        # Members may hold more results for the conflicting commands of a two-faced client.
+        versions = [each[done:] for each in self._versions[run.first, reply.count]]
+        self._versions.setdefault((rest.first, len(rest.commands)), []).extend(versions)
 
     def _refused(self, run: CommandRun, reason: Reason) -> None:
         """Check the session's claim that no member accepted a request.
@@ -409,12 +413,7 @@ class SimulatedClient:
             self._context.checkers.acknowledged(refusal, (tuple(run.commands),))
 
     def _answered(self, run: CommandRun, reply: Reply | Refusal) -> None:
-        """Report an accepted reply to the checkers.
-
-        A refusal for part of a split request is not checked, because the original request may still be ordered.
-        """
-        if run.is_part and isinstance(reply, Refusal) and not reply.executed:
-            return
+        """Report an accepted reply to the checkers."""
         versions = self._versions[run.first, len(run.commands)]
         if self._others and isinstance(reply, Reply) and reply.count == 1:
             # The result of a single command may come from any envelope that includes its sequence number.

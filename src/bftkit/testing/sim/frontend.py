@@ -2,9 +2,8 @@
 
 from typing import Any
 
-from bftkit.app.execution.checks import check_requests
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.requests import AnyReply, Busy, SignedCommands, decode_commands, decode_request
+from bftkit.app.execution.requests import AnyReply, Busy, decode_request
 from bftkit.app.execution.sessions import TAG_BYTES
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.node.frontend.local_reads import query_state
@@ -13,7 +12,6 @@ from bftkit.protocol.wire.framing import HEADER_BYTES
 from bftkit.replication.member import effects
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.member.reads import Read
-from bftkit.replication.member.requests import check_problem, request_id
 from bftkit.testing.byzantine.client_replies import false_replies
 from bftkit.testing.checks.safety import Violation
 from bftkit.testing.sim.client_links import ClientLinks, Line
@@ -59,7 +57,6 @@ class SimulatedFrontend:
         return {
             effects.Respond: self._respond,
             effects.RunQueries: self._run_queries,
-            effects.RunChecks: self._run_checks,
             effects.RefuseRead: self._refuse_read,
             effects.Disconnect: self._disconnect,
             effects.Announce: lambda effect: self._links.announce(self._node.index, is_available=not effect.problem),
@@ -70,14 +67,8 @@ class SimulatedFrontend:
 
     def submit(self, line: Line, data: bytes) -> None:
         """Queue an encoded client request for the member to process."""
-        node, check = self._node, getattr(self.executor.application, "check", None)
+        node = self._node
         self._requests.receive(line, (data,))
-        if node.honest and check is not None and isinstance(request := decode_request(data), SignedCommands):
-            commands = tuple(decode_commands(request.commands))
-            node.context.checkers.checked(node.index, commands, check_problem(check, commands))
-        if node.behaviour is not None and (reason := check_requests(self.executor, (data,))[0]):
-            # The member refuses the request as a correct one would, but `_run_checks` lets it pass.
-            self._links.answer(node.index, line.client, request_id(decode_request(data)).busy(reason, 0))
         byzantine = node.context.choices.byzantine
         if node.behaviour is not None and byzantine.chance("answers beforehand", node.index, PREMATURE_REPLIES):
             node.context.hits["invented answers"] += 1
@@ -121,10 +112,6 @@ class SimulatedFrontend:
         for client, number, query in effect.readers:
             self._links.answer_read(self._node.index, client, query_state(self.executor, query).answer(number))
         self._member.done(effects.Queried(effect.readers))
-
-    def _run_checks(self, effect: effects.RunChecks) -> None:
-        refusals = check_requests(self.executor, effect.requests)
-        self._member.done(effects.Checked(refusals if self._node.behaviour is None else [None] * len(refusals)))
 
     def _refuse_read(self, effect: effects.RefuseRead) -> None:
         client, number, _ = effect.reader

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from bftkit.app.execution.blocks import BlockSummary, LastBlock
-from bftkit.app.execution.checks import check_requests
 from bftkit.app.execution.executor import Executor
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
@@ -162,8 +161,6 @@ class SimulatedObserver:
                 done(effects.ChunkStored(keep_chunk(disk.state.snapshots, effect, self._clock.now_ms())))
             case ReadGossipChunk():
                 done(GossipChunkRead(effect, served_chunk(disk.state, effect.snapshot, effect.request)))
-            case effects.RunChecks(requests):
-                done(effects.Checked(check_requests(self.executor, requests)))
             case ReadHistory():
                 done(read_page(self.store, effect))
             case UpdateHistory():

@@ -1,0 +1,58 @@
+"""Checks and relays, broken on purpose."""
+
+import anyio
+
+from tests.app.typed import test_checks, test_relay, test_replay
+from tests.mutants.runner import Mutant, fails, rewriting
+
+MUTANTS = (
+    Mutant(
+        "checks: a check may write",
+        "A check cannot change the state (decision 0137).",
+        "bftkit.app.typed.machine:TypedMachine._run_checks",
+        rewriting("may_write=False", "may_write=True"),
+        fails(test_checks.test_a_failing_check_fails_its_command_and_changes_nothing),
+    ),
+    Mutant(
+        "checks: a timer skips the check",
+        "Every execution of a command runs its checks (decision 0137).",
+        "bftkit.app.typed.machine:TypedMachine._run_scheduled",
+        rewriting("self._run_checks(procedure, call)", "pass"),
+        fails(test_checks.test_a_timer_is_checked),
+    ),
+    Mutant(
+        "checks: an idempotency key skips the check",
+        "Every execution of a command runs its checks (decision 0137).",
+        "bftkit.app.typed.machine:TypedMachine.apply",
+        rewriting("command_context(), admit,", "command_context(), None,"),
+        fails(test_replay.test_checks_see_a_new_call_and_let_a_repeat_pass),
+    ),
+    Mutant(
+        "checks: a direct call skips the check",
+        "Every execution of a command runs its checks (decision 0137).",
+        "bftkit.app.typed.procedures:active_checks",
+        lambda original: lambda instance, command: [],
+        fails(test_checks.test_a_direct_call_is_checked),
+    ),
+    Mutant(
+        "checks: a batch of bytes skips the check",
+        "Every execution of a command runs its checks (decision 0137).",
+        "bftkit.app.execution.user_code:CommandRunner.__init__",
+        rewriting("machine.apply), None", "machine.apply), self._apply_batch"),
+        fails(test_checks.test_a_state_machine_of_bytes_is_checked_at_execution, test_checks.BatchedSum),
+    ),
+    Mutant(
+        "relay: a stale state refuses",
+        "A check refuses a transaction only in a state that has every acknowledged command (decision 0137).",
+        "bftkit.app.typed.relay:Relay._check",
+        rewriting("(True, False)", "(True,)"),
+        fails(anyio.run, test_relay.test_a_stale_state_does_not_refuse),
+    ),
+    Mutant(
+        "relay: dependent transactions are unlimited",
+        "A valid transaction admits only a bounded number of refused transactions (decision 0137).",
+        "bftkit.app.typed.relay:Relay.send",
+        rewriting("signer.dependent_left - 1", "signer.dependent_left"),
+        fails(anyio.run, test_relay.test_a_valid_transaction_admits_a_bounded_number_of_refused_ones),
+    ),
+)
