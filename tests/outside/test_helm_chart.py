@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from base64 import b64encode
 from contextlib import ExitStack
 from importlib.resources import files
@@ -15,6 +16,7 @@ from bftkit.admin.monitoring.alert_rules import RULES_FILE, rules
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster
 from bftkit.errors import TemporaryProblem
+from tests.house.sources import ROOT
 from tests.namespaces.control_plane import ControlPlane, missing_programs, wait_for
 
 SHOP = "/api/v1/namespaces/shop"
@@ -86,6 +88,50 @@ def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path, m
         assert monitor["podMetricsEndpoints"][0]["port"] in [
             port["name"] for port in pod["spec"]["containers"][0]["ports"]
         ]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.page("docs/library/several-clusters.md")
+def test_two_releases_share_a_namespace_and_nothing_else(page, tmp_path):
+    """The steps before the values run in `tests/examples`."""
+    assert not missing_programs(), missing_programs()
+    for example in (ROOT / "examples").glob("transfer_*.py"):
+        shutil.copy(example, page.directory)
+    while getattr(page.steps[0], "name", "") != "banks.yaml":
+        page.steps.popleft()
+    everything = "--set=gateway.enabled=true,backup.operatorSecret=operator,prometheusOperator.enabled=true"
+    with ExitStack() as stack:
+        plane = ControlPlane(tmp_path, stack)
+        page.shell(f"export {' '.join(map('='.join, plane.environment.items()))}")
+        page.run()
+        assert len(plane.items("/apis/apps/v1/namespaces/banks/statefulsets")) == 8
+        releases = []
+        for out in (page.directory / name / "kubernetes" for name in ("prod-0", "prod-1")):
+            values = ("-f", out / "values.yaml", "-f", page.directory / "banks.yaml", everything)
+            rendered = map(yaml.decode, plane.run("helm", "template", out / "bftkit", *values).split("\n---\n"))
+            releases.append([*filter(None, rendered), *yaml.decode((out / "secrets.yaml").read_text())["items"]])
+
+    names = [(each["kind"], each["metadata"]["name"]) for objects in releases for each in objects]
+    assert len(set(names)) == len(names)
+    pods = [
+        [pod_of(each)["metadata"]["labels"] for each in objects if re.search("Set|Deploy|Job", each["kind"])]
+        for objects in releases
+    ]
+    for objects, own, others in zip(releases, pods, reversed(pods), strict=True):
+        selectors = list(selectors_in(objects))
+        assert len(selectors) > len(own)
+        for selector in selectors:
+            assert any(selector.items() <= labels.items() for labels in own), selector
+            assert not any(selector.items() <= labels.items() for labels in others), selector
+
+
+def selectors_in(value):
+    """Yield the labels by which services, workloads, budgets, monitors and scheduling rules select pods."""
+    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        if key in ("selector", "labelSelector"):
+            yield item.get("matchLabels", item)
+        elif isinstance(item, dict | list):
+            yield from selectors_in(item)
 
 
 def check_volume_records(plane, records, account, monkeypatch):
