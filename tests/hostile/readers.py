@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from bftkit import BftkitError, RowProof
+from bftkit import BftkitError, RowProof, TrustAnchor, advance_anchor
 from bftkit.admin.organizations.founding import create_organization
 from bftkit.admin.organizations.public_file import _PublicFile, read_public_file
 from bftkit.admin.proof_file import ProofFile, judge_proof, read_proof
@@ -20,7 +20,7 @@ from bftkit.app.execution.command_proof import NotProved
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.sessions import _Row, _StoredSession
 from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream
-from bftkit.app.typed.row_proof import RowEvidence
+from bftkit.app.typed.row_proof import RowEvidence, _AnchorStep
 from bftkit.core.ids import canonical
 from bftkit.host.config.chain_file import ChainFile, read_chain, verify_chain_file
 from bftkit.host.network.addresses.record import RECORDS, AddressRecord
@@ -51,6 +51,8 @@ class Readers:
         corpus.add(msgspec.msgpack.decode(self.hello.payload[_VERSIONS_BYTES:], type=HelloMessage))
         corpus.add(msgspec.msgpack.decode(self.header.sessions, type=list[_Row]))
         corpus.add((backup.manifest, self.header, ChainFile(first, links), RequestFile(first, links[0].request.change)))
+        corpus.add(_AnchorStep(first, links[0]))
+        self.anchor = TrustAnchor.of(first)
         public = create_organization(self.file.with_name("acme"), "trade", {"acme-1": "acme.example:27100"})
         corpus.add(msgspec.json.decode(public.read_bytes(), type=_PublicFile))
 
@@ -81,6 +83,7 @@ _READ: dict[type, Callable[[Readers, Any], Any]] = {
     ChainFile: lambda self, value: verify_chain_file(read_chain(self.as_json(value)), self.genesis_file),
     ProofFile: lambda self, value: judge_proof(read_proof(self.as_json(value)), self.genesis_file),
     RowEvidence: lambda self, value: RowProof.load(self.as_json(value), Target.notes).verify(self.directory),
+    _AnchorStep: lambda self, value: advance_anchor(self.anchor, canonical(value)),
     RequestFile: lambda self, value: describe_request(read_request(self.as_json(value))),
     _PublicFile: lambda self, value: read_public_file(self.as_json(value)),
     BackupManifest: Readers.open_backup,

@@ -37,6 +37,9 @@ class RoutingClient(Openable):
         Args:
             directories: The client directory of each cluster.
             options: Overrides for fields of `ClientSettings`.
+
+        Raises:
+            ConfigurationError: See `open`.
         """
         if not isinstance(cast("object", directories), list | tuple) or not directories:
             raise ConfigurationError(

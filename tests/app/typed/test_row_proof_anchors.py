@@ -1,5 +1,6 @@
 """Proofs of another cluster's rows, verified against a trust anchor that the application stores."""
 
+import json
 from functools import cache
 
 import anyio
@@ -15,13 +16,13 @@ from bftkit import (
     RowProof,
     Table,
     TrustAnchor,
-    advance_anchor,
     command,
     query,
 )
 from bftkit.admin import swap_engine
-from bftkit.app.typed.row_proof import table_field
+from bftkit.app.typed import row_proof
 from bftkit.core.checkpoint import CheckpointCertificate
+from tests.app.typed.test_row_proof import changed
 from tests.replication.replica.epochs.changes import SPECS, chain_from, governed, link_from, replacing, signed
 
 PATIENCE_S = 120
@@ -42,7 +43,7 @@ class Bridge(Replicated):
 
     @command
     def advance(self, transition: bytes, fails: bool = False) -> int:
-        self.anchor = advance_anchor(self.anchor, transition)
+        self.anchor = row_proof.advance_anchor(self.anchor, transition)
         if fails:
             raise ValueError
         return self.anchor.epoch
@@ -102,7 +103,7 @@ def prove(links=(), *, first=FIRST, epoch=None, signers=None):
     roots = replace(real_evidence().checkpoint.checkpoint, position=genesis.start.position + 4)
     checkpoint = CheckpointCertificate(roots, signed(genesis, genesis.config, roots.statement(), signers))
     evidence = replace(real_evidence(), genesis=first, links=tuple(links), checkpoint=checkpoint)
-    return RowProof(evidence, table_field(Bridge.rows))
+    return RowProof(evidence, row_proof.table_field(Bridge.rows))
 
 
 def verify(data, anchor):
@@ -115,7 +116,7 @@ def test_an_anchor_catches_up_with_hundreds_of_epochs_in_small_steps():
     transitions, rest = prove(links).split(anchor)
     assert max(map(len, (*transitions, rest))) < 4_096 < len(prove(links).encode()) / 100
     for transition in transitions:
-        anchor = advance_anchor(anchor, transition)
+        anchor = row_proof.advance_anchor(anchor, transition)
     assert (anchor, verify(rest, anchor)) == (TrustAnchor.of(FIRST, links), 7)
     assert prove(links).split(anchor) == ([], rest)
 
@@ -124,9 +125,11 @@ def test_a_transition_may_be_repeated_but_not_skipped():
     links, first = chain_from(FIRST, 3), TrustAnchor.of(FIRST)
     transitions, rest = prove(links).split(first)
     with pytest.raises(NotProved, match="starts in epoch 1, but the trust anchor has epoch 0"):
-        advance_anchor(first, transitions[1])
-    anchor = advance_anchor(advance_anchor(first, transitions[0]), transitions[1])
-    assert [advance_anchor(anchor, each) for each in transitions[:2]] == [TrustAnchor.of(FIRST, links[:2])] * 2
+        row_proof.advance_anchor(first, transitions[1])
+    anchor = row_proof.advance_anchor(row_proof.advance_anchor(first, transitions[0]), transitions[1])
+    assert [row_proof.advance_anchor(anchor, each) for each in transitions[:2]] == [
+        TrustAnchor.of(FIRST, links[:2])
+    ] * 2
     with pytest.raises(NotProved, match="starts in epoch 3, but the trust anchor has epoch 2"):
         verify(rest, anchor)
 
@@ -136,7 +139,7 @@ def test_an_anchor_refuses_a_cluster_with_the_same_keys():
     anchor, proof = TrustAnchor.of(FIRST), prove(chain_from(restored, 1), first=restored)
     (transition,), _ = proof.split(TrustAnchor.of(restored))
     with pytest.raises(NotProved, match="another cluster"):
-        advance_anchor(anchor, transition)
+        row_proof.advance_anchor(anchor, transition)
     with pytest.raises(NotProved, match="another cluster"):
         proof.verify(anchor)
 
@@ -147,7 +150,7 @@ def test_a_transition_needs_the_signatures_of_a_quorum():
     for forged in (link_from(FIRST, signers=(0, 1)), replace(link, certificate=unsigned)):
         (transition,), _ = prove([forged]).split(anchor)
         with pytest.raises(NotProved, match="the transition to epoch 1"):
-            advance_anchor(anchor, transition)
+            row_proof.advance_anchor(anchor, transition)
         with pytest.raises(NotProved, match="the transition to epoch 1"):
             prove([forged]).verify(anchor)
 
@@ -166,9 +169,9 @@ def test_replaced_keys_can_neither_prove_a_row_nor_fork_the_anchor():
         with pytest.raises(NotProved, match=r"request a new proof|another cluster"):
             forged.verify(anchor)
     transitions, _ = prove(fork).split(TrustAnchor.of(FIRST))
-    assert advance_anchor(anchor, transitions[0]) == anchor
+    assert row_proof.advance_anchor(anchor, transitions[0]) == anchor
     with pytest.raises(NotProved, match="another cluster"):
-        advance_anchor(anchor, transitions[anchor.epoch])
+        row_proof.advance_anchor(anchor, transitions[anchor.epoch])
 
 
 def test_the_epochs_after_a_later_anchor_outdate_its_signers():
@@ -187,10 +190,23 @@ def test_a_damaged_transition_is_refused_or_changes_nothing():
     nested = msgspec.msgpack.encode([msgspec.Raw(b"\x91" * 5_000 + b"\0")] * 2)
     for data in (b"", nested, transition[:-1], transition + b"\0"):
         with pytest.raises(NotProved, match="malformed"):
-            advance_anchor(anchor, data)
+            row_proof.advance_anchor(anchor, data)
     for at, byte in enumerate(transition):
         try:
-            advanced = advance_anchor(anchor, transition[:at] + bytes([byte ^ 1]) + transition[at + 1 :])
+            advanced = row_proof.advance_anchor(anchor, transition[:at] + bytes([byte ^ 1]) + transition[at + 1 :])
         except NotProved:
             continue
         assert advanced == TrustAnchor.of(FIRST, links)
+
+
+@pytest.mark.full
+def test_no_change_of_a_short_proof_proves_anything_false():
+    links = chain_from(FIRST, 2)
+    anchor, refused = TrustAnchor.of(FIRST, links), 0
+    for document in changed(json.loads(prove(links).split(anchor)[1])):
+        try:
+            proof = RowProof.decode(json.dumps(document).encode(), Bridge.rows)
+            assert proof.verify(anchor) == {"ann": 7}.get(proof.key)
+        except NotProved:
+            refused += 1
+    assert refused > 100
