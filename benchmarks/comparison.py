@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.groups import checked, measured
+from benchmarks.results import checked, measured
 from bftkit.bench.load.environment import OtherLoad
 from bftkit.bench.percentiles import percentiles_of
 from bftkit.bench.report.caveats import warnings_of

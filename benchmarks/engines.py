@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import asdict, replace
 
-from benchmarks.groups import measured
+from benchmarks.results import measured
 from bftkit.bench.report.caveats import warnings_of
 from bftkit.bench.report.summary import median_run
 from bftkit.bench.results import Run, Runs

@@ -31,7 +31,6 @@ TRUSTED = {
         ),
         *(
             "host.network.addresses.exchange",
-            "node.groups.supervisor",
             "node.history.transaction_index",
             "node.signature_process",
             "node.signature_workers",
@@ -70,13 +69,13 @@ TOLERATED = (
     # A second decoder, which this test finds too, reads these.
     *(f"{field} has the type Raw" for field in ("Envelope.body", "SignedCommands.commands", "ReplyHead.results")),
     # Messages hold no dates, but files may: the year is at most 9999.
-    *(f"{field} has the type DateTime" for field in ("BackupManifest.saved_at", "SavedBackup.at")),
+    "BackupManifest.saved_at has the type DateTime",
     # Later releases may add keys to JSON reports. Only tools read them, and nesting that is too deep is an error there.
     *(
         f"{report} accepts unknown fields"
         for report in (
             *("Activity", "AuditHead", "DiskUse", "DryRun", "FirstDifference", "Freeze", "MachineReport"),
-            *("MissingLink", "NodeStatus", "SavedBackup", "Stage", "Versions"),
+            *("MissingLink", "NodeStatus", "Stage", "Versions"),
         )
     ),
 )

@@ -276,6 +276,13 @@ def test_importing_the_library_loads_no_extra():
     assert not loaded_by("import bftkit") & EXTRAS
 
 
+def test_a_member_does_not_load_the_observer():
+    modules = (
+        "[name for name in sys.modules if name.startswith(('bftkit.replication.observer', 'bftkit.node.observing'))]"
+    )
+    assert "bftkit" in loaded_by(f"import sys, bftkit.node.process\nassert not {modules}")
+
+
 def test_every_exported_name_exists():
     def missing() -> Iterator[str]:
         for source in product():

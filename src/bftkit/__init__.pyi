@@ -15,7 +15,6 @@ from .app.execution.governing import (
     members as members,
 )
 from .app.execution.requests import CommandFailure as CommandFailure
-from .app.execution.shard import Shard as Shard, shard as shard
 from .app.execution.state_machine import StateMachine as StateMachine
 from .app.typed.calls import TypedCalls as TypedCalls
 from .app.typed.events import emit as emit
@@ -84,8 +83,6 @@ from .node.events import (
     PeerUp as PeerUp,
     Stopped as Stopped,
 )
-from .node.groups.messages import GroupState as GroupState
-from .node.groups.supervisor import ShardedNode as ShardedNode
 from .node.monitoring.event_stream import EventStream as EventStream
 from .node.node import Node as Node
 from .node.observing.node import ObserverNode as ObserverNode

@@ -58,7 +58,6 @@ def test_the_budget_holds_for_each_engine_that_the_group_can_change_to():
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ("--kubernetes --groups 2", "sharded"),
         ("--kubernetes --member db1=10.0.0.1", "without a host"),
         ("--kubernetes --member kubernetes", "is reserved"),
         ("--kubernetes --member a --member a", "twice"),

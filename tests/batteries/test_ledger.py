@@ -7,7 +7,6 @@ from hypothesis import given, strategies as st
 
 from bftkit import Cluster, Rejected
 from bftkit.app.execution.context import executing
-from bftkit.app.execution.shard import Shard, in_shard
 from bftkit.app.typed.machine import interface_of
 from bftkit.app.typed.procedures import procedure_of
 from bftkit.batteries.ledger import MAX_OWNERS, MAX_SUPPLY, Ledger, Transfer
@@ -205,14 +204,3 @@ def payments(random: Random) -> bytes:
 def test_no_fault_makes_members_disagree():
     outcome = simulate(Ledger, seed=3, faults="all", commands=payments)
     assert outcome.ok and outcome.changed_state, outcome.violations
-
-
-def test_an_order_is_valid_in_one_group():
-    ledger = funded()
-    with in_shard(Shard(1, (b"0", b"1"))):
-        with pytest.raises(Rejected, match="group mismatch"):
-            ledger.transfer(order(), sign(order()))
-        own = ledger.draft("eve", "bob", 4)
-        with pytest.raises(Rejected, match="not enough owner signatures"):
-            ledger.transfer(own, sign(order()))
-        assert ledger.transfer(own, sign(own)) == 6

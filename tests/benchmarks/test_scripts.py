@@ -1,13 +1,11 @@
 """Smoke tests for the maintainers' benchmark scripts, and checks of the tables that they generate."""
 
 import json
-import shutil
 from collections import defaultdict
 
 import pytest
-from msgspec.structs import replace
 
-from benchmarks import ablation, comparison, engines, gateway, groups, loop_pauses, scaling, storage
+from benchmarks import ablation, comparison, engines, gateway, loop_pauses, storage
 from benchmarks.variants import CHANGES
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.bench import run as bench
@@ -25,11 +23,6 @@ def test_the_engine_tables_match_the_saved_results(page):
     text = page.read_text(encoding="utf-8")
     assert engines.TABLE.search(text)
     assert text == engines.filled(page, engines.saved())
-
-
-def test_the_scaling_tables_match_the_saved_costs():
-    shown = scaling.TABLE.findall(scaling.PAGE.read_text(encoding="utf-8"))
-    assert shown == scaling.tables(scaling.saved_costs(), scaling.Hardware())
 
 
 def test_the_comparison_generates_the_rows_of_its_page():
@@ -81,15 +74,6 @@ class TestWithProcesses:
         gateway.report(["overload", *SMALL, "--connections", "20"])
         assert " calls, 0 failed" in capsys.readouterr().out
 
-    def test_groups(self, capsys):
-        groups.workers(repeat=1)
-        assert "times the throughput of one" in capsys.readouterr().out
-
     def test_loop_pauses(self, capsys):
         loop_pauses.report([*SMALL, "--callers", "1"])
         assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["raft:", "n0:"]
-
-    @pytest.mark.skipif(shutil.which("ss") is None, reason="needs the ss program")
-    def test_scaling(self):
-        cost = scaling.measure(replace(scaling.PLANS["Raft, bulk"], replicas=1, rate=2000.0, seconds=2.0))
-        assert cost.received_bytes > 0

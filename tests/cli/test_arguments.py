@@ -29,10 +29,10 @@ def test_words_arrive_unchanged(verb, monkeypatch):
     received = {}
     monkeypatch.setattr(VERBS[verb], "callback", lambda **values: received.update(values))
     plain, literal = ("-xh7Q", "-hh", "-5", "-", "", " a  b\n", "-a=b"), ("-h", "--help", "--json", "--")
-    assert run([verb, "1", *plain, "--group", "2", "--", *literal]) == FINE
+    assert run([verb, "1", *plain, "--cluster", "two", "--", *literal]) == FINE
     (words,) = (value for value in received.values() if isinstance(value, tuple))
     assert words[-len(plain + literal) :] == plain + literal
-    assert (received["cluster"].group, received["as_json"]) == (2, False)
+    assert (received["cluster"].directory.name, received["as_json"]) == ("two", False)
 
 
 @pytest.mark.parametrize("verb", WITH_WORDS)
@@ -81,13 +81,10 @@ def test_an_empty_path_is_not_the_current_directory(refusal):
         ("bench swap --all-pairs --to raft", "--to does not apply"),
         ("sim twins --trace", "needs --scenario"),
         ("sim twins --scenario /dev/null --restarts", "--restarts does not apply"),
-        ("gateway token add ann --group 1", "valid in all groups"),
-        ("gateway token list --group 1", "valid in all groups"),
-        ("snapshot restore /dev/null net --allow-mixed", "sharded cluster"),
         ("snapshot save file --from-dir . --wait 1", "--wait does not apply"),
         ("snapshot save file --from-dir . --timeout 1", "--timeout does not apply"),
         ("cluster kubernetes . --offline --timeout 1", "--timeout does not apply"),
-        ("gateway --group 1 token add ann", "the last subcommand"),
+        ("gateway --cluster net token add ann", "the last subcommand"),
     ],
 )
 def test_arguments_without_an_effect_are_refused(line, reason, refusal):

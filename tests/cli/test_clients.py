@@ -143,6 +143,17 @@ async def start_all(stack: AsyncExitStack, directory: str, count: int) -> list[N
 
 @pytest.mark.full
 @pytest.mark.anyio
+async def test_a_revocation_that_did_not_reach_the_cluster_is_listed_as_pending(bftkit):
+    write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=1))
+    await bftkit("clients add web")
+    assert await anyio.to_thread.run_sync(run, ["clients", "revoke", "web", "--timeout", "0.1"]) != FINE
+    assert "web" not in [each["name"] for each in (await bftkit("certs renew"))["renewed"]]
+    async with Node.open("net/n0", Dict()):
+        web = (await bftkit(f"clients list --timeout {PATIENCE_S}"))["clients"][-1]
+    assert (web["name"], web["is_revoked"], web["is_revocation_pending"]) == ("web", False, True)
+
+
+@pytest.mark.anyio
 async def test_a_revocation_binds_a_member_that_joins_later(bftkit):
     write_testnet(Path("net"), NewCluster(base_port=0, engine="raft", replicas=3))
     directory = (await bftkit("clients add web"))["directory"]

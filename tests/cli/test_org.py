@@ -1,12 +1,7 @@
 """`bftkit org` with running nodes."""
 
-from pathlib import Path
-
 import pytest
 
-from bftkit.admin.request_file import read_operator_keys, read_request
-from bftkit.host.config.chain_file import read_chain
-from bftkit.host.storage.plain_file import write_json
 from tests.admin.organizations.parties import NAMES
 from tests.docs.pages import Page
 
@@ -85,52 +80,6 @@ def test_a_sole_owner_replaces_its_authority_key_and_admits_a_partner(shell):
     shell("bftkit up acme --detach")
     assert "acme can block every change" in shell("bftkit org add acme/public.json")
     assert shell("bftkit query get color --cluster acme --timeout 60") == BLUE
-
-
-def test_a_sharded_cluster_admits_rotates_and_expels(shell):
-    root = Path(shell("pwd").strip())
-
-    def change(command: str, author: str) -> int:
-        """Submit the requests that a command writes, with the signatures of all but dune, and return their number."""
-        shell(f"bftkit {command} --cluster {author} --out request.json --timeout 100")
-        keys = [key for name in (*NAMES[:3], "eden") for key in read_operator_keys(root / name)]
-        for file in (files := list(root.glob("request*.json"))):
-            request = read_request(file)
-            operators = request.genesis.config.operators.keys
-            write_json(file, request.signed([key for key in keys if key.public_key in operators]))
-        if files:
-            shell("bftkit engine submit request*.json --cluster bolt --timeout 100 && rm request*.json")
-        return len(files)
-
-    def move(command: str, author: str) -> None:
-        while change(command, author):
-            pass
-
-    found(shell, "--groups 2")
-    shell("export BFTKIT_RUNTIME__WORKERS=1")
-    start(shell)
-    shell("bftkit submit put color blue --cluster dune --timeout 60")
-    shell("bftkit org new eden --id trade --member eden-1=127.0.0.1:27100")
-    assert change("org add eden/public.json", "acme") == 2
-    shell("bftkit engine history --export chain.json --cluster acme")
-    join = "bftkit org join eden genesis.toml --fingerprint $fingerprint --chain chain.group-0.json"
-    assert "one --chain for each" in shell(f"{join}  # exits with 2")
-    shell(f"{join} --chain chain.group-1.json && bftkit up eden --detach")
-    move("cluster replace dune-1 eden-1 --group 0", "eden")
-    assert change("org add eden/public.json", "acme") == 2
-
-    assert change("org rotate", "acme") == 2
-    shell("bftkit certs renew --cluster acme")
-    assert change("org rotate --finish", "acme") == 2
-    standby = read_chain(root / "eden/eden-1/data/group-1/absent.json")
-    assert standby.links[-1].config.authorities[0].keys[0] not in standby.genesis.config.authorities[0].keys
-
-    shell("bftkit down dune")
-    move("cluster remove dune-1", "acme")
-    assert change("org remove dune --group 0", "eden") == change("org remove dune", "eden") == 1
-    for name in ("acme", "eden"):
-        assert shell(f"bftkit query get color --cluster {name} --timeout 60") == BLUE
-    shell("bftkit query get color --cluster dune --timeout 2  # exits with 3")
 
 
 def test_an_organization_replaces_its_lost_machine_and_revokes_its_client(shell):

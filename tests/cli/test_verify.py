@@ -125,8 +125,7 @@ def test_an_existing_proof_is_not_overwritten(tmp_path, capsys):
     assert "already exists" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("option", ["--application=shop:Shop", "--group=0"])
-def test_options_for_rows_are_refused_with_the_proof_of_a_command(tmp_path, capsys, option):
+def test_options_for_rows_are_refused_with_the_proof_of_a_command(tmp_path, capsys):
     write_proof(tmp_path / "proof.json", proof_of())
-    assert run(["verify", str(tmp_path / "proof.json"), option]) == USAGE
+    assert run(["verify", str(tmp_path / "proof.json"), "--application=shop:Shop"]) == USAGE
     assert "only to row proofs" in capsys.readouterr().err

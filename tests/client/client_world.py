@@ -62,7 +62,6 @@ def make_genesis(members=4, fault_model=FaultModel.BYZANTINE, limits=None):
         EpochConfig(
             "test",
             0,
-            0,
             "none",
             "1",
             fault_model,

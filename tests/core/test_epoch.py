@@ -9,12 +9,11 @@ from bftkit.core.membership import Member
 from bftkit.core.quorum import FaultModel
 
 MEMBERS = tuple(Member(f"n{index}", bytes([index + 1]) * 32) for index in range(4))
-CONFIG = EpochConfig("cluster", 0, 1, "pbft", "1", FaultModel.BYZANTINE, b"options", MEMBERS)
+CONFIG = EpochConfig("cluster", 1, "pbft", "1", FaultModel.BYZANTINE, b"options", MEMBERS)
 GENESIS = Genesis(CONFIG, EMPTY_CHECKPOINT)
 
 CONFIG_CHANGES = [
     {"cluster": "another"},
-    {"group": 1},
     {"epoch": 2},
     {"engine": "hotstuff"},
     {"engine_version": "2"},

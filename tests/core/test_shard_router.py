@@ -1,5 +1,6 @@
 """The router: known answers of FNV-1a, and an even spread over the shards."""
 
+from collections import Counter
 from hashlib import sha256
 from random import Random
 from uuid import UUID
@@ -69,3 +70,32 @@ def test_ids_spread_evenly(ids, shards):
         counts[router.shard_of(proposal_id)] += 1
     expected = len(ids) / shards
     assert sum((count - expected) ** 2 / expected for count in counts) < CRITICAL[shards]
+
+
+GOLDEN = [  # printf eve | sha256sum
+    ("eve", 0x85262ADF74518BBB),
+    (b"eve", 0x85262ADF74518BBB),
+    ((("eve", 1), 2), 0x85262ADF74518BBB),
+    ("é", 0x4A99557E4033C353),
+    ("", 0xE3B0C44298FC1C14),
+    ((), 0xE3B0C44298FC1C14),
+    (42, 0x73475CB40A568E8D),
+    (-7, 0xA770D3270C9DCDED),
+    (UUID(int=0), 0x374708FFF7719DD5),
+]
+
+
+def test_the_hash_of_an_application_key_never_changes():
+    for key, number in GOLDEN:
+        assert all(ShardRouter(count).group_of(key) == number % count for count in range(1, 257)), key
+
+
+def test_similar_application_keys_spread_evenly():
+    for keys in (range(0, 128_000, 16), [f"user/{number}" for number in range(8_000)]):
+        assert max(Counter(map(ShardRouter(16).group_of, keys)).values()) < 575
+
+
+@pytest.mark.parametrize("key", [None, True, 1.0, ["eve"], (None,)])
+def test_other_types_are_not_application_keys(key):
+    with pytest.raises(TypeError, match="a key must be str"):
+        ShardRouter(2).group_of(key)

@@ -178,9 +178,7 @@ class Page:
         for old, new in self.replacements.items():
             line = line.replace(old, new)
         if "bftkit testnet new " in line and "--base-port" not in line:  # pages run side by side
-            groups = re.search(r"--groups[ =](\d+)", line)
-            port = base_port(int(groups[1]) if groups else 1)
-            line = line.replace("bftkit testnet new ", f"bftkit testnet new --base-port {port} ")
+            line = line.replace("bftkit testnet new ", f"bftkit testnet new --base-port {base_port()} ")
         if "bftkit observer new " in line and "--address" not in line:
             line = line.replace("bftkit observer new ", f"bftkit observer new --address 127.0.0.1:{base_port()} ")
         if "bftkit org new " in line:

@@ -13,7 +13,6 @@ WITH_OWN_TEST = {
 }
 SLOW = {
     "docs/library/test-an-application.md",
-    "docs/operate/move-groups.md",
     "docs/operate/upgrade-bftkit.md",
 }
 """Pages that start many processes, and whose features have quicker tests."""

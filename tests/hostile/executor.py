@@ -126,7 +126,7 @@ def transactions(random: Random, count: int) -> Iterator[bytes]:
         fields[random.randrange(len(fields))] = random.choice(numbers + texts + others)
         arguments = '{{"key":[{},{}],"until":{},"price":{},"details":{}}}'.format(*fields[3:])
         unsigned = SignedTransaction(
-            GENESIS.cluster_id(), KEYS[1].public_key, fields[0], fields[1], fields[2], arguments
+            GENESIS.cluster_digest(), KEYS[1].public_key, fields[0], fields[1], fields[2], arguments
         )
         yield replace(unsigned, signature=KEYS[1].sign(unsigned.statement)).encode()
 

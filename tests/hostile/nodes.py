@@ -123,7 +123,14 @@ class Attack:
             command, admin, calls = encode_call(Target.put, "sky", "blue"), client.admin, client.within(TIMEOUT_S)
             receipt = await client.submit(command, timeout=TIMEOUT_S)
             config, backup = operator.genesis.config, self.directory / readers.BACKUP
-            change = Change(replace(config, epoch=config.epoch + 1, first_turn=1), 10**6)
+            change = Change(
+                replace(
+                    config,
+                    epoch=config.epoch + 1,
+                    limits=replace(config.limits, max_key_bytes=config.limits.max_key_bytes + 1),
+                ),
+                10**6,
+            )
 
             async def repeat(call: Callable[[], Awaitable[Any]], holds: Callable[[Any], Any] = bool) -> None:
                 waiting = None
@@ -229,7 +236,7 @@ class Attack:
         """Send each message on a new connection. The signer must then still serve, and stop without an error."""
         with short_dir() as directory:
             node = HostileNode(directory)
-            self.corpus.add((SignerHello("n0", 0, bytes(32)), node.request(votes([1], b"a"), 1)))
+            self.corpus.add((SignerHello("n0", bytes(32)), node.request(votes([1], b"a"), 1)))
             async with running(node.signer):
                 for move in moves:
                     self.record.note(move.route, message := move.message(self.corpus))

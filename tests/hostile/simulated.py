@@ -380,7 +380,7 @@ class Attack:
             return frame
         payload = canonical(message)
         if not isinstance(message, Envelope):
-            payload = encode_envelope(0, settings.epoch, b"", 0, payload)
+            payload = encode_envelope(settings.epoch, b"", 0, payload)
         return frame_header(self.random.choice([FrameType.VOTE, FrameType.CONTROL]), len(payload)) + payload
 
     def _member_to_member(self, move: Move) -> None:
@@ -431,7 +431,7 @@ class Attack:
         keys = {node.first.membership.public_key(node.index)}
         signer = SignerMachine(node.first.name, self._signer_log, keys, load_engine, signatures.verify)
         settings, votes = node.replica.settings, (self.corpus.example(type_info(Statement), move.age),)
-        genuine = SignRequest(0, 1, settings.epoch, settings.genesis.digest(), votes, node.replica.transitions)
+        genuine = SignRequest(1, settings.epoch, settings.genesis.digest(), votes, node.replica.transitions)
         self.record.note(
             move.route, message := move.message(self.corpus, genuine if move.kind is SignRequest else None)
         )
@@ -450,7 +450,7 @@ class Attack:
 
         def answer(request: SignRequest) -> None:
             node._performers[SignRequest] = ask
-            genuine = SignAnswer(request.group, request.number, request.epoch, (SIGNED,) * len(request.statements))
+            genuine = SignAnswer(request.number, request.epoch, (SIGNED,) * len(request.statements))
             self.record.note(
                 move.route, message := move.message(self.corpus, genuine if move.kind is SignAnswer else None)
             )

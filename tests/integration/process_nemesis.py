@@ -31,7 +31,7 @@ START_S = 20.0
 """How long a member may take to be ready, or to say why it is not going to be."""
 LEAST_DAMAGED_BYTES = 4_096
 """Shorter files may hold nothing that a later sync vouches for."""
-OFTEN = re.compile(r"shard\.(before|after)_s|shard\.before_flush|wal\.|application\.\w+_(apply|reply)")
+OFTEN = re.compile(r"driver\.(before|after)_s|driver\.before_flush|wal\.|application\.\w+_(apply|reply)")
 """Failpoints that a node passes all the time."""
 
 

@@ -186,10 +186,9 @@ def test_a_node_is_ready_only_with_a_quorum_and_tells_its_log_and_systemd(tmp_pa
                     pass
 
 
-@pytest.mark.parametrize("groups", [1, pytest.param(2, marks=pytest.mark.slow)])
-def test_sighup_reloads_the_log_level_and_the_peers_and_survives_an_invalid_file(tmp_path, groups):
+def test_sighup_reloads_the_log_level_and_the_peers_and_survives_an_invalid_file(tmp_path):
     net, moved = tmp_path / "net", choose_ports(0, 8)[::4]
-    write_testnet(net, NewCluster(replicas=2, groups=groups, engine="raft", base_port=0))
+    write_testnet(net, NewCluster(replicas=2, engine="raft", base_port=0))
     files = [net / name / "bftkit.toml" for name in ("n0", "n1")]
     for file, port in zip(files, moved, strict=True):  # neither knows where the other is
         file.write_text(file.read_text().replace('\naddress = ""', f'\naddress = "127.0.0.1:{port}"', 1))

@@ -4,7 +4,6 @@ import json
 import signal
 import subprocess
 import sys
-import time
 from urllib.request import Request, urlopen
 
 import anyio
@@ -13,7 +12,7 @@ import pytest
 from benchmarks.observer_chain import measure
 from bftkit import Client
 from bftkit.admin.observers import new_observer
-from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
+from bftkit.admin.testnet import choose_ports
 from bftkit.batteries.counter import Counter
 from bftkit.client.config import cluster_of
 from tests.integration.process_cluster import ProcessCluster
@@ -84,35 +83,23 @@ def test_commands_through_observers_count_once_through_kills_and_swaps(tmp_path)
         assert sorted(sums) == list(range(1, len(sums) + 1))
         assert bftkit(net, "call", "value")["result"] == len(sums)
         assert fetch(f"http://{http}/livez") == fetch(f"http://{http}/readyz") == "ok\n"
-        assert 'bftkit_observer_epoch{cluster_id="testnet",group="0",observer="o3"} 3.0' in fetch(
-            f"http://{http}/metrics"
-        )
+        assert 'bftkit_observer_epoch{cluster_id="testnet",observer="o3"} 3.0' in fetch(f"http://{http}/metrics")
         assert set(cluster.exit_codes().values()) == {None}
         cluster.stop("o3")
         assert json.loads(cluster.log("o3").splitlines()[-1])["event"] == "stopped"
 
 
-def test_an_observer_follows_one_group_of_several_and_starts_again_as_a_machine(tmp_path):
-    cluster = ProcessCluster(tmp_path, replicas=1, engine="raft")
-    net = cluster.directory = tmp_path / "sharded"
-    genesis = write_testnet(net, NewCluster(replicas=1, groups=2, engine="raft", base_port=0, application=COUNTER))
-    address = bftkit(net, "observer", "new", net / "o1", "--seed", genesis.members[0].peer_address, "--group", 1)[
-        "address"
-    ]
+def test_the_command_line_creates_an_observer_and_calls_through_it(tmp_path):
+    cluster = ProcessCluster(tmp_path, replicas=1, engine="raft", application=COUNTER)
+    net = cluster.directory
+    address = bftkit(net, "observer", "new", net / "o1", "--seed", cluster_of(net).members[0].peer_address)["address"]
     with cluster:
         cluster.start("o1")
-        added = bftkit(net, "call", "add", 5, "--group", 1, "--observer", address, "--timeout", PATIENCE_S)
-        read = bftkit(net, "call", "value", "--group", 1, "--observer", address)
-        assert bftkit(net, "query", "value", "--group", 1, "--observer", address)["stale_ok"]
+        added = bftkit(net, "call", "add", 5, "--observer", address, "--timeout", PATIENCE_S)
+        read = bftkit(net, "call", "value", "--observer", address)
+        assert bftkit(net, "query", "value", "--observer", address)["stale_ok"]
         assert read["result"] == 5
         assert read["height"] >= added["height"]
-        assert [bftkit(net, "call", "value", "--group", group)["result"] for group in (0, 1)] == [0, 5]
-        bftkit(net, "cluster", "add", "o1", "--timeout", PATIENCE_S)
-        cluster.stop("o1")
-        cluster.start("o1")
-        while "listening for groups" not in cluster.log("o1"):
-            assert cluster.exit_codes()["o1"] is None, cluster.log("o1")
-            time.sleep(0.1)
 
 
 def test_an_observer_with_a_database_of_its_own_continues_after_a_kill(tmp_path):

@@ -1,4 +1,4 @@
-"""Real nodes with real signers: several groups, a signer that hangs or is killed, and a start without it."""
+"""Real nodes with real signers: a signer that hangs or is killed, and a start without it."""
 
 import signal
 import subprocess
@@ -31,14 +31,14 @@ async def until_signer_is(client: Client, state: str, name: str = "n0") -> None:
             await anyio.sleep(0.2)
 
 
-@pytest.mark.parametrize(("engine", "groups"), [("hotstuff", 1), ("pbft", 2)])
-async def test_a_needed_member_goes_on_after_each_absence_of_its_signer(engine, groups):
+@pytest.mark.parametrize("engine", ["hotstuff", "pbft"])
+async def test_a_needed_member_goes_on_after_each_absence_of_its_signer(engine):
     with short_dir() as directory:
-        cluster = SignerCluster(directory, engine=engine, groups=groups)
+        cluster = SignerCluster(directory, engine=engine)
         cluster.add_signer("n0")
         cluster.names.remove("s0")
         with cluster:
-            await until(lambda: cluster.log("n0").count("waits_for_signer") >= groups)
+            await until(lambda: "waits_for_signer" in cluster.log("n0"))
             process = cluster._running["n0"]
             cluster.stop("n0")
             assert (process.returncode, "error" in cluster.log("n0").lower()) == (0, False), cluster.log("n0")
@@ -51,29 +51,23 @@ async def test_a_needed_member_goes_on_after_each_absence_of_its_signer(engine, 
             cluster.start("n0")
             await until(lambda: cluster.log("n0").count("is ready") == 2)
             cluster.kill("n3")
-            for group in range(groups):
-                async with Client.open(cluster.directory, group=group, open_timeout_s=PATIENCE_S) as client:
-                    await client.submit(add(b"count", 1), timeout=PATIENCE_S)
-                    cluster._running["s0"].send_signal(signal.SIGSTOP)
-                    await until_signer_is(client, "silent")
-                    cluster.kill("s0")
-                    cluster.start("s0")
-                    await until_signer_is(client, "ready")
-                    await client.submit(add(b"count", 1), timeout=PATIENCE_S)
+            async with Client.open(cluster.directory, open_timeout_s=PATIENCE_S) as client:
+                await client.submit(add(b"count", 1), timeout=PATIENCE_S)
+                cluster._running["s0"].send_signal(signal.SIGSTOP)
+                await until_signer_is(client, "silent")
+                cluster.kill("s0")
+                cluster.start("s0")
+                await until_signer_is(client, "ready")
+                await client.submit(add(b"count", 1), timeout=PATIENCE_S)
 
 
-@pytest.mark.parametrize("groups", [1, 2])
-async def test_a_member_joins_with_a_signer(groups):
-    with short_dir() as directory, SignerCluster(directory, engine="raft", replicas=3, groups=groups) as cluster:
+async def test_a_member_joins_with_a_signer():
+    with short_dir() as directory, SignerCluster(directory, engine="raft", replicas=3) as cluster:
         await until(lambda: all("is ready" in cluster.log(name) for name in cluster.names))
-        replace = ("cluster", "replace", "n2", "n3", "--cluster", cluster.directory, "--timeout", PATIENCE_S)
-        bftkit(*replace)
+        bftkit("cluster", "replace", "n2", "n3", "--cluster", cluster.directory, "--timeout", PATIENCE_S)
         cluster.add_signer("n3", "tls")
         cluster.start("n3")
         cluster.start("s3")
         await until(lambda: "is ready" in cluster.log("n3"))
-        if groups > 1:
-            bftkit(*replace)
-        for group in range(groups):
-            async with Client.open(cluster.directory, group=group, open_timeout_s=PATIENCE_S) as client:
-                await until_signer_is(client, "ready", "n3")
+        async with Client.open(cluster.directory, open_timeout_s=PATIENCE_S) as client:
+            await until_signer_is(client, "ready", "n3")

@@ -26,7 +26,7 @@ def named(pattern: str) -> list[str]:
 
 
 AT_FIRST_START = named(r"first_start|^directory\.|^mark.*(rename|directory)")
-IN_A_GROUP = named(r"^shard.before_(send|flush)|_install")
+IN_A_GROUP = named(r"^driver.before_(send|flush)|_install")
 
 QUICK = {
     ("alone", "database.before_write", 3),

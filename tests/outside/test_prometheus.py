@@ -22,7 +22,7 @@ from tests.integration.signer_cluster import BFTKIT, write_signer
 
 NAMES = ("n0", "n1", "n2", "n3")
 PATIENCE_S = 180
-VARIABLES = {"$cluster_id": "testnet", "$group": "0", "$__rate_interval": "10s", "$__interval": "2s"}
+VARIABLES = {"$cluster_id": "testnet", "$__rate_interval": "10s", "$__interval": "2s"}
 """What Grafana puts into the queries."""
 
 
@@ -162,23 +162,3 @@ def test_prometheus_watches_a_cluster_that_changes_its_engine_and_loses_its_quor
         for variable in dashboard["templating"]["list"][1:]:
             series, _, label = variable["query"].removeprefix("label_values(").removesuffix(")").rpartition(", ")
             assert {found[label] for found in cluster.since_the_start(series)} == {VARIABLES[f"${variable['name']}"]}
-
-
-def test_the_dashboard_adds_up_the_groups_and_workers_of_a_machine(tmp_path):
-    target = 'job="j",instance="i"'
-    nodes = [f'{{{target},cluster_id="c",group="{group}",member="n0"}}' for group in (0, 1)]
-    series = [f"bftkit_{name}{node}" for name in ("live", "ready", "leads") for node in nodes]
-    series += [f'process_open_fds{{{target},worker="{worker}"}}' for worker in (0, 1)]
-    page = write_monitoring_files(tmp_path)["dashboard"].read_text().replace("$cluster_id", "c").replace("$group", "1")
-    queries = {each["title"]: each["targets"][0]["expr"] for each in json.loads(page)["panels"] if "targets" in each}
-    labels = {f"Groups {kind}, by machine": '{member="n0"}' for kind in ("led", "that are ready")}
-    test = {
-        "interval": "1m",
-        "input_series": [{"series": each, "values": "1 1"} for each in series],
-        "promql_expr_test": [
-            {"expr": queries[title], "eval_time": "1m", "exp_samples": [{"labels": own, "value": 2}]}
-            for title, own in (labels | {"Open files": nodes[1]}).items()
-        ],
-    }
-    (tmp_path / "groups.json").write_text(json.dumps({"tests": [test]}))
-    promtool("test", "rules", tmp_path / "groups.json")

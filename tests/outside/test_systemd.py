@@ -116,9 +116,9 @@ def write(systemd: Systemd, **settings) -> str:
     return genesis.members[0].peer_address
 
 
-@pytest.mark.parametrize("kind", ["member", "sharded", "observer"])
+@pytest.mark.parametrize("kind", ["member", "observer"])
 def test_only_invalid_files_keep_a_node_down(systemd, kind):
-    name, address = "n0", write(systemd, replicas=1, groups=2 if kind == "sharded" else 1)
+    name, address = "n0", write(systemd, replicas=1)
     if kind == "observer":
         systemd("start bftkit@n0")
         name, address = "o1", new_observer(systemd.net / "o1", systemd.net, [address])

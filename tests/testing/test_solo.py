@@ -33,7 +33,7 @@ SPEC = solo_spec()
 def genesis_of(members: int = 1) -> Genesis:
     people = tuple(Member(f"n{index}", bytes([index + 1]) * 32) for index in range(members))
     config = EpochConfig(
-        "c", 0, 0, "solo", "1", FaultModel.CRASH, canonical(SoloOptions()), people, Limits(checkpoint_interval=2)
+        "c", 0, "solo", "1", FaultModel.CRASH, canonical(SoloOptions()), people, Limits(checkpoint_interval=2)
     )
     return Genesis(config, EMPTY_CHECKPOINT)
 

@@ -1,5 +1,3 @@
-from .groups.moves import NewMachine as NewMachine
-from .groups.operator import ShardedOperator as ShardedOperator
 from .operator import Operator as Operator
 from .reexports import (
     AgreedTimeAhead as AgreedTimeAhead,

@@ -10,7 +10,6 @@ import anyio
 import msgspec
 from cryptography import x509
 
-from bftkit.admin.each_group import groups_in, through_machine
 from bftkit.admin.node_dir import read_node_file
 from bftkit.admin.operator import Operator
 from bftkit.admin.organizations.next_key import activate_next_key
@@ -21,7 +20,6 @@ from bftkit.core.authority import CertificateRole, Grant
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, read_chain, read_proved_links, verify_chain_file
-from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.loader import NODE_FILE, load_genesis
 from bftkit.host.config.observer_file import is_observer, load_observer_file
 from bftkit.host.config.revoked_file import read_revoked
@@ -103,7 +101,7 @@ def renew(
         ConfigurationError: A name or the CA is invalid, in which case nothing is written, or a write fails.
     """
     directory = authority or cluster / AUTHORITY_DIR
-    activate_next_key(cluster, directory, newest_configs(cluster, epochs))
+    activate_next_key(directory, newest_config(cluster, epochs))
     issuer = valid_authority(directory)
     known, revoked = _owners(cluster, epochs, issuer.name), read_revoked(directory)
     if known and _owner_of(cluster) is None:
@@ -162,7 +160,7 @@ def require_issuer(grant: Grant, genesis: Path, authority: Path, epochs: Sequenc
 def issuer_problem(
     grant: Grant, genesis: Path, places: Sequence[Path], epochs: Sequence[EpochConfig] = ()
 ) -> str | None:
-    """Return an error message if no group trusts the issuer of a grant, as far as the local files show.
+    """Return an error message if the cluster does not trust the issuer of a grant, as far as the local files show.
 
     Args:
         grant: The grant to check.
@@ -171,15 +169,14 @@ def issuer_problem(
         epochs: Further verified configurations.
     """
     around = [parent / CLIENT_NAME for place in places for parent in place.absolute().parents[:2]]
-    paths = [each / CHAIN_FILE for place in (*places, *around) for each in (place, *group_dirs(place).values())]
+    paths = [place / CHAIN_FILE for place in (*places, *around)]
     chains = [read_chain(path) for path in dict.fromkeys(map(Path.absolute, paths)) if path.is_file()]
     known = [*epochs, *(each.links[-1].config for each in chains if each.links and verify_chain_file(each, genesis).ok)]
-    newest = {each.group: each.authorities for each in sorted(known, key=lambda each: each.epoch)}
-    trusted = [one for each in newest.values() for one in each]
-    trusted = trusted or list(load_genesis(genesis, load_engines()).first_authorities())
+    newest = max(known, key=lambda each: each.epoch, default=None)
+    trusted = newest.authorities if newest else load_genesis(genesis, load_engines()).first_authorities()
     if not trusted or grant.has_issuer_in(trusted):
         return None
-    epoch = max((each.epoch for each in known), default=0)
+    epoch = newest.epoch if newest else 0
     return f"unknown authority: {grant.issuer.hex()[:16]} is not a key of {grant.authority} in epoch {epoch}"
 
 
@@ -220,13 +217,12 @@ def _without_revoked(owners: list[_Owner], names: Sequence[str], revoked: frozen
     return owners if names or not revoked else [owner for owner in owners if not is_revoked(owner)]
 
 
-def newest_configs(cluster: Path, epochs: Sequence[EpochConfig]) -> list[EpochConfig]:
-    """Return each group's newest configuration among `epochs` and the epoch chains stored in `cluster`."""
+def newest_config(cluster: Path, epochs: Sequence[EpochConfig]) -> EpochConfig | None:
+    """Return the newest configuration among `epochs` and the epoch chain stored in `cluster`, if there is any."""
     known = list(epochs)
     if (directory := _genesis_dir(cluster)) is not None:
-        for group, place in ((None, directory), *group_dirs(directory).items()):
-            known += [link.config for link in read_proved_links(place / CHAIN_FILE, directory / GENESIS_FILE, group)]
-    return list({each.group: each for each in sorted(known, key=lambda each: each.epoch)}.values())
+        known += [link.config for link in read_proved_links(directory / CHAIN_FILE, directory / GENESIS_FILE)]
+    return max(known, key=lambda each: each.epoch, default=None)
 
 
 def _genesis_dir(cluster: Path) -> Path | None:
@@ -236,23 +232,20 @@ def _genesis_dir(cluster: Path) -> Path | None:
 
 
 def running_epochs(cluster: Path, address: str = "") -> list[EpochConfig]:
-    """Fetch the epochs of all groups, skipping groups that are unreachable, for example due to expired certificates.
+    """Fetch the cluster's epochs, or none if the cluster is unreachable, for example due to expired certificates.
 
     The stored epoch chain may be stale, because a replacement takes effect after `cluster replace` has returned.
     """
 
-    async def ask(group: int | None, address: str) -> list[EpochConfig]:
-        async with Operator.open(cluster, address=address, timeout=ASK_S, group=group) as operator:
+    async def ask() -> list[EpochConfig]:
+        async with Operator.open(cluster, address=address, timeout=ASK_S) as operator:
             await operator.refresh()
             return operator.configs
 
     if not (cluster / CLIENT_NAME / CLIENT_FILE).is_file():
         return []
     try:
-        if not (groups := groups_in(cluster)):
-            return anyio.run(ask, None, address)
-        results = anyio.run(through_machine, address, groups, ask).values()
-        return [config for result in results if isinstance(result, list) for config in result]
+        return anyio.run(ask)
     except BftkitError:
         return []
 
@@ -320,14 +313,13 @@ def _owner_of(directory: Path) -> _Owner | None:
 
 
 def _members(cluster: Path, epochs: Sequence[EpochConfig], authority: str) -> list[str]:
-    """Return the names of an authority's members and learners in the newest known epoch of each group."""
+    """Return the names of an authority's members and learners in the newest known epoch."""
     if (directory := _genesis_dir(cluster)) is None:
         return []
-    genesis = load_genesis(directory / GENESIS_FILE, load_engines())
-    first = {each.name: each.member() for each in genesis.members}
-    groups = {number: [first[name] for name in group.members] for number, group in enumerate(genesis.groups)}
-    groups |= {each.group: [*each.members, *each.learners] for each in newest_configs(cluster, epochs)}
-    members = [member for group in groups.values() for member in group] or first.values()
+    if (newest := newest_config(cluster, epochs)) is not None:
+        members = [*newest.members, *newest.learners]
+    else:
+        members = [each.member() for each in load_genesis(directory / GENESIS_FILE, load_engines()).members]
     return sorted({member.name for member in members if member.authority in (authority, "")})
 
 

@@ -2,16 +2,16 @@
 
 import shutil
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import anyio
 import msgspec
 
 from bftkit.admin.certificates import require_issuer, valid_authority
-from bftkit.admin.each_group import all_results, groups_in, through_machine
 from bftkit.admin.organizations.next_key import PREVIOUS_KEY_FILE
 from bftkit.admin.testnet import AUTHORITY_DIR, CLIENTS_DIR, ISSUED_DIR, record_issued, write_client
 from bftkit.app.execution.blocks import UNIX_EPOCH
@@ -26,7 +26,6 @@ from bftkit.core.authority import Authorities, Grant
 from bftkit.core.batch import MAX_TIME_MS
 from bftkit.errors import ConfigurationError, NotReady, Rejected
 from bftkit.host.config.chain_file import CHAIN_FILE
-from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.revoked_file import add_revoked, read_revoked
 from bftkit.host.network.credentials import (
     CERTIFICATE_DAYS,
@@ -37,8 +36,6 @@ from bftkit.host.network.credentials import (
 )
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.sanitize import printable
-
-T = TypeVar("T")
 
 _REVOCATIONS: Any = Annotated[list[Revocation], msgspec.Meta(max_length=MAX_REVOCATIONS)]
 
@@ -58,9 +55,9 @@ class IssuedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     Operators always have this right.
     """
     is_revoked: bool = False
-    """Whether all groups refuse the certificate, because it was revoked or its issuer's key was removed."""
-    accepted_by: list[int] | msgspec.UnsetType = msgspec.UNSET
-    """The groups that still accept a partially revoked certificate."""
+    """Whether the cluster refuses the certificate, because it was revoked or its issuer's key was removed."""
+    is_revocation_pending: bool = False
+    """Whether the authority's directory records a revocation that the cluster has not committed."""
 
 
 class AddedClient(IssuedCertificate, frozen=True, kw_only=True):
@@ -104,10 +101,8 @@ def add_client(
         genesis = (model.parent / file.genesis).read_text(encoding="utf-8")
         directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_client(directory, name, credentials, genesis, insecure=file.insecure, peers=file.peers, key=key)
-        for place in (Path(), *(Path(each.name) for each in group_dirs(model.parent).values())):
-            if (model.parent / place / CHAIN_FILE).is_file():
-                (directory / place).mkdir(exist_ok=True)
-                shutil.copyfile(model.parent / place / CHAIN_FILE, directory / place / CHAIN_FILE)
+        if (model.parent / CHAIN_FILE).is_file():
+            shutil.copyfile(model.parent / CHAIN_FILE, directory / CHAIN_FILE)
         add_revoked(directory, read_revoked(model.parent))
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:
@@ -121,34 +116,23 @@ def add_client(
 
 
 async def list_clients(
-    cluster: Path, *, authority: Path | None = None, address: str = "", group: int | None = None, timeout: float = 10.0
+    cluster: Path, *, authority: Path | None = None, address: str = "", timeout: float = 10.0
 ) -> list[IssuedCertificate]:
     """Return the certificates recorded in the authority's directory, and those that any authority has revoked.
 
     Raises:
-        NotReady: A group does not answer within `timeout` seconds.
+        NotReady: The cluster does not answer within `timeout` seconds.
     """
     authority = authority or cluster / AUTHORITY_DIR
-
-    async def fetch(group: _Group) -> tuple[Authorities, dict[bytes, Grant]]:
-        issuers = [key for each in group.authorities for key in each.keys]
-        found = [await _revoked_by(issuer, group, timeout) for issuer in issuers]
-        return group.authorities, {grant.digest(): grant for grants in found for grant in grants}
-
-    groups, wanted = await _in_groups(cluster, address, group, timeout, fetch), read_revoked(authority)
-    grants = {grant.digest(): grant for grant in _issued(authority)}
-    for _, revoked in groups.values():
-        grants |= revoked
-    listed = []
-    for digest, grant in grants.items():
-        accepting = [
-            number
-            for number, (authorities, revoked) in groups.items()
-            if digest not in revoked and (not authorities or grant.has_issuer_in(authorities))
-        ]
-        each = msgspec.structs.replace(_described(grant), is_revoked=not accepting)
-        is_partial = accepting and (digest in wanted or len(accepting) < len(groups))
-        listed.append(msgspec.structs.replace(each, accepted_by=accepting) if is_partial else each)
+    revoked: dict[bytes, Grant] = {}
+    async with _connected(cluster, address, timeout) as connection:
+        for issuer in (key for each in connection.authorities for key in each.keys):
+            revoked |= {grant.digest(): grant for grant in await _revoked_by(issuer, connection, timeout)}
+    trusted, wanted, listed = connection.authorities, read_revoked(authority), []
+    for digest, grant in ({grant.digest(): grant for grant in _issued(authority)} | revoked).items():
+        is_accepted = digest not in revoked and (not trusted or grant.has_issuer_in(trusted))
+        state = {"is_revoked": not is_accepted, "is_revocation_pending": is_accepted and digest in wanted}
+        listed.append(msgspec.structs.replace(_described(grant), **state))
     return sorted(listed, key=lambda each: (each.authority, each.name, each.expires_at))
 
 
@@ -159,17 +143,16 @@ async def revoke_client(
     files: Sequence[Path] = (),
     authority: Path | None = None,
     address: str = "",
-    group: int | None = None,
     timeout: float = 10.0,
 ) -> list[IssuedCertificate]:
     """Revoke all recorded certificates of a client, an observer or an operator, or only those in `files`.
 
-    A group that is down does not delay the others. Repeating the call is safe.
+    Repeating the call is safe.
 
     Raises:
         ConfigurationError: The cluster has no TLS, or a certificate or the key that issued it is missing.
         Rejected: The certificate is the one in use, or the issuer's key has too many revocations.
-        NotReady: A group does not answer within `timeout` seconds.
+        NotReady: The cluster does not answer within `timeout` seconds.
     """
     authority, model = authority or cluster / AUTHORITY_DIR, find_client_file(cluster)
     organization, _, name = name.rpartition("/")  # as `list_clients` shows it
@@ -178,51 +161,42 @@ async def revoke_client(
     grants, own = _grants_of(name, authority, files), valid_authority(authority)
     _require_revocable(cluster, own.name, grants)
     keys = {key.public_key: key for key in (own.key, *map(read_signing_key, authority.glob(PREVIOUS_KEY_FILE)))}
-    # First, so that `certs renew` cannot restore the access if a group is unreachable.
+    # First, so that `certs renew` cannot restore the access if the cluster is unreachable.
     add_revoked(authority, [grant.digest() for grant in grants])
     add_revoked(model.parent, [grant.digest() for grant in grants if grant.role == "observer"])
-
-    async def revoke(group: _Group) -> None:
-        accepted = [grant for grant in grants if grant.has_issuer_in(group.authorities)]
+    async with _connected(cluster, address, timeout) as connection:
+        accepted = [grant for grant in grants if grant.has_issuer_in(connection.authorities)]
         for grant in sorted(accepted, key=lambda grant: grant.issuer not in keys):
             if grant.issuer not in keys:
                 raise ConfigurationError(
                     f"missing issuer key: {authority} lacks the key {grant.issuer.hex()[:16]}, which issued a "
                     f"certificate of {name}; remove that key from the cluster with `bftkit org rotate`"
                 )
-            await ClientInternals(group.client).revoke(grant, keys[grant.issuer], timeout)
-
-    await _in_groups(cluster, address, group, timeout, revoke)
+            await ClientInternals(connection.client).revoke(grant, keys[grant.issuer], timeout)
     return [msgspec.structs.replace(_described(grant), is_revoked=True) for grant in grants]
 
 
-class _Group(NamedTuple):
-    """A connection to one group, with the group's authorities and height when the connection was opened."""
+class _Connection(NamedTuple):
+    """An open client, with the cluster's authorities and height when the client was opened."""
 
     client: Client
     authorities: Authorities
     height: int
 
 
-async def _in_groups(
-    cluster: Path, address: str, only: int | None, timeout: float, work: Callable[[_Group], Awaitable[T]]
-) -> dict[int, T]:
-    async def run(group: int | None, address: str) -> T:
-        parts = client_parts(cluster, address, as_operator=True, group=group)
-        settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)
-        async with Client(**{**parts, "settings": settings}) as client:
-            height = await client.admin.barrier(timeout=timeout)
-            config = ClientInternals(client).config or settings.genesis.config
-            return await work(_Group(client, config.authorities, height))
-
-    if only is not None or not (groups := groups_in(cluster)):
-        return {only or 0: await run(only, address)}
-    return all_results(await through_machine(address, groups, run))
+@asynccontextmanager
+async def _connected(cluster: Path, address: str, timeout: float) -> AsyncIterator[_Connection]:
+    parts = client_parts(cluster, address, as_operator=True)
+    settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)
+    async with Client(**{**parts, "settings": settings}) as client:
+        height = await client.admin.barrier(timeout=timeout)
+        config = ClientInternals(client).config or settings.genesis.config
+        yield _Connection(client, config.authorities, height)
 
 
-async def _revoked_by(issuer: bytes, group: _Group, timeout: float) -> list[Grant]:
-    """Return the grants that one key had revoked at the group's height, as reported by f + 1 members."""
-    admin, problem = group.client.admin, "too few members agree"
+async def _revoked_by(issuer: bytes, connection: _Connection, timeout: float) -> list[Grant]:
+    """Return the grants that one key had revoked at the connection's height, as reported by f + 1 members."""
+    admin, problem = connection.client.admin, "too few members agree"
     with anyio.move_on_after(timeout):
         while True:
             reports = Counter[frozenset[Grant]]()
@@ -230,8 +204,8 @@ async def _revoked_by(issuer: bytes, group: _Group, timeout: float) -> list[Gran
                 revocations, reason = read_answer(answer, _REVOCATIONS)
                 if revocations is None:
                     problem = printable(reason)
-                elif answer.height >= group.height:
-                    reports[frozenset(each.grant for each in revocations if each.height <= group.height)] += 1
+                elif answer.height >= connection.height:
+                    reports[frozenset(each.grant for each in revocations if each.height <= connection.height)] += 1
             for grants, count in reports.items():
                 if count >= admin.equal_answers_needed:
                     return list(grants)

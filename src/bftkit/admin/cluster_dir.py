@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Collection, Sequence
-from functools import partial
 from pathlib import Path
 
 from bftkit.admin.node_dir import (
@@ -17,17 +16,15 @@ from bftkit.admin.node_dir import (
 from bftkit.admin.operator import Operator
 from bftkit.admin.retirement import removed_dirs, retire
 from bftkit.admin.testnet import AUTHORITY_DIR, HOST, are_free, choose_ports, organization_of
-from bftkit.client.config import cluster_of, find_client_file, read_client_file
+from bftkit.client.config import find_client_file, read_client_file
 from bftkit.core.epoch import EpochConfig
-from bftkit.core.membership import Member, name_problem
+from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.host.config.addresses import address_hints, next_port, own_addresses
 from bftkit.host.config.chain_file import CHAIN_FILE, ChainFile, advance_chain, write_chain
-from bftkit.host.config.groups import PORTS_PER_GROUP, group_address, group_dir, group_genesis
 from bftkit.host.config.hosts import address_key, host_key
 from bftkit.host.config.loader import (
     NODE_FILE,
-    RETIRED_FILE,
     GenesisConfig,
     load_genesis,
     load_node_config,
@@ -127,32 +124,6 @@ class ClusterDirectory:
             check_addresses(name, *self.planned[name], taken)
         return member
 
-    def new_machine(
-        self, name: str, address: str, client_address: str, public_key: bytes, others: Sequence[str]
-    ) -> bytes:
-        """Return the public key of a machine that joins a sharded cluster, and record its addresses in `planned`.
-
-        All addresses refer to group 0. `others` lists the addresses that are already in use.
-        """
-        if problem := name_problem(name):
-            raise Rejected(problem)
-        groups = range(len(self.genesis.groups))
-        if (directory := self.node_dir(name)) is not None:
-            self.planned[name] = _addresses_in(directory)
-            _require_same_addresses(directory, self.planned[name], (address, client_address))
-        elif public_key and not address:
-            raise Rejected(f"{name} has no local directory: pass its --peer-address")
-        else:
-            taken = [group_address(each, group) for each in others if each for group in groups]
-            address = address or _free_addresses(taken, PORTS_PER_GROUP * len(groups))[0]
-            pair = self.planned[name] = address, client_address or next_port(address)
-            check_addresses(name, *pair, taken)
-            for group in groups:
-                own = group_address(pair[0], group), group_address(pair[1], group)
-                check_addresses(name, *own, taken)
-                taken += own
-        return public_key or self._public_key_of(name)
-
     def _addresses_here(self, config: EpochConfig) -> dict[str, tuple[str, str]]:
         """Return the addresses configured in the local directories of learners."""
         return {
@@ -227,22 +198,6 @@ class ClusterDirectory:
         write_chain(self.where / name / CHAIN_FILE, operator.first, operator.links, operator.addresses())
         if len(operator.genesis.config.authorities) > 1 and not self.domains.get(name):
             self.domains[name] = organization_of(self.where)
-        return self._write_files(name, CHAIN_FILE)
-
-    def write_machine(self, name: str, failure_domain: str) -> Path:
-        """Create and return the directory for a new machine in a sharded cluster.
-
-        The machine initially hosts no groups.
-        """
-        if failure_domain and (problem := name_problem(failure_domain)):
-            raise Rejected(f"invalid failure domain {failure_domain!r}: {problem}")
-        if (self.where / name / RETIRED_FILE).is_file():
-            raise ConfigurationError(f"{self.where / name} belongs to a removed machine: choose another name")
-        self.prepare(name)
-        self.domains[name] = failure_domain
-        return self._write_files(name, "")
-
-    def _write_files(self, name: str, chain: str) -> Path:
         directory = self.where / name
         address, client_address = self.planned[name]
         # With the default, the client address follows when an operator changes `address`.
@@ -252,7 +207,7 @@ class ClusterDirectory:
             directory,
             name,
             genesis,
-            chain=chain,
+            chain=CHAIN_FILE,
             failure_domain=self.domains.get(name, ""),
             insecure=self._client.insecure,
             address=address,
@@ -281,11 +236,8 @@ class ClusterDirectory:
                 self.problems.append(f"the cluster has changed, but its local directory could not be updated: {error}")
 
     def _write_clients_chain(self, operator: Operator) -> None:
-        genesis = group_genesis(self.genesis, operator.first.config.group)
-        path = group_dir(self._client_dir, genesis) / CHAIN_FILE
-        shift = partial(group_address, group=genesis.cluster.group if self.genesis.groups else 0)
-        planned = {name: (shift(peers), shift(clients)) for name, (peers, clients) in self.planned.items()}
-        advance_chain(path, ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses() | planned))
+        chain = ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses() | self.planned)
+        advance_chain(self._client_dir / CHAIN_FILE, chain)
 
     def _retire_removed(self, operator: Operator) -> None:
         for directory in removed_dirs(self.where, operator.configs):
@@ -321,8 +273,8 @@ def _require_same_addresses(directory: Path, known: tuple[str, str], requested: 
         )
 
 
-def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
-    """Find `count` consecutive free local ports, and return the addresses of the first two.
+def _free_addresses(taken: Sequence[str]) -> tuple[str, str]:
+    """Find two consecutive free local ports, and return their addresses.
 
     The ports directly after the highest port in `taken` are preferred.
     """
@@ -331,8 +283,8 @@ def _free_addresses(taken: Sequence[str], count: int = 2) -> tuple[str, str]:
     if elsewhere is not None:
         raise Rejected(f"--peer-address is required because the cluster has remote members (at {elsewhere})")
     start = max((port for _, port in places), default=FIRST_EPHEMERAL_PORT) + 1
-    is_usable = start + count <= FIRST_EPHEMERAL_PORT and are_free(*range(start, start + count))
-    ports = (start, start + 1) if is_usable else choose_ports(0, count)
+    is_usable = start + 2 <= FIRST_EPHEMERAL_PORT and are_free(start, start + 1)
+    ports = (start, start + 1) if is_usable else choose_ports(0, 2)
     return f"{HOST}:{ports[0]}", f"{HOST}:{ports[1]}"
 
 
@@ -342,7 +294,6 @@ def write_trust_anchor(where: Path, operator: Operator) -> Path:
     Raises:
         ConfigurationError: The client directory cannot be read or written.
     """
-    genesis = group_genesis(cluster_of(where), operator.first.config.group)
-    path = group_dir(find_client_file(where).parent, genesis) / CHAIN_FILE
+    path = find_client_file(where).parent / CHAIN_FILE
     advance_chain(path, ChainFile(operator.first, tuple(operator.links), addresses=operator.addresses()))
     return path

@@ -4,10 +4,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
 from bftkit.admin.certificates import REFRESH_CHAIN, issuer_problem
-from bftkit.admin.each_group import hosted_groups
 from bftkit.admin.node_dir import has_run
 from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, read_client_file
 from bftkit.core.authority import Grant
@@ -16,13 +13,12 @@ from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_links
 from bftkit.host.config.comparison import differing_settings, ignored_limits, unusual_values
 from bftkit.host.config.engines import Engines
 from bftkit.host.config.errors import Problem
-from bftkit.host.config.groups import group_dirs
 from bftkit.host.config.loader import GenesisConfig, NodeConfig, check_files, load_genesis
 from bftkit.host.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.host.config.signer_file import SIGNER_FILE, load_signer_file
 from bftkit.host.config.toml_file import ConfigFile
 from bftkit.host.network.credentials import read_credentials, read_holder
-from bftkit.node.from_files import checked_credentials, checked_start, own_keys
+from bftkit.node.from_files import checked_credentials, checked_start
 
 _REFUSED = "members with different settings refuse each other"
 
@@ -53,17 +49,6 @@ def check_cluster_files(paths: Sequence[Path], engines: Engines) -> list[Problem
     return list(dict.fromkeys([*check_files(others, engines, compare), *alone]))
 
 
-def checked_machine(node: NodeConfig) -> GenesisConfig:
-    """Run `checked_start` for each group that a machine hosts, and return the effective genesis."""
-    if not node.genesis.groups:
-        return checked_start(node)
-    own_keys(node)  # a new machine has no group yet
-    started = [(config, checked_start(config)) for config in hosted_groups(node).values()]
-    first = next((genesis for config, genesis in started if not config.node.chain), node.genesis)
-    cluster = msgspec.structs.replace(node.genesis.cluster, engine=first.cluster.engine)
-    return msgspec.structs.replace(node.genesis, cluster=cluster, engine_options=first.engine_options)
-
-
 def node_issuer_problem(node: NodeConfig, grant: Grant) -> str | None:
     """Return why the members would refuse a node's grant, as far as the local files show, or None."""
     founders = () if node.node.chain else node.genesis.members
@@ -77,7 +62,7 @@ def node_issuer_problem(node: NodeConfig, grant: Grant) -> str | None:
 def may_know_later_epochs(node: NodeConfig) -> bool:
     """Return whether a node's log may hold epochs that no epoch chain on its machine has."""
     directory = Path(node.path).parent
-    return (bool(node.genesis.groups) or has_run(directory)) and not (directory.parent / CLIENT_DIR).is_dir()
+    return has_run(directory) and not (directory.parent / CLIENT_DIR).is_dir()
 
 
 def _problems_of(path: Path | str, check: Callable[[], object]) -> Sequence[Problem]:
@@ -118,7 +103,7 @@ class _Comparison:
         self._members[name] = node
         if not node.node.chain:  # the settings of a member that joined later are in its chain of epochs
             self._genesis[name] = node.node.genesis, node.genesis
-        in_force = checked_machine(node)
+        in_force = checked_start(node)
         if name in self._genesis:
             self._genesis[name] = node.node.genesis, in_force
         if not node.runtime.insecure:
@@ -139,16 +124,13 @@ class _Comparison:
         genesis_file = path.parent / client.genesis
         genesis = load_genesis(genesis_file, engines)
         read_proved_links(path.parent / CHAIN_FILE, genesis_file)
-        for group, directory in group_dirs(path.parent).items():
-            read_proved_links(directory / CHAIN_FILE, genesis_file, group)
         if self._genesis:
             # A client uses only these settings to recognise its cluster.
             both = differing_settings({**self._genesis, name: (str(genesis_file), genesis)})
             self.problems += [
                 problem
                 for problem in both
-                if problem.file == str(genesis_file)
-                and problem.key.endswith((".id", ".group", "groups", ".public_key"))
+                if problem.file == str(genesis_file) and problem.key.endswith((".id", ".public_key"))
             ]
         for odd, message in unusual_values("insecure", {**self._insecure, name: str(client.insecure).lower()}):
             if odd == name:

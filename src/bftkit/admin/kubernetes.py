@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from bftkit.admin.certificates import newest_configs
+from bftkit.admin.certificates import newest_config
 from bftkit.admin.clients import add_client
 from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.deploy import PAGE_FILE
@@ -117,8 +117,6 @@ def new_on_kubernetes(
 
     If `names` is empty, the cluster gets `cluster.replicas` members with default names.
     """
-    if cluster.groups > 1:
-        raise ConfigurationError("the Helm chart does not support sharded clusters: omit --groups or --kubernetes")
     _check_names([cluster.cluster_id, *names])
     if not re.fullmatch(_NAMESPACE, namespace):
         raise ConfigurationError(
@@ -155,7 +153,7 @@ async def record_running(directory: Path, timeout: float) -> None:
 def _place_of(directory: Path) -> _Deployment:
     genesis = cluster_of(directory)
     found = re.search(rf"\.({_NAMESPACE})\.svc:", genesis.members[0].peer_address)
-    if found is None or genesis.groups:
+    if found is None:
         raise ConfigurationError(
             f"{directory} is not a Kubernetes cluster directory: create one with `bftkit cluster new --kubernetes`"
         )
@@ -181,7 +179,7 @@ def write_chart_files(directory: Path) -> dict[str, Any]:
         ConfigurationError: A member's directory is missing or unsuitable for a pod. Nothing is written.
     """
     place, genesis = _place_of(directory), cluster_of(directory)
-    (epoch,) = newest_configs(directory, [epoch_config(genesis, load_engine(genesis.cluster.engine), 0)])
+    epoch = newest_config(directory, ()) or epoch_config(genesis, load_engine(genesis.cluster.engine), 0)
     members, observers = _member_pods(directory, place, epoch), dict[str, str]()
     secrets = [_client_secret(directory, place, "gateway", "tokens.json"), _client_secret(directory, place, "backup")]
     for name in members.values():

@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from bftkit.admin.certificates import newest_configs, require_issuer, valid_authority
+from bftkit.admin.certificates import newest_config, require_issuer, valid_authority
 from bftkit.admin.deploy import write_unit
 from bftkit.admin.node_dir import listen_for
 from bftkit.admin.testnet import AUTHORITY_DIR, HOST, ISSUED_DIR, choose_ports, record_issued
@@ -15,7 +15,6 @@ from bftkit.client.config import cluster_of, find_client_file, read_client_file
 from bftkit.core.membership import name_problem
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import CHAIN_FILE
-from bftkit.host.config.groups import group_dir, group_genesis
 from bftkit.host.config.node_schema import MetricsSection
 from bftkit.host.config.observer_file import OBSERVER_FILE, ObserverFile, ObserverSection, dialled_address_rule
 from bftkit.host.config.render import render_node
@@ -33,7 +32,6 @@ def new_observer(
     *,
     address: str = "",
     seeds_only: bool = False,
-    group: int | None = None,
     metrics: str = "",
     authority: Path | None = None,
 ) -> str:
@@ -46,7 +44,7 @@ def new_observer(
     """
     name, authority, model = directory.absolute().name, authority or cluster / AUTHORITY_DIR, find_client_file(cluster)
     _check_addresses(seeds, address, metrics)
-    anchor = group_dir(model.parent, group_genesis(cluster_of(cluster), group)) / CHAIN_FILE
+    anchor = model.parent / CHAIN_FILE
     if directory.exists():
         raise ConfigurationError(f"{directory} already exists: move it or choose another directory")
     _check_name(name, cluster, authority)
@@ -59,7 +57,6 @@ def new_observer(
         listen=listen_for(address),
         seeds=tuple(seeds),
         seeds_only=seeds_only,
-        group=group,
         insecure=client.insecure,
     )
     try:
@@ -92,7 +89,7 @@ def _check_addresses(seeds: Sequence[str], address: str, metrics: str) -> None:
 def _check_name(name: str, cluster: Path, authority: Path) -> None:
     if problem := name_problem(name):
         raise ConfigurationError(f"invalid observer name {name!r} (taken from the directory name): {problem}")
-    newest = [name for config in newest_configs(cluster, ()) for name in config.names()]
-    members = [member.name for member in cluster_of(cluster).members] + newest
+    newest = newest_config(cluster, ())
+    members = [*(member.name for member in cluster_of(cluster).members), *(newest.names() if newest else ())]
     if name in members or (authority / ISSUED_DIR / name).exists():
         raise ConfigurationError(f"{name} already has a certificate: choose another directory name")

@@ -96,7 +96,7 @@ def next_engine(request: SwapRequest) -> NextConfig:
 
 
 class Operator:
-    """Inspects and reconfigures one group, signing with the keys of one or more operators."""
+    """Inspects and reconfigures a cluster, signing with the keys of one or more operators."""
 
     def __init__(
         self,
@@ -134,9 +134,7 @@ class Operator:
 
     @classmethod
     @asynccontextmanager
-    async def open(
-        cls, where: Path | str, *, address: str = "", timeout: float = 10.0, group: int | None = None
-    ) -> AsyncIterator[Self]:
+    async def open(cls, where: Path | str, *, address: str = "", timeout: float = 10.0) -> AsyncIterator[Self]:
         """Connect to a cluster, and load any operator keys in its directory.
 
         This does not require a quorum.
@@ -145,7 +143,6 @@ class Operator:
             where: A cluster directory, as created by `testnet new`.
             address: See `Client.open`.
             timeout: Seconds to wait for the connection.
-            group: The group to connect to, in a sharded cluster.
 
         Yields:
             The connected operator.
@@ -154,7 +151,7 @@ class Operator:
             ConfigurationError: The directory's files are missing or invalid.
             NotReady: The cluster is unreachable.
         """
-        parts = client_parts(Path(where), address, as_operator=True, group=group)
+        parts = client_parts(Path(where), address, as_operator=True)
         # Admin requests need no session. Without one, the client also opens while the cluster has no quorum, which an
         # operator may want to repair.
         settings = msgspec.structs.replace(parts["settings"], sessions=0, open_timeout_s=timeout)

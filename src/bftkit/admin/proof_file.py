@@ -62,8 +62,6 @@ class ProofVerdict(msgspec.Struct, frozen=True):
 
     Verification trusts the member keys of this epoch and all later epochs.
     """
-    group: int | msgspec.UnsetType = msgspec.UNSET
-    """The group that executed the command, in a sharded cluster."""
 
 
 class RowVerdict(msgspec.Struct, frozen=True):
@@ -128,7 +126,6 @@ def judge_proof(proof: CommandProof, anchor_path: Path | None) -> ProofVerdict:
         command_hex=proof.command.command.hex(),
         weakest_link=weakest_fault_model(proof.genesis, proof.links).value,
         genesis=proof.genesis.digest().hex(),
-        group=proof.genesis.config.group if proof.genesis.groups else msgspec.UNSET,
         anchor_epoch=anchor.epoch if anchor else 0,
         anchored=anchor_path is not None,
     )

@@ -193,7 +193,7 @@ def describe_request(request: RequestFile) -> list[str]:
 
 def _lines(request: RequestFile) -> list[str]:
     old, change = request.genesis.config, request.change
-    lines = [f"cluster {old.cluster}, group {old.group}: epoch {change.config.epoch} after epoch {old.epoch}"]
+    lines = [f"cluster {old.cluster}: epoch {change.config.epoch} after epoch {old.epoch}"]
     if request.cancels:
         lines.append("cancels this change:")
     lines += _differences(old, change.config)

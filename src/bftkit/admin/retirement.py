@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
-import msgspec
-
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.chain_file import read_chain
@@ -20,8 +18,6 @@ from bftkit.protocol.reconfig.change import keys_of
 
 def removed_dirs(directory: Path, epochs: Sequence[EpochConfig]) -> list[Path]:
     """Return the node directories whose member was removed during `epochs`, which must be ordered oldest first."""
-    if epochs and epochs[0].first_turn is not msgspec.UNSET:
-        return []  # a machine of a sharded cluster that leaves one group stays for the others
     keys = [keys_of(epoch.members + epoch.learners) for epoch in epochs]
     left = {name for before, after in pairwise(keys) for name in before if name not in after}
     directories = sorted(path.parent for path in directory.glob(f"*/{NODE_FILE}"))

@@ -8,11 +8,10 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from bftkit.admin.config_check import checked_machine
 from bftkit.admin.deploy import SIGNER_UNIT_FILE, write_unit
 from bftkit.admin.node_dir import listen_for
 from bftkit.errors import ConfigurationError, CorruptLog, StorageLocked
-from bftkit.host.config.loader import NodeConfig, group_config, load_node_config
+from bftkit.host.config.loader import NodeConfig, first_genesis, load_node_config
 from bftkit.host.config.node_schema import DATA_DIR, UNIX, SignerSection, dialled_signer_rule, signer_address_in
 from bftkit.host.config.observer_file import refuse_observer
 from bftkit.host.config.render import render_node, with_table
@@ -33,14 +32,13 @@ from bftkit.host.storage.plain_file import read_private_file, reading_files, rep
 from bftkit.host.storage.snapshots.file import CHUNK_BYTES, read_snapshot
 from bftkit.host.storage.snapshots.store import SUFFIX
 from bftkit.host.storage.wal.log import LOCK_NAME
-from bftkit.node.from_files import is_placed, links_until_joined, own_chain
-from bftkit.node.groups.arrival import GroupPlacement
+from bftkit.node.from_files import checked_start, links_until_joined, own_chain
 from bftkit.node.reconfig.rotated_keys import rotated_key_files
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import FirstStart, identity_of, open_log
-from bftkit.node.signing.guard_log import create_guards
+from bftkit.node.signing.guard_log import create_guard
 from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY
-from bftkit.plugins import load_engines
+from bftkit.plugins import load_engine, load_engines
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.replication.replica.records import RecordKind, SnapshotManifest, StepRecord
 from bftkit.replication.signer.machine import SignerRecord, first_record
@@ -82,7 +80,7 @@ def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> s
         )
     section = SignerSection(address=dialled, public_key=read_private_key(first).public_key.hex())
     settings = with_table(Path(config.path).read_text(encoding="utf-8"), "signer", section)
-    config = msgspec.structs.replace(config, genesis=checked_machine(config))
+    config = msgspec.structs.replace(config, genesis=checked_start(config))
     moves = {
         path: (directory / FIRST_KEY_FILE).with_name(path.name) for path in rotated_key_files(first.parent).values()
     }
@@ -93,9 +91,8 @@ def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> s
             )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with ExitStack() as locks:
-        groups = range(len(config.genesis.groups)) or [config.genesis.cluster.group]
-        records = {group: _votes_so_far(group_config(config, group), directory, locks) for group in groups}
-        create_guards(FileStorage(directory / DATA_DIR), name, records)
+        record = _votes_so_far(config, directory, locks)
+        create_guard(FileStorage(directory / DATA_DIR), name, record)
         for source, target in (moves | {first: directory / FIRST_KEY_FILE}).items():
             write_private_file(target, read_private_file(source))
         if not address.startswith(UNIX):
@@ -103,7 +100,7 @@ def new_signer(directory: Path, node: Path, address: str = DEFAULT_ADDRESS) -> s
         write_unit(directory, SIGNER_UNIT_FILE)
         replace_file(Path(config.path), settings.encode())
         listen = address if address.startswith(UNIX) else listen_for(address) or address
-        file = SignerFile(service=ServiceSection(member=name, groups=tuple(groups), listen=listen))
+        file = SignerFile(service=ServiceSection(member=name, listen=listen))
         replace_file(directory / SIGNER_FILE, render_node(file).encode())
         sync_directory(str(directory.absolute().parent))
         for path in (first, *moves):
@@ -141,14 +138,15 @@ def _votes_so_far(config: NodeConfig, scratch: Path, locks: ExitStack) -> Signer
 
     The node's log stays locked until `locks` is closed, so the node cannot start in the meantime.
     """
-    data, chain = Path(config.node.data), GroupPlacement(config).chain
-    links = list(chain.links)
-    if config.node.chain and is_placed(config):
+    data, links = Path(config.node.data), list[EpochTransition]()
+    if config.node.chain:
         chain = own_chain(config)
-        links = list(links_until_joined(chain, config))
-    genesis = links[-1].genesis() if links else chain.genesis
+        links += links_until_joined(chain, config)
+        genesis = links[-1].genesis() if links else chain.genesis
+    else:
+        genesis = first_genesis(config.genesis, load_engine(config.genesis.cluster.engine))
     start = FirstStart(data, has_run=config.node.has_run)
-    if not is_placed(config) or (start.is_allowed() and not (data / LOG_DIRECTORY).is_dir()):
+    if start.is_allowed() and not (data / LOG_DIRECTORY).is_dir():
         return first_record(genesis)
     if not (data / LOG_DIRECTORY).is_dir():
         raise start.refusal()

@@ -24,24 +24,21 @@ from typing import Any
 
 import msgspec
 
-from bftkit.admin.backup.initial_state import import_initial_state, move_start_files
+from bftkit.admin.backup.initial_state import import_initial_state, move_start_file
 from bftkit.admin.deploy import write_instructions
 from bftkit.admin.node_dir import KEYS_DIR, has_run, listen_for, machine_problem, write_identity, write_node
 from bftkit.admin.organizations.public_file import Organization, PublishedMember
-from bftkit.admin.placement import Placement, choose_leaders, place_groups
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_DIR, SIGNING_KEY_FILE, find_client_file, read_client_file
 from bftkit.core.authority import CertificateRole
 from bftkit.core.engine import EngineSpec
 from bftkit.core.genesis_arguments import encode_arguments
-from bftkit.core.ids import MAX_GROUPS
 from bftkit.core.membership import name_problem
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.addresses import next_port
 from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE, ChainFile, advance_chain
 from bftkit.host.config.file_format import FORMAT_LINES
-from bftkit.host.config.genesis_schema import AuthoritySection, GroupSection
-from bftkit.host.config.groups import PORTS_PER_GROUP, group_dir, group_genesis
+from bftkit.host.config.genesis_schema import AuthoritySection
 from bftkit.host.config.loader import (
     NODE_FILE,
     ClusterSection,
@@ -110,18 +107,8 @@ class NewCluster(msgspec.Struct, frozen=True, kw_only=True):
 
     Clients use the next port.
     """
-    groups: int = 1
-    """The number of consensus groups.
-
-    A cluster with several groups is sharded, and each machine needs two consecutive ports per group.
-    """
-    replication: int = 0
-    """Number of members per group, or 0 to use all machines."""
     failure_domains: dict[str, str] = {}
-    """The rack or zone of each machine, by name.
-
-    Each group is spread over as many domains as possible.
-    """
+    """The rack or zone of each machine, by name, for `bftkit doctor`."""
     engine: str = "pbft"
     base_port: int = DEFAULT_BASE_PORT
     """The first port, or 0 to choose free ports."""
@@ -177,8 +164,11 @@ def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log
         ConfigurationError: The directory exists and is not empty, or the cluster description is invalid.
     """
     require_empty(directory)
-    _require_shape(cluster, len(cluster.machines) or cluster.replicas)  # before any ports are reserved
+    _require_size(cluster, len(cluster.machines) or cluster.replicas)  # before any ports are reserved
     machines = cluster.machines or _on_loopback(cluster)
+    for name, domain in cluster.failure_domains.items():
+        if problem := name_problem(domain) if name in machines else f"the machines are {', '.join(machines)}":
+            raise ConfigurationError(f"cannot set the failure domain {name}={domain}: {problem}")
     operators = [SigningKey.generate() for _ in range(cluster.operators)]
     keys = OwnKeys(create_authority(cluster.cluster_id), operators, {name: SigningKey.generate() for name in machines})
     owner = keys.published(machines)
@@ -186,7 +176,7 @@ def write_testnet(directory: Path, cluster: NewCluster, show: ShowProgress = log
     write_keys(directory, keys)
     write_configuration(directory, owner, text, genesis, cluster.failure_domains)
     if cluster.initial_state is not None:
-        move_start_files(directory, genesis, {name: directory / name for name in machines})
+        move_start_file(directory, [directory / name for name in machines])
     return genesis
 
 
@@ -245,7 +235,7 @@ def write_genesis(
         for each in organizations
         for member in each.members
     )
-    _require_shape(cluster, len(members))
+    _require_size(cluster, len(members))
     operators = tuple(key for each in organizations for key in each.operator_keys)
     authorities = tuple(
         AuthoritySection(name=each.name, keys=(each.authority_key,), operators=each.operator_keys)
@@ -267,10 +257,9 @@ def write_genesis(
         operators=OperatorsSection(keys=operators, threshold=cluster.threshold or max(1, len(operators))),
         authorities=() if cluster.insecure else authorities,
         members=members,
-        groups=_groups(cluster, [member.name for member in members]),
     )
     if cluster.initial_state is None:
-        governed = epoch_config(group_genesis(genesis, 0), spec, 0) if cluster.application_governs else None
+        governed = epoch_config(genesis, spec, 0) if cluster.application_governs else None
         try_genesis(cluster.application, encode_arguments(cluster.genesis_arguments), cluster.limits.limits(), governed)
     return _write_checked(directory, genesis, spec, cluster.initial_state, show)
 
@@ -281,30 +270,26 @@ def write_configuration(
     text: str,
     genesis: GenesisConfig,
     failure_domains: Mapping[str, str],
-    chains: Sequence[ChainFile] = (),
+    chain: ChainFile | None = None,
 ) -> None:
     """Configure an organization's members and first client, unless they are configured already.
 
-    `text` is the content of the genesis file. `chains` has each group's verified chain if the cluster is running.
+    `text` is the content of the genesis file. `chain` is the verified chain if the cluster is running.
     """
     insecure, machines = not genesis.authorities, {member.name: member.peer_address for member in owner.members}
     if not (directory / CLIENT_NAME / CLIENT_FILE).is_file():
         _configure_client(directory / CLIENT_NAME, CLIENT_NAME, text, insecure=insecure)
-    if not genesis.groups:
+    if chain is not None:
         own = {name: (address, next_port(address)) for name, address in machines.items()}
-        chains = [msgspec.structs.replace(chain, addresses=chain.addresses | own) for chain in chains]
-    for chain in chains:
-        group = group_genesis(genesis, chain.genesis.config.group)
-        advance_chain(group_dir(directory / CLIENT_NAME, group) / CHAIN_FILE, chain)
+        chain = msgspec.structs.replace(chain, addresses=chain.addresses | own)
+        advance_chain(directory / CLIENT_NAME / CHAIN_FILE, chain)
     for name, address in machines.items():
         if (directory / name / NODE_FILE).is_file() or has_run(directory / name):
             continue
         settings: dict[str, Any] = {"listen": listen_for(address), "failure_domain": failure_domains.get(name, "")}
-        if chains:
-            settings["address"] = address
-            if not genesis.groups:  # a machine of a sharded cluster receives a group's chain when the group moves
-                advance_chain(directory / name / CHAIN_FILE, chains[0])
-                settings["chain"] = CHAIN_FILE
+        if chain is not None:
+            advance_chain(directory / name / CHAIN_FILE, chain)
+            settings |= {"address": address, "chain": CHAIN_FILE}
         write_node(directory / name, name, text, insecure=insecure, **settings)
     if machines:
         write_instructions(directory, genesis, machines)
@@ -348,43 +333,13 @@ def parse_members(texts: Iterable[str]) -> dict[str, str]:
 
 
 def _on_loopback(cluster: NewCluster) -> dict[str, str]:
-    each = PORTS_PER_GROUP * cluster.groups
-    ports = choose_ports(cluster.base_port, each * cluster.replicas)[::each]
+    ports = choose_ports(cluster.base_port, 2 * cluster.replicas)[::2]
     return {name: f"{HOST}:{port}" for name, port in zip(member_names(cluster.replicas), ports, strict=True)}
 
 
-def _groups(cluster: NewCluster, machines: list[str]) -> tuple[GroupSection, ...]:
-    for name, domain in cluster.failure_domains.items():
-        if problem := name_problem(domain) if name in machines else f"the machines are {', '.join(machines)}":
-            raise ConfigurationError(f"cannot set the failure domain {name}={domain}: {problem}")
-    if cluster.groups == 1:
-        return ()
-    domains = {name: cluster.failure_domains.get(name, "") for name in machines}
-    placed = place_groups([Placement(cluster.replication or len(machines))] * cluster.groups, domains)
-    if idle := [name for name in machines if not any(name in members for members in placed)]:
-        raise ConfigurationError(
-            f"cannot place any group on {', '.join(idle)} with the given failure domains: increase --groups or "
-            "--replication"
-        )
-    return tuple(
-        GroupSection(members=(leader, *(name for name in members if name != leader)))
-        for members, leader in zip(placed, choose_leaders(placed), strict=True)
-    )
-
-
-def _require_shape(cluster: NewCluster, machines: int) -> None:
-    if problem := _shape_problem(cluster, load_engine(cluster.engine), machines):
+def _require_size(cluster: NewCluster, members: int) -> None:
+    if problem := size_problem(load_engine(cluster.engine), members):
         raise ConfigurationError(problem)
-
-
-def _shape_problem(cluster: NewCluster, spec: EngineSpec, machines: int) -> str | None:
-    if not 1 <= cluster.groups <= MAX_GROUPS:
-        return f"a cluster has from 1 to {MAX_GROUPS} groups, not {cluster.groups}"
-    if cluster.replication > machines:
-        return f"groups of {cluster.replication} members need as many machines, not {machines}"
-    if 0 < cluster.groups * cluster.replication < machines:
-        return f"the groups have {cluster.groups * cluster.replication} members in all, too few for {machines} machines"
-    return size_problem(spec, cluster.replication or machines)
 
 
 def size_problem(spec: EngineSpec, replicas: int) -> str | None:

@@ -15,7 +15,7 @@ from bftkit.batteries._expiry import Expiry
 from bftkit.batteries.ttl import end_of
 
 MAX_WAITERS = 65_536
-"""Maximum number of waiters in a group, for locks and for jobs separately.
+"""Maximum number of waiters in a cluster, for locks and for jobs separately.
 
 A further waiter evicts the oldest one. This bounds the rows of dead waiters whose turn never comes.
 """

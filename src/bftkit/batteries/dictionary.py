@@ -2,11 +2,10 @@
 
 from datetime import datetime
 from itertools import islice
-from typing import ClassVar
 
 import msgspec
 
-from bftkit import Rejected, Replicated, Table, TypedCalls, command, query
+from bftkit import Rejected, Replicated, Table, command, query
 from bftkit.app.execution.blocks import active_limits
 from bftkit.batteries._expiry import Expiry
 
@@ -32,9 +31,7 @@ class Dict(Replicated):
 
     entries: Table[str, str | Expiring]
 
-    __bftkit_placement__: ClassVar[dict[str, str]] = {"entries": "key", "expire_key()": "rebuilt"}
-
-    @command(shard_by="key")
+    @command
     def put(self, key: str, value: str) -> None:
         """Set the value of a key, without a time to live.
 
@@ -44,7 +41,7 @@ class Dict(Replicated):
         """
         self.entries[key] = value
 
-    @command(shard_by="key")
+    @command
     def put_for(self, key: str, value: str, ttl: float, grace: float = 0.0) -> datetime:
         """Set the value of a key, with a time to live.
 
@@ -65,7 +62,7 @@ class Dict(Replicated):
         self.entries[key] = Expiring(value, expiry.start(Dict.expire_key, key))
         return expiry.until
 
-    @command(shard_by="key")
+    @command
     def delete(self, key: str) -> str | None:
         """Remove a key.
 
@@ -80,7 +77,7 @@ class Dict(Replicated):
             row.expiry.cancel()
         return _value_in(row)
 
-    @command(shard_by="key")
+    @command
     def swap(self, key: str, expected: str | None, value: str) -> str | None:
         """Set a key only if it has the expected value (compare-and-set).
 
@@ -97,7 +94,7 @@ class Dict(Replicated):
             self.entries[key] = value
         return present
 
-    @command(internal=True, shard_by="key")
+    @command(internal=True)
     def expire_key(self, key: str) -> None:
         """Remove an expired key or start its grace, unless it was overwritten after this command was scheduled.
 
@@ -112,7 +109,7 @@ class Dict(Replicated):
         else:
             del self.entries[key]
 
-    @query(shard_by="key")
+    @query
     def get(self, key: str) -> str | None:
         """Read the value of a key.
 
@@ -163,31 +160,6 @@ class Dict(Replicated):
             The number of keys. If many keys expire together, some are still counted for a few blocks.
         """
         return len(self.entries)
-
-    def __bftkit_move__(self, key: str, row: str | Expiring) -> str:
-        """Store an entry that is imported into another number of groups, with a new timer."""
-        if isinstance(row, Expiring):
-            row = Expiring(row.value, row.expiry.start(Dict.expire_key, key))
-        self.entries[key] = row
-        return key
-
-
-async def scan(client: TypedCalls, prefix: str = "", limit: int = 100, after: str | None = None) -> dict[str, str]:
-    """Run `Dict.scan` on all groups and merge the results.
-
-    See `query_all` for the errors.
-
-    Args:
-        client: A client, node or cluster.
-        prefix: The prefix that keys must have.
-        limit: The maximum number of entries, up to 10,000.
-        after: The last key of the previous page, if any.
-
-    Returns:
-        The matching keys and their values, in key order.
-    """
-    parts = await client.query_all(Dict.scan, prefix, limit, after)
-    return dict(sorted(item for part in parts for item in part.items())[:limit])
 
 
 def _value_in(row: str | Expiring | None) -> str | None:

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from bftkit import Rejected, Replicated, Table, caller, command, genesis, query, shard
+from bftkit import Rejected, Replicated, Table, caller, command, genesis, query
 from bftkit.core.public_key import public_key_problem
 from bftkit.protocol.wire.auth import verify
 
@@ -33,13 +33,14 @@ class Transfer(msgspec.Struct, frozen=True):
     """A transfer order, to be signed by the owners of the source account."""
 
     issuer: bytes
-    """The public key of the ledger's issuer, which prevents replay on a ledger with a different issuer."""
+    """The public key of the ledger's issuer.
+
+    It prevents replay on another ledger, so give the ledger of each cluster its own issuer.
+    """
     source: str
     target: str
     amount: int
     nonce: int
-    group: int = 0
-    """The ledger's group in a sharded cluster, where each group has a ledger with the same issuer."""
 
     def statement(self) -> bytes:
         """Encode the order for signing.
@@ -150,8 +151,6 @@ class Ledger(Replicated):
         source, target = self._account(order.source), self._account(order.target)
         if order.issuer != self.issuer:
             raise Rejected("issuer mismatch: the order is for another ledger")
-        if order.group != shard().group:
-            raise Rejected("group mismatch: the order is for another ledger")
         if order.nonce != source.nonce:
             raise Rejected(f"invalid nonce for account {order.source}: {order.nonce}; expected {source.nonce}")
         if not 0 < order.amount <= source.balance:
@@ -182,7 +181,7 @@ class Ledger(Replicated):
         Raises:
             Rejected: The source account does not exist.
         """
-        return Transfer(self.issuer, source, target, amount, self._account(source).nonce, shard().group)
+        return Transfer(self.issuer, source, target, amount, self._account(source).nonce)
 
     @query
     def account(self, name: str) -> Account | None:

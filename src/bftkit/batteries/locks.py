@@ -4,7 +4,6 @@ Use `bftkit.batteries.lock` to hold a lock around a block of code.
 """
 
 from datetime import datetime
-from typing import ClassVar
 
 import msgspec
 
@@ -47,12 +46,7 @@ class Locks(Replicated):
     lock_waiters: WaiterTable
     last_token: int = 0
 
-    __bftkit_placement__: ClassVar[dict[str, str]] = {
-        "leases": "key",
-        **dict.fromkeys(("lock_waiters", "last_token", "expire_lease()", "expire_lock_waiter()"), "rebuilt"),
-    }
-
-    @command(shard_by="name")
+    @command
     def acquire(self, name: str, holder: str, ttl: float, grace: float = 0.0, claim: float = 0.0) -> Lease | None:
         """Acquire a lock, or renew the lease if `holder` already owns it.
 
@@ -84,7 +78,7 @@ class Locks(Replicated):
             self.abandon_lock(evicted.name, evicted.client)
         return None
 
-    @command(shard_by="name")
+    @command
     def renew(self, name: str, token: int, ttl: float, grace: float = 0.0) -> Lease | None:
         """Extend a lease.
 
@@ -107,7 +101,7 @@ class Locks(Replicated):
         expiry = msgspec.structs.replace(expiry, until=max(lease.until, expiry.until))
         return self._grant(name, lease.holder, token, expiry)
 
-    @command(shard_by="name")
+    @command
     def release(self, name: str, token: int) -> bool:
         """Release a lock.
 
@@ -125,7 +119,7 @@ class Locks(Replicated):
         self._offer_lock(name)
         return True
 
-    @command(shard_by="name")
+    @command
     def abandon_lock(self, name: str, holder: str) -> None:
         """Undo `acquire`, whatever its outcome: leave the queue, or release the lease of `holder`.
 
@@ -138,7 +132,7 @@ class Locks(Replicated):
             self._end_lease(name)
         self._offer_lock(name)
 
-    @command(internal=True, shard_by="name")
+    @command(internal=True)
     def expire_lease(self, name: str) -> None:
         """Pass an expired lock on, or start the grace of its lease.
 
@@ -151,7 +145,7 @@ class Locks(Replicated):
         else:
             self.abandon_lock(name, row.holder)
 
-    @command(internal=True, shard_by="name")
+    @command(internal=True)
     def expire_lock_waiter(self, name: str, holder: str) -> None:
         """Skip a waiter that has not responded within its claim time.
 
@@ -162,7 +156,7 @@ class Locks(Replicated):
         if self._lock_waiters(name).expire(holder):
             self._offer_lock(name)
 
-    @query(shard_by="name")
+    @query
     def lease(self, name: str) -> Lease | None:
         """Look up a lock's current lease.
 
@@ -175,7 +169,7 @@ class Locks(Replicated):
         row = self.leases.get(name)
         return None if row is None or row.expiry.has_passed() else Lease(row.holder, row.token, row.expiry.until)
 
-    @query(shard_by="name")
+    @query
     def awaits_lock(self, name: str, holder: str) -> bool:
         """Check whether a waiter can keep waiting.
 
@@ -187,14 +181,6 @@ class Locks(Replicated):
             False if the waiter must repeat `acquire` now, because it was called or is not in the queue.
         """
         return self._lock_waiters(name).is_waiting(holder)
-
-    def __bftkit_move__(self, name: str, row: LeaseRow) -> str:
-        """Store a lease that is imported into another number of groups.
-
-        The new generation keeps later tokens above those of leases that have ended.
-        """
-        self.last_token = max(self.last_token, self._grant(name, row.holder, row.token, row.expiry).token)
-        return name
 
     def _grant(self, name: str, holder: str, token: int, expiry: Expiry) -> Lease:
         self._end_lease(name)

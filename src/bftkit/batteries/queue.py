@@ -6,13 +6,13 @@ A job is redelivered until a worker acknowledges it.
 import secrets
 from datetime import datetime
 from functools import partial
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Literal
 
 import anyio
 import msgspec
 from msgspec.structs import replace
 
-from bftkit import Index, Rejected, Replicated, Table, TypedCalls, command, next_number, now, query, shard
+from bftkit import Index, Rejected, Replicated, Table, TypedCalls, command, next_number, now, query
 from bftkit.batteries._expiry import Expiry
 from bftkit.batteries._waiters import Waiters, WaiterTable, require_claim
 from bftkit.batteries._waiting import RepeatedCalls, give_up, wait_for_turn
@@ -53,12 +53,7 @@ class Queue(Replicated):
     job_waiters: WaiterTable
     last_number: int = 0
 
-    __bftkit_placement__: ClassVar[dict[str, str]] = {
-        "jobs": "value.queue",
-        **dict.fromkeys(("job_waiters", "last_number", "expire_job()", "expire_job_waiter()"), "rebuilt"),
-    }
-
-    @command(shard_by="queue")
+    @command
     def push(self, queue: str, payload: str) -> int:
         """Add a job to a queue.
 
@@ -69,11 +64,11 @@ class Queue(Replicated):
         Returns:
             The job number.
         """
-        number = self._new_number()
+        number = self.last_number = next_number(self.last_number)
         self._offer_job(JobRow(number, queue, payload, now()))
         return number
 
-    @command(shard_by="queue")
+    @command
     def take(self, queue: str, ttl: float, grace: float = 0.0, worker: str = "", claim: float = 0.0) -> Job | None:
         """Take the next due job from a queue.
 
@@ -116,7 +111,7 @@ class Queue(Replicated):
         self.jobs[job.number] = taken
         return _job_in(taken)
 
-    @command(shard_by="number")
+    @command
     def ack(self, number: int) -> bool:
         """Acknowledge and remove a finished job, even if its visibility timeout has passed.
 
@@ -137,7 +132,7 @@ class Queue(Replicated):
                 self._offer_job(other)
         return True
 
-    @command(shard_by="queue")
+    @command
     def abandon_job(self, queue: str, worker: str) -> None:
         """Undo `take`, whatever its outcome: stop waiting, or return the job without counting its delivery.
 
@@ -153,7 +148,7 @@ class Queue(Replicated):
                 job = replace(job, due=now(), deliveries=job.deliveries - 1)
             self._offer_job(job)
 
-    @command(internal=True, shard_by="number")
+    @command(internal=True)
     def expire_job(self, number: int) -> None:
         """End a job's visibility timeout, or start its grace.
 
@@ -166,7 +161,7 @@ class Queue(Replicated):
         else:
             self._offer_job(job)
 
-    @command(internal=True, shard_by="queue")
+    @command(internal=True)
     def expire_job_waiter(self, queue: str, worker: str) -> None:
         """Skip a waiting worker that has not responded within its claim time.
 
@@ -177,7 +172,7 @@ class Queue(Replicated):
         if self._job_waiters(queue).expire(worker) and (job := self._job_of(queue, worker)):
             self._offer_job(job)
 
-    @query(shard_by="queue")
+    @query
     def awaits_job(self, queue: str, worker: str) -> bool:
         """Check whether a worker can keep waiting.
 
@@ -190,7 +185,7 @@ class Queue(Replicated):
         """
         return self._job_waiters(queue).is_waiting(worker)
 
-    @query(shard_by="queue")
+    @query
     def peek(self, queue: str) -> Job | None:
         """Return the next job in a queue, even if it is not due yet.
 
@@ -211,22 +206,6 @@ class Queue(Replicated):
             The number of jobs in all queues, including jobs that workers have taken.
         """
         return len(self.jobs)
-
-    def __bftkit_move__(self, number: int, job: JobRow) -> int:
-        """Store a job that is imported into another number of groups, under a number that its new group owns."""
-        job = replace(job, number=self._new_number())
-        if job.expiry is None:
-            self._offer_job(job)
-        else:
-            self.jobs[job.number] = replace(job, expiry=job.expiry.start(Queue.expire_job, job.number))
-        return job.number
-
-    def _new_number(self) -> int:
-        self.last_number = next_number(self.last_number)
-        # Use only numbers that this group owns, so that they are unique and `ack` is routed to this group.
-        while not shard().owns(self.last_number):
-            self.last_number += 1
-        return self.last_number
 
     def _offer_job(self, job: JobRow) -> None:
         """Store a due job, and reserve it for the first waiter if there is one.

@@ -8,13 +8,12 @@ from typing import Any
 import msgspec
 
 from bftkit.app.execution.state_machine import application_class
-from bftkit.app.typed.machine import TypedMachine, group_of_call
+from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.procedures import encode_call
 from bftkit.batteries.dictionary import Dict
 from bftkit.batteries.store import Store
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.node.load_application import load_application
 from bftkit.protocol.wire.sanitize import printable
 
 KEY_PREFIX = "bftkit-bench/"
@@ -42,25 +41,6 @@ class UserLoad(msgspec.Struct, frozen=True):
     def payload_bytes(self) -> int:
         """The mean command size in bytes."""
         return round(sum(map(len, self.commands)) / len(self.commands))
-
-    def owners(self, commands: Sequence[bytes], groups: int) -> list[int | None]:
-        """Return the group that owns each command's shard key, or None for commands without a shard key."""
-        machine = load_application(self.application)
-        return [group_of_call(machine, command, groups) for command in commands]
-
-    def by_group(self, commands: Sequence[bytes], groups: int, only: int | None) -> dict[int | None, Sequence[bytes]]:
-        """Split commands by owning group, omitting groups that get no commands.
-
-        Commands without a shard key go to every group. If `only` is set, all other groups are omitted.
-        """
-        if groups == 1:
-            return {None: commands}
-        owned = list(zip(commands, self.owners(commands, groups), strict=True))
-        return {
-            group: share
-            for group in (range(groups) if only is None else [only])
-            if (share := [command for command, owner in owned if owner in (group, None)])
-        }
 
     def settings(self) -> dict[str, str]:
         """Return the workload settings that must match for two runs to be comparable."""

@@ -113,12 +113,6 @@ class CheckedResult(msgspec.Struct, frozen=True, kw_only=True):
         return not self.lost and not self.duplicated and self.equal_state is not False
 
 
-class GroupVerdict(CheckedResult, frozen=True, kw_only=True):
-    """Outcome of the safety check for one group of a sharded cluster."""
-
-    group: int
-
-
 class Observed(CheckedResult, frozen=True, kw_only=True):
     """Measurements that all benchmarks and the demo have in common."""
 
@@ -151,8 +145,6 @@ class Run(Observed, frozen=True, kw_only=True):
     seconds: float
     envelope_commands: int = 100
     callers: int | None = None
-    groups: int = 1
-    group: int | None = None
     processes: int | None = None
     workload: str | None = None
     records: int | None = None
@@ -203,7 +195,6 @@ class Run(Observed, frozen=True, kw_only=True):
     """The latency of each kind of YCSB operation, taken from the median run."""
     wrong_answers: int | None = None
     """The number of YCSB reads, scans and final records that contradict the writes."""
-    verdicts: list[GroupVerdict] = []
     repeats: int = 1
     throughput_spread_tx_s: tuple[float, float] | None = None
     spread: Spread | None = None

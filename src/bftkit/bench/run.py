@@ -49,8 +49,6 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of commands that a client signs together."""
     callers: int | None = None
     """Number of independent clients that share the in-flight commands, or None for a single client."""
-    groups: int = 1
-    """The number of groups, each with `replicas` members and an equal share of `outstanding`."""
     processes: int = 0
     """The number of processes that host the nodes, or 0 to choose based on the core count."""
     load: UserLoad | None = None
@@ -65,10 +63,9 @@ class RunPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.is_experiment:
-            if self.groups > 1 or self.processes:
+            if self.processes:
                 raise ConfigurationError(
-                    "network emulation and faults require a single group and one process per member; "
-                    "omit --groups and --processes"
+                    "network emulation and faults require one process per member; omit --processes"
                 )
             check_real_run(self.replicas, self.network, self.faults, self.seconds)
 
@@ -114,34 +111,20 @@ class ClusterSetup:
 
 
 class CountingSetup(ClusterSetup):
-    """Starts nodes that count their outgoing traffic by purpose.
-
-    Sharded clusters are not supported.
-    """
+    """Starts nodes that count their outgoing traffic by purpose."""
 
     def host(self, directories: Sequence[Path]) -> NodeProcess:
         """Return a process that will host the nodes in the given directories."""
         return NodeProcess(directories[0], program=traffic, arguments=list(map(str, directories)))
 
 
-def load_config(plan: RunPlan, client: str, directory: Path, only: int | None = None) -> LoadConfig:
-    """Return the load generator's settings for a plan, and write any custom commands to the given directory.
-
-    If `only` is set, the load is restricted to that group.
-
-    Raises:
-        ConfigurationError: No command belongs to the group `only`.
-    """
+def load_config(plan: RunPlan, client: str, directory: Path) -> LoadConfig:
+    """Return the load generator's settings for a plan, and write any custom commands to the given directory."""
     file = directory / "commands.msgpack"
-    groups: tuple[int | None, ...] = tuple(range(plan.groups)) if plan.groups > 1 else (None,)
     if plan.load is not None:
-        shares = plan.load.by_group(plan.load.commands, plan.groups, only)
-        if not (groups := tuple(shares)):
-            raise ConfigurationError(f"no command belongs to group {only}; increase --keys or use other commands")
-        write_commands(file, [*shares.values()])
+        write_commands(file, plan.load.commands)
     return LoadConfig(
         client=client,
-        groups=groups,
         commands_file="" if plan.load is None else str(file),
         workload=plan.workload,
         records=plan.records or 0,
@@ -173,11 +156,11 @@ def run_once(
         NotReady: The cluster does not start or the load generator fails.
     """
     spec = load_engine(plan.engine)
-    setup = setup or (ClusterSetup() if plan.groups > 1 else CountingSetup())
+    setup = setup or CountingSetup()
     processes = min(plan.processes, plan.replicas) or process_count(plan.replicas)
-    if plan.groups > 1 or plan.is_experiment:
-        processes = plan.replicas  # each process supervises a node's workers, or must be killable on its own
-    is_shared = processes < plan.replicas * plan.groups
+    if plan.is_experiment:
+        processes = plan.replicas  # each node must be killable on its own
+    is_shared = processes < plan.replicas
     options = long_timeouts(spec) if is_shared else {}
     if plan.is_experiment:
         options = engine_options(spec, plan.network, plan.replicas)
@@ -186,7 +169,6 @@ def run_once(
         net = Path(scratch) / "net"
         cluster = NewCluster(
             replicas=plan.replicas,
-            groups=plan.groups,
             engine=plan.engine,
             base_port=0,
             application=plan.application,

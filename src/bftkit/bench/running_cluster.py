@@ -15,10 +15,9 @@ from bftkit.bench.report.summary import all_use_tls, run_figures
 from bftkit.bench.results import Run
 from bftkit.bench.run import RunPlan, load_config
 from bftkit.client.client import Client
-from bftkit.client.config import cluster_of
 from bftkit.client.status.causes import diagnose
 from bftkit.client.status.node_status import NodeStatus
-from bftkit.errors import ClientError, ConfigurationError, NotReady
+from bftkit.errors import NotReady
 
 OPEN_S = 10.0
 CLEANUP_BATCH = 1_000
@@ -29,44 +28,26 @@ class RunningCluster(msgspec.Struct, frozen=True):
 
     directory: Path
     address: str = ""
-    group: int | None = None
-    """The group of a sharded cluster to measure, or None for all groups."""
 
-    @property
-    def groups(self) -> int:
-        """Number of groups in the cluster."""
-        return len(cluster_of(self.directory).groups) or 1
-
-    def _client(self, group: int | None, **options: Any) -> Client:
-        return Client.open(self.directory, address=self.address, group=group, **options)
+    def _client(self, **options: Any) -> Client:
+        return Client.open(self.directory, address=self.address, **options)
 
     def look(self) -> tuple[NodeStatus, int]:
         """Return the status of a member in the latest epoch and the group size, without writing to the cluster.
 
-        For a sharded cluster, the status lists the engines of all groups, and the size is that of the largest group.
-
         Raises:
-            NotReady: A group is unreachable or cannot commit.
+            NotReady: The cluster is unreachable or cannot commit.
         """
-        groups = range(self.groups) if self.group is None and self.groups > 1 else (self.group,)
-        statuses, sizes = zip(*(anyio.run(self._look, group) for group in groups), strict=True)
-        return msgspec.structs.replace(statuses[0], engine="+".join(sorted({s.engine for s in statuses}))), max(sizes)
+        return anyio.run(self._look)
 
-    async def _look(self, group: int | None) -> tuple[NodeStatus, int]:
-        async with self._client(group, sessions=0, open_timeout_s=OPEN_S) as client:
+    async def _look(self) -> tuple[NodeStatus, int]:
+        async with self._client(sessions=0, open_timeout_s=OPEN_S) as client:
             statuses = await client.admin.status()
         diagnosis = diagnose(statuses)
         if not diagnosis.can_decide:
-            raise NotReady(diagnosis.summary if group is None else f"group {group}: {diagnosis.summary}")
+            raise NotReady(diagnosis.summary)
         answering = [status for status in statuses if isinstance(status, NodeStatus)]
         return max(answering, key=lambda status: status.epoch), len(statuses)
-
-    def require_keys(self, load: UserLoad) -> None:
-        """Raise ConfigurationError if a command has no shard key and no group of a sharded cluster was selected."""
-        if self.group is None and self.groups > 1 and None in load.owners(load.commands, self.groups):
-            raise ConfigurationError(
-                "cannot route a command that has no `shard_by` key; select its target group with --group"
-            )
 
     def measure(self, plan: RunPlan, on_event: Callable[[dict[str, Any]], None]) -> Run:
         """Apply a load and return the results.
@@ -76,13 +57,11 @@ class RunningCluster(msgspec.Struct, frozen=True):
             Rejected: The application refuses every command.
         """
         with tempfile.TemporaryDirectory(prefix="bftkit-bench-") as directory:
-            config = load_config(plan, str(self.directory), Path(directory), self.group)
+            config = load_config(plan, str(self.directory), Path(directory))
             events = run_load(msgspec.structs.replace(config, address=self.address), on_event)
         events["measured"]["other_cpu_share"] = None  # the other processes may be the members themselves
         answering = [status for status in events["measured"]["after"] if "error" not in status]
         settings = {"mode": "cluster", **plan.settings(), "processes": None}
-        if self.group is not None:
-            settings |= {"groups": 1, "group": self.group}
         # Members report how often they sync, but not whether their storage is a real disk.
         return run_figures(settings | own_figures(plan.load, events), events, tls=all_use_tls(answering), fsync=None)
 
@@ -90,19 +69,12 @@ class RunningCluster(msgspec.Struct, frozen=True):
         """Submit the workload's cleanup commands, if it has any.
 
         Raises:
-            ClientError: The cleanup fails in any group.
+            ClientError: The cleanup fails.
         """
         if load.afterwards:
-            failures: list[ClientError] = []
-            for group, commands in load.by_group(load.afterwards, self.groups, self.group).items():
-                try:
-                    anyio.run(self._undo, group, commands)
-                except ClientError as error:
-                    failures.append(error)  # still clean up the other groups
-            if failures:
-                raise failures[0]
+            anyio.run(self._undo, load.afterwards)
 
-    async def _undo(self, group: int | None, commands: Sequence[bytes]) -> None:
-        async with self._client(group) as client:
+    async def _undo(self, commands: Sequence[bytes]) -> None:
+        async with self._client() as client:
             for first in range(0, len(commands), CLEANUP_BATCH):
                 await client.submit_many(commands[first : first + CLEANUP_BATCH], timeout=TIMEOUT_S)

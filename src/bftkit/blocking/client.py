@@ -1,7 +1,6 @@
 """A blocking client for programs without an event loop."""
 
 from collections.abc import Sequence
-from copy import copy
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
@@ -10,7 +9,6 @@ from bftkit.blocking.loop_thread import LoopThread
 from bftkit.client.client import Client
 from bftkit.client.ordered_reads import QueryResult
 from bftkit.client.receipt import CommandId, Receipt, unknown_if_closed
-from bftkit.core.shard_router import ShardKey
 from bftkit.protocol.reconfig.trust import TrustAnchor
 
 
@@ -51,38 +49,6 @@ class BlockingClient(LoopThread[Client]):
     def cluster_id(self) -> bytes:
         """The 32-byte ID that signed transactions for this cluster must name."""
         return self._opened.cluster_id
-
-    @property
-    def groups(self) -> Sequence[Self]:
-        """One client per group, in group order."""
-        return [self.group(each.group_number or 0) for each in self._opened.groups]
-
-    def group(self, number: int) -> Self:
-        """Select one group, like `bftkit.Client.group`.
-
-        Args:
-            number: The zero-based group number.
-
-        Returns:
-            A client for the group. It shares this client's thread, so closing either closes both.
-
-        Raises:
-            ConfigurationError: There is no such group.
-        """
-        one = copy(self)
-        one._opened = self._opened.group(number)
-        return one
-
-    def group_of(self, key: ShardKey) -> int:
-        """Find the group that owns a key.
-
-        Args:
-            key: The shard key.
-
-        Returns:
-            The zero-based group number.
-        """
-        return self._opened.group_of(key)
 
     def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command and wait until enough replicas agree on its result.

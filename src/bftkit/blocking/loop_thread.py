@@ -114,21 +114,6 @@ class LoopThread(Generic[T]):
         """
         return self._call(lambda: self._opened.relay(method, transaction))
 
-    def query_all(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
-        """Query all groups.
-
-        See `bftkit.Client.query_all` for details and errors.
-
-        Args:
-            method: A query without `shard_by`.
-            *args: Positional arguments of the method.
-            **kwargs: Keyword arguments of the method.
-
-        Returns:
-            The answers, indexed by group number.
-        """
-        return self._call(lambda: self._opened.query_all(method, *args, **kwargs))
-
     def prove(self, table: Table[K, R], key: K, *, timeout: float = 10.0) -> RowProof[R]:
         """Fetch a proof of a row's value or absence.
 
@@ -252,7 +237,7 @@ class LoopThread(Generic[T]):
             seconds: The timeout, in seconds.
 
         Returns:
-            An object whose `call`, `relay` and `query_all` use the timeout.
+            An object whose `call` and `relay` use the timeout.
         """
         return CallsWithin(self, seconds)
 
@@ -322,20 +307,6 @@ class CallsWithin:
         """
         result: R = self._target._call(lambda: self._target._opened.within(self._seconds).call(method, *args, **kwargs))
         return result
-
-    def query_all(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> list[R]:
-        """Query all groups like `Client.query_all`, with this view's timeout.
-
-        Args:
-            method: A query without `shard_by`.
-            *args: Positional arguments of the method.
-            **kwargs: Keyword arguments of the method.
-
-        Returns:
-            The answers, indexed by group number.
-        """
-        calls: TypedCalls = self._target._opened.within(self._seconds)
-        return self._target._call(lambda: calls.query_all(method, *args, **kwargs))
 
     def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
         """Submit a signed transaction like `Client.relay`, with this view's timeout.

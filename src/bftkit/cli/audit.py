@@ -1,17 +1,15 @@
 """`bftkit audit`: show and verify the audit logs of nodes."""
 
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import anyio
 import rich_click as click
 
-from bftkit.cli.cluster.location import ClusterLocation, chosen_group, optional_cluster
+from bftkit.cli.cluster.location import ClusterLocation, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE, CommandGroup
-from bftkit.cli.options import EXISTING_FILE, Decorator, emit, group_option, json_option, wrapped
+from bftkit.cli.options import EXISTING_FILE, Decorator, emit, json_option, wrapped
 from bftkit.errors import ConfigurationError
 from bftkit.node.audit.entry import AuditAction
 
@@ -59,8 +57,7 @@ def verify(
 ) -> int:
     """Verify the audit logs in PATHS, and compare them with each other.
 
-    PATHS are cluster, node or data directories, or single files. For each log, the first invalid line is reported. In a
-    sharded cluster, the logs of each group are compared.
+    PATHS are cluster, node or data directories, or single files. For each log, the first invalid line is reported.
     """
     import msgspec
 
@@ -68,21 +65,10 @@ def verify(
     from bftkit.node.audit.verify import History, verify_log
 
     missing = {digest.lower() for digest in noted}
-    logs = _logs(paths, chosen_group())
-    chains = _chains(chain_path, cluster)
-    # A forged log must not escape the comparison by naming a group in a cluster that has none.
-    is_sharded = None not in logs.values() and all(chain.genesis.groups for chain in chains)
-    histories: defaultdict[int | None, History] = defaultdict(History)
-    for chain in chains:
-        histories[chain.genesis.config.group if is_sharded else None].add_chain(chain.genesis, chain.links)
-    for log, group in logs.items():
-        if is_sharded and chains and group not in histories:
-            raise ConfigurationError(
-                f"cannot verify {log}: no chain was given for group {group}; select logs with --group"
-            )
-    verdicts = [
-        verify_log(str(log), read_log(log), histories[logs[log] if is_sharded else None], missing) for log in logs
-    ]
+    logs, history = _logs(paths), History()
+    for chain in _chains(chain_path, cluster):
+        history.add_chain(chain.genesis, chain.links)
+    verdicts = [verify_log(str(log), read_log(log), history, missing) for log in logs]
     is_fine = all(verdict.ok for verdict in verdicts) and not missing
     document = {"ok": is_fine, "logs": msgspec.to_builtins(verdicts), "missing": sorted(missing)}
     lines = [*map(_verdict_text, verdicts), *(f"no line has the digest {digest}" for digest in sorted(missing))]
@@ -90,41 +76,17 @@ def verify(
     return FINE if is_fine else CHECK_FAILED
 
 
-def _logs(paths: Sequence[Path], group: int | None) -> dict[Path, int | None]:
-    """Map each audit log under `paths` to its group.
-
-    If `group` is given, the logs of other groups are omitted. A log under several overlapping paths appears only once.
-    """
+def _logs(paths: Sequence[Path]) -> list[Path]:
+    """Return the audit logs under `paths`, each once even if the paths overlap."""
     from bftkit.node.audit.reader import audit_logs
 
-    found = {log: _group_of(log) for path in paths for log in audit_logs(path)}
-    if group is not None and group not in found.values():
-        raise ConfigurationError(f"found no audit log for group {group} in {', '.join(map(str, paths))}")
-    return {log: own for log, own in found.items() if group in (None, own)}
-
-
-def _group_of(log: Path) -> int | None:
-    """Determine which group an audit log belongs to.
-
-    The group is taken from the directory name or, for a log that was copied elsewhere, from the first valid entry.
-    """
-    from bftkit.host.config.groups import group_of_dir
-    from bftkit.node.audit.entry import BrokenLine, decode_line
-    from bftkit.node.audit.reader import read_log
-
-    if (of_dir := group_of_dir(log.absolute().parent)) is not None:
-        return of_dir
-    for line in (line for _, data in read_log(log) for line in data.split(b"\n")):
-        with suppress(BrokenLine):  # `verify_log` reports it
-            group = decode_line(line).entry.group
-            return group if isinstance(group, int) else None
-    return None
+    return list(dict.fromkeys(log for path in paths for log in audit_logs(path)))
 
 
 def _chains(chain_path: Path | None, cluster: ClusterLocation | None) -> "list[ChainFile]":
     from bftkit.host.config.chain_file import GENESIS_FILE, read_chain, verify_chain_file
 
-    chains = [] if cluster is None else anyio.run(cluster.chains)
+    chains = [] if cluster is None else [anyio.run(cluster.chain)]
     if chain_path is not None:
         chain, beside = read_chain(chain_path), chain_path.parent / GENESIS_FILE
         verdict = verify_chain_file(chain, beside if beside.is_file() else None)
@@ -157,9 +119,8 @@ def _verdict_text(verdict: "LogVerdict") -> str:
     metavar="ACTION",
     help="Show only this kind of entry, such as epoch.begun.",
 )
-@group_option
 @json_option
-def show(paths: tuple[Path, ...], actions: tuple[str, ...], group: int | None, as_json: bool) -> int:
+def show(paths: tuple[Path, ...], actions: tuple[str, ...], as_json: bool) -> int:
     """Print the entries of the audit logs in PATHS, sorted by time.
 
     Invalid lines are skipped and counted.
@@ -170,7 +131,7 @@ def show(paths: tuple[Path, ...], actions: tuple[str, ...], group: int | None, a
     from bftkit.node.audit.reader import read_log
 
     entries, broken = [], 0
-    for log in _logs(paths, group):
+    for log in _logs(paths):
         for _, data in read_log(log):
             # The part after the last line break is empty, or a line that a crash cut short.
             for line in data.split(b"\n")[:-1]:
@@ -193,8 +154,7 @@ def _entry_text(entry: "AuditEntry") -> str:
     actors = ", ".join(f"{actor.kind} {actor.name or actor.key[:KEY_DIGITS]}" for actor in entry.actors)
     outcome = entry.outcome + (f": {entry.reason}" if entry.reason else "")
     by = f"  by {actors}" if actors else ""
-    node = f"{entry.node} group {entry.group}" if isinstance(entry.group, int) else entry.node
-    text = f"{entry.time:%Y-%m-%d %H:%M:%S}Z  {node}  {entry.action.value:<16} {entry.object}  {outcome}{by}"
+    text = f"{entry.time:%Y-%m-%d %H:%M:%S}Z  {entry.node}  {entry.action.value:<16} {entry.object}  {outcome}{by}"
     differences = entry.details.get("differences", []) if entry.action.value == "epoch.begun" else []
     return "\n".join(
         wrapped(map(printable, [text, *(f"    {line}" for line in _difference_lines(differences))]), indent=22)

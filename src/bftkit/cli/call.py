@@ -7,7 +7,7 @@ import click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_or_observer
 from bftkit.cli.options import WordsCommand, as_plain, emit, json_option, timeout_option, to_text
-from bftkit.cli.query import print_answers
+from bftkit.cli.query import print_answer
 from bftkit.cli.signals import explain_interruption
 from bftkit.cli.submit import submit_once
 from bftkit.errors import ConfigurationError
@@ -22,7 +22,7 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
     """Call a METHOD of the cluster's application, for example: deposit eve 5.
 
     METHOD is a command or query of a `bftkit.Replicated` subclass. Omit it to list the methods. Write lists and objects
-    as JSON, and None as null. In a sharded cluster, a query without a key goes to all groups.
+    as JSON, and None as null.
     """
     from bftkit.app.typed.calls import value_in
     from bftkit.app.typed.machine import TypedMachine
@@ -39,10 +39,10 @@ def call(words: tuple[str, ...], cluster: ClusterLocation, timeout: float, as_js
     def shown(result: bytes, height: int | None) -> tuple[dict[str, Any], str]:
         text = to_text(application, result, data)
         value = as_plain(value_in(procedure, result), procedure.results.layout)
-        return {"result": value, "height": height} | cluster.in_json(), text
+        return {"result": value, "height": height}, text
 
     if procedure.is_query:
-        print_answers(cluster, data, lambda found: shown(found.answer, found.height), timeout, as_json=as_json)
+        print_answer(cluster, data, lambda found: shown(found.answer, found.height), timeout, as_json=as_json)
         return
     with (
         explain_interruption("the command may have been executed: check its effect before retrying"),

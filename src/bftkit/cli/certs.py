@@ -45,8 +45,6 @@ def renew(
     from bftkit.admin import certificates
     from bftkit.host.network.credentials import CERTIFICATE_DAYS
 
-    if cluster.group is not None:
-        raise click.UsageError("--group is not supported: a certificate is valid in all groups")
     days = days or CERTIFICATE_DAYS
     epochs = certificates.running_epochs(cluster.directory, cluster.address)
     renewed = certificates.renew(

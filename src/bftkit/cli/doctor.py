@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import rich_click as click
 
-from bftkit.cli.cluster.location import CLUSTER_VARIABLE, ClusterLocation, chosen_group, optional_cluster
+from bftkit.cli.cluster.location import CLUSTER_VARIABLE, ClusterLocation, optional_cluster
 from bftkit.cli.main import CHECK_FAILED, FINE
 from bftkit.cli.options import DEFAULT_CLUSTER, PLAIN_WIDTH, Number, emit, json_option
 from bftkit.protocol.wire.sanitize import printable
@@ -51,16 +51,10 @@ def doctor(directory: Path | None, cluster: ClusterLocation | None, timeout: flo
     elif directory is None and cluster is None:
         directory = Path(DEFAULT_CLUSTER) if Path(DEFAULT_CLUSTER).is_dir() else Path()
     if cluster is None:
-        site = Site(directory, None, timeout, group=chosen_group())
+        site = Site(directory, None, timeout)
     else:
         # The client files for an address may be inside DIRECTORY or next to it.
-        site = Site(
-            directory,
-            cluster.directory if directory is None else cluster.found,
-            timeout,
-            cluster.address,
-            cluster.group,
-        )
+        site = Site(directory, cluster.directory if directory is None else cluster.found, timeout, cluster.address)
     outcomes = []
     for check in CHECKS:
         outcomes.append(examine(site, check, CHECK_TIMEOUT_S + 4 * timeout))

@@ -108,12 +108,8 @@ class _Rotation(EpochChange):
 
     def __init__(self, name: str, public_key: bytes) -> None:
         super().__init__(f"new key of {name}", self._with_any_key)
-        self.name = self.member = name
+        self.name = name
         self.public_key = public_key
-        """The new public key.
-
-        In a sharded cluster, all groups reuse the key generated for the first group.
-        """
 
     def _with_any_key(self, config: "EpochConfig") -> "EpochConfig":
         """Return the next configuration for a dry run, using a throwaway key if no public key was given."""
@@ -133,16 +129,14 @@ class _Rotation(EpochChange):
         return change
 
     async def draft(self, operator: "Operator", conditions: "ChangeConditions") -> "RequestFile":
-        from bftkit.admin.member_changes import draft_key, member_of
+        from bftkit.admin.member_changes import draft_key
 
-        request = await draft_key(operator, self.directory, self.name, self.public_key, conditions)
-        self.public_key = member_of(request.change.config, self.name).public_key
-        return request
+        return await draft_key(operator, self.directory, self.name, self.public_key, conditions)
 
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         from bftkit.admin.member_changes import member_of, rotate as rotate_key
 
         record = await rotate_key(operator, self.directory, self.name, self.public_key, conditions, timeout)
         print_problems(self.directory)
-        key = self.public_key = member_of(operator.genesis.config, self.name).public_key
+        key = member_of(operator.genesis.config, self.name).public_key
         return {"member": self.name, "public_key": key.hex(), **await reported(operator, record)}

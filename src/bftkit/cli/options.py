@@ -158,12 +158,6 @@ def json_option(function: F) -> F:
     return click.option("--json", "as_json", is_flag=True, help="Print one JSON document and nothing else.")(function)
 
 
-def group_option(function: F) -> F:
-    """Add `--group` to a command that has no `--cluster` option."""
-    text = "Select one group of a sharded cluster."
-    return click.option("--group", type=Integer(0), metavar="N", help=text)(function)
-
-
 def html_option(function: F) -> F:
     """Add the `--html` option to a command.
 

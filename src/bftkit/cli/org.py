@@ -4,11 +4,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.cluster.moves import inform_standbys
 from bftkit.cli.cluster.new import genesis_options, member_option
 from bftkit.cli.main import CommandGroup
 from bftkit.cli.options import EXISTING_FILE, Decorator, authority_option, emit, json_option, new_file, print_progress
@@ -16,10 +14,9 @@ from bftkit.cli.reconfiguration import (
     ChangeOptions,
     EpochChange,
     Printed,
-    for_each_group,
     print_problems,
     reconfiguration_command,
-    selects_all_groups,
+    run_as_operator,
 )
 from bftkit.cli.signals import ends_on_signals
 from bftkit.errors import Rejected
@@ -29,7 +26,6 @@ if TYPE_CHECKING:
     from bftkit.admin.organizations.founding import Founded
     from bftkit.admin.request_file import RequestFile
     from bftkit.client.reconfigure import ChangeConditions
-    from bftkit.core.epoch import EpochConfig
     from bftkit.protocol.reconfig.change import Change
 
 _threshold_option: Decorator = click.option(
@@ -93,13 +89,7 @@ def assemble(files: tuple[Path, ...], out: Path, as_json: bool, **settings: Any)
 @click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @click.argument("genesis", type=EXISTING_FILE)
 @click.option("--fingerprint", required=True, metavar="HEX", help="The fingerprint that all organizations confirmed.")
-@click.option(
-    "--chain",
-    "chains",
-    multiple=True,
-    type=EXISTING_FILE,
-    help="To join a running cluster: each file from `engine history --export`.",
-)
+@click.option("--chain", type=EXISTING_FILE, help="To join a running cluster: the file from `engine history --export`.")
 @click.option("--initial-state", type=EXISTING_FILE, help="The export with which the genesis was assembled.")
 @json_option
 @ends_on_signals()
@@ -117,8 +107,8 @@ def _summarize(founded: "Founded") -> dict[str, Any]:
     from bftkit.admin.organizations.risks import trust_warnings
     from bftkit.protocol.wire.sanitize import printable
 
-    config, warnings = founded.configs[0], trust_warnings(*founded.configs)
-    owners = {each.name: each.authority for group in founded.configs for each in group.members + group.learners}
+    config, warnings = founded.config, trust_warnings(founded.config)
+    owners = {each.name: each.authority for each in config.members + config.learners}
     members = {each.name: [name for name in owners if owners[name] == each.name] for each in config.authorities}
     signers = f"{config.operators.threshold} of {len(config.operators.keys)} operators"
     lines = [f"{config.cluster} runs {config.engine}; {signers} must sign a change"]
@@ -135,8 +125,7 @@ def add(file: Path, threshold: int) -> EpochChange:
     """Admit the organization, or its further members, from the public FILE.
 
     The first change adds the authority, and the members as learners. Once they have joined and started, repeat the
-    command to give the members and the operator their votes. In a sharded cluster, the first change adds only the
-    authority, and the organization requests moves with `cluster add` before the second change.
+    command to give the members and the operator their votes.
     """
     return _Admission(file, threshold)
 
@@ -176,22 +165,13 @@ def pause(hours: int, cluster: ClusterLocation, as_json: bool) -> None:
     """
     from bftkit.admin.cluster_dir import ClusterDirectory
 
-    async def in_group(operator: "Operator") -> Printed:
+    async def request(operator: "Operator") -> Printed:
         await operator.refresh()
         name = ClusterDirectory(cluster.directory).organization(operator.genesis.config)
         await operator.pause_governing(name, 3_600 * hours)
         return {"hours": hours}, f"paused for {hours} h" if hours else "resumed"
 
-    for_each_group(cluster, in_group, as_json=as_json, keep_going=True)
-
-
-async def _group_configs(cluster: ClusterLocation) -> list["EpochConfig"]:
-    from bftkit.admin.groups.turns import GroupTurns
-
-    async def newest(operator: "Operator") -> "EpochConfig":
-        return operator.genesis.config
-
-    return list((await GroupTurns(cluster.directory, address=cluster.address).each(newest)).values())
+    run_as_operator(cluster, request, as_json=as_json)
 
 
 class _OrganizationChange(EpochChange):
@@ -199,12 +179,6 @@ class _OrganizationChange(EpochChange):
 
     following = ""
     """The step that the operator takes after the change, if any."""
-
-    def run(self, options: ChangeOptions) -> int:
-        code = super().run(options)
-        if self.directory.genesis.groups and not options.dry_run and options.out is None:
-            inform_standbys(options.cluster, options.timeout)
-        return code
 
     async def prepare(self, operator: "Operator") -> None:
         """Run the checks that need more than the group's configuration."""
@@ -238,34 +212,15 @@ class _Admission(_OrganizationChange):
         from bftkit.admin.organizations.changes import with_organization
         from bftkit.admin.organizations.public_file import read_public_file
 
-        self._threshold = threshold
         self._new = new = read_public_file(file)
         super().__init__(f"with {new.name}", partial(with_organization, organization=new, threshold=threshold))
 
-    def run(self, options: ChangeOptions) -> int:
-        from bftkit.admin.organizations.changes import admitting_to_groups, has_organization
-
-        if self.directory.genesis.groups:
-            configs = anyio.run(_group_configs, options.cluster)
-            self.next_config = admitting_to_groups(configs, self._new, self._threshold)
-            if not all(has_organization(config, self._new.name) for config in configs):
-                self.following = (
-                    f"send the genesis and the chains from `bftkit engine history --export` to {self._new.name}, and "
-                    "repeat this command once a group has moved to its machines"
-                )
-        return super().run(options)
-
     async def prepare(self, operator: "Operator") -> None:
-        from msgspec.structs import replace
-
         from bftkit.admin.cluster_dir import check_addresses
         from bftkit.admin.organizations.changes import require_current_file
         from bftkit.host.config.addresses import next_port
 
         await operator.refresh()
-        if self.directory.genesis.groups:  # this change adds no machines, which may leave a group and return
-            require_current_file(operator.configs, replace(self._new, members=()))
-            return
         require_current_file(operator.configs, self._new)
         if new := [each for each in self._new.members if each.name not in operator.genesis.config.names()]:
             taken = [address for pair in operator.addresses().values() for address in pair if address]
@@ -288,13 +243,10 @@ class _Expulsion(_OrganizationChange):
         self._name, self._threshold, self.what = name, threshold, f"without {name}"
 
     def run(self, options: ChangeOptions) -> int:
-        from bftkit.admin.organizations.changes import expelling_from_groups, without_organization
+        from bftkit.admin.organizations.changes import without_organization
 
         arguments = self._name, self._threshold, self.directory.genesis.cluster.min_faults or 0
-        if selects_all_groups(options.cluster):
-            self.next_config = expelling_from_groups(anyio.run(_group_configs, options.cluster), *arguments)
-        else:
-            self.next_config = lambda config: without_organization(config, *arguments)
+        self.next_config = lambda config: without_organization(config, *arguments)
         return super().run(options)
 
 

@@ -66,18 +66,17 @@ def _write_command_proof(
 
     application = cluster.application()
     data = to_command(application, command)
-    cluster = cluster.for_call(application, data)
     proof = anyio.run(_prove, cluster, height, data, timeout)
     write_proof(file, proof)
     place = judge_proof(proof, None).place
     document = {"file": str(file), "height": height, "place": place, "command_hex": data.hex()}
     text = f"{file}: the command is at height {height}, index {place}\nnext: bftkit verify {file}"
-    emit(document | cluster.in_json(), text, as_json=as_json)
+    emit(document, text, as_json=as_json)
 
 
 async def _prove(cluster: ClusterLocation, height: int, command: bytes, timeout: float) -> "CommandProof":
 
-    async with cluster.group_client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
+    async with cluster.client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
         return await client.admin.prove((height, command), timeout=timeout)
 
 
@@ -86,7 +85,6 @@ def _write_row_proof(
 ) -> None:
     from bftkit.app.typed.machine import TypedMachine
     from bftkit.app.typed.samples import key_from_words
-    from bftkit.core.shard_router import group_of
 
     application = cluster.application()
     if not isinstance(application, TypedMachine):
@@ -95,21 +93,19 @@ def _write_row_proof(
             "prove a command instead"
         )
     field = application.interface.table(table)
-    typed_key, groups = key_from_words(get_args(field.annotation)[0], key), cluster.each_group()
+    typed_key = key_from_words(get_args(field.annotation)[0], key)
     try:
         field.row_of(typed_key)
     except (ValueError, OverflowError) as error:
         raise click.UsageError(str(error)) from None
-    named = "" if cluster.group is None else f" --group {cluster.group}"
-    cluster = groups[group_of(typed_key, len(groups))]
     with cluster.with_explain_hint():
         proof = anyio.run(_prove_row, cluster, field, typed_key, timeout)
     proof.save(file)
     document = {"file": str(file), "table": table, "key": as_plain(proof.key), "height": proof.height}
     text = f"{file}: {table}[{value_as_text(proof.key)}] at height {proof.height}\nnext: bftkit verify {file}"
-    emit(document | cluster.in_json(), text + named, as_json=as_json)
+    emit(document, text, as_json=as_json)
 
 
 async def _prove_row(cluster: ClusterLocation, table: Any, key: Any, timeout: float) -> "RowProof[Any]":
-    async with cluster.group_client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
+    async with cluster.client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
         return await client.prove(table, key, timeout=timeout)

@@ -22,8 +22,7 @@ if TYPE_CHECKING:
 def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, timeout: float, as_json: bool) -> None:
     """Send the query REQUEST to the application, for example: get colour.
 
-    Unless you use --stale-ok or --observer, the result reflects every command previously acknowledged to any client. In
-    a sharded cluster, a query without a key goes to all groups.
+    Unless you use --stale-ok or --observer, the result reflects every command previously acknowledged to any client.
     """
     application = cluster.application()
     encoded = to_query(application, request)
@@ -33,10 +32,10 @@ def query(request: tuple[str, ...], stale_ok: bool, cluster: ClusterLocation, ti
         document = {"height": found.height, "result": text, "result_hex": found.answer.hex()}
         return document | {"certificate": None, "stale_ok": stale_ok or bool(cluster.observer)}, text
 
-    print_answers(cluster.for_call(application, encoded), encoded, shown, timeout, stale_ok=stale_ok, as_json=as_json)
+    print_answer(cluster.for_call(application, encoded), encoded, shown, timeout, stale_ok=stale_ok, as_json=as_json)
 
 
-def print_answers(
+def print_answer(
     cluster: ClusterLocation,
     request: bytes,
     shown: Callable[["QueryResult"], tuple[dict[str, Any], str]],
@@ -45,24 +44,13 @@ def print_answers(
     stale_ok: bool = False,
     as_json: bool,
 ) -> None:
-    """Query all selected groups and print the answers.
+    """Send a query and print the answer, which `shown` formats as JSON and as text."""
 
-    The `shown` callback formats one answer as JSON and as text.
-    """
-    from bftkit.app.typed.routing import in_all
-
-    async def read() -> list["QueryResult"]:
-        open_client = cluster.client if cluster.group is None else cluster.group_client
-        async with open_client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
-            await in_all(
-                client.groups, lambda group: cluster.require_schema(group, request, timeout, stale_ok=stale_ok)
-            )
-            return await in_all(client.groups, lambda group: group.read(request, timeout=timeout, stale_ok=stale_ok))
+    async def read() -> "QueryResult":
+        async with cluster.client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
+            await cluster.require_schema(client, request, timeout, stale_ok=stale_ok)
+            return await client.read(request, timeout=timeout, stale_ok=stale_ok)
 
     with cluster.with_explain_hint():
-        documents, texts = zip(*map(shown, anyio.run(read)), strict=True)
-    if len(documents) == 1:
-        emit(documents[0] | cluster.in_json(), texts[0], as_json=as_json)
-    else:
-        lines = "\n".join(f"group {group}: {text}" for group, text in enumerate(texts))
-        emit({"groups": [each | {"group": group} for group, each in enumerate(documents)]}, lines, as_json=as_json)
+        found = anyio.run(read)
+    emit(*shown(found), as_json=as_json)

@@ -5,7 +5,6 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial, wraps
 from pathlib import Path
-from textwrap import indent
 from typing import TYPE_CHECKING, Any
 
 import anyio
@@ -53,8 +52,6 @@ class EpochChange:
     """The cluster or client directory, which is set before any method is called."""
     conditions: Mapping[str, Any] = {}
     """Additional `ChangeConditions` fields, beyond those set by the shared options."""
-    member = ""
-    """The member whose groups are reconfigured, or an empty string for all groups."""
     second_step: "NextConfig | None" = None
     """An optional follow-up reconfiguration, set by `plan`."""
 
@@ -72,20 +69,13 @@ class EpochChange:
         return ClusterDirectory(self.where)
 
     def run(self, options: ChangeOptions) -> int:
-        """Run the reconfiguration in each selected group, print the outcome, and return the exit code."""
-        changes, turns = not options.dry_run and options.out is None, dict[str, Any]()
-        if selects_all_groups(options.cluster):
-            if isinstance(options.conditions.at, int) and options.conditions.at:
-                raise click.UsageError(
-                    "ambiguous height: each group has its own heights; select a group with --group, or use +N or a time"
-                )
-            turns = {"next_config": self.next_config, "member": self.member}
-            turns["timeout"] = options.timeout if changes else 0
+        """Run the reconfiguration, print the outcome, and return the exit code."""
+        changes = not options.dry_run and options.out is None
         with explain_interruption(CHANGE_INTERRUPTED) if changes else nullcontext():
-            report = for_each_group(options.cluster, partial(self._in_group, options), as_json=options.as_json, **turns)
+            report = run_as_operator(options.cluster, partial(self._run, options), as_json=options.as_json)
         return FINE if report.get("possible", True) else CHECK_FAILED
 
-    async def _in_group(self, options: ChangeOptions, operator: "Operator") -> Printed:
+    async def _run(self, options: ChangeOptions, operator: "Operator") -> Printed:
         from bftkit.admin.request_file import describe_request
 
         if options.dry_run:
@@ -93,13 +83,10 @@ class EpochChange:
             tried = await try_change(operator, change, self.second_step)
             return tried, dry_run_text(tried)
         if options.out is not None:
-            file = file_of_group(options.out, options.cluster, operator)
-            if file != options.out and file.exists():
-                raise ConfigurationError(f"{file} already exists: choose another name")
             request = await self.draft(operator, options.conditions)
             if len(request.genesis.config.authorities) + len(request.change.config.authorities) > 2:
                 print_progress("\n".join(describe_request(request)))  # it may contain another organization's keys
-            return saved_draft(file, request)
+            return saved_draft(options.out, request)
         report = await self.make(operator, options.conditions, options.timeout)
         return await with_tolerance(operator, self.where, report, self.words(report))
 
@@ -185,54 +172,21 @@ def reconfiguration_command(function: Callable[..., EpochChange]) -> Callable[..
     return add_options(verb, _OPTIONS)
 
 
-def selects_all_groups(cluster: ClusterLocation) -> bool:
-    """Return whether the cluster is sharded and `--group` was not given."""
-    return cluster.each_group() != [cluster]
-
-
-def file_of_group(file: Path, cluster: ClusterLocation, operator: "Operator") -> Path:
-    """Return the output path for the group that `operator` is connected to.
-
-    If all groups of a sharded cluster are selected, NAME.json becomes NAME.group-N.json.
-    """
-    return file.with_stem(f"{file.stem}.group-{operator.first.config.group}") if selects_all_groups(cluster) else file
-
-
-def for_each_group(
+def run_as_operator(
     cluster: ClusterLocation,
     work: Callable[["Operator"], Awaitable[Printed]],
     *,
     as_json: bool,
     open_timeout: float = 10.0,
-    **turns: Any,
 ) -> dict[str, Any]:
-    """Run `work` in each selected group, and then print and return the outcome.
+    """Run `work` with a connected operator, and then print and return the outcome."""
 
-    Additional keyword arguments are passed to `GroupTurns.each`.
-    """
-
-    async def alone() -> Printed:
+    async def run() -> Printed:
         async with cluster.operator(open_timeout) as operator:
             return await work(operator)
 
-    async def shown(operator: "Operator") -> dict[str, Any]:
-        (document, text), group = await work(operator), operator.first.config.group
-        click.echo(indent(text, f"group {group}: "), err=as_json)
-        return {"group": group, **document}
-
-    if not selects_all_groups(cluster):
-        document, text = anyio.run(alone)
-        emit(document, text, as_json=as_json)
-        return document
-    from bftkit.admin.groups.turns import GroupTurns
-
-    groups = GroupTurns(cluster.directory, address=cluster.address, open_timeout=open_timeout)
-    done = anyio.run(partial(groups.each, shown, **turns))
-    document = {"groups": list(done.values()), "skipped": [group for group in groups.groups if group not in done]}
-    if tried := [each["possible"] for each in done.values() if "possible" in each]:
-        document["possible"] = all(tried)
-    if as_json or document["skipped"]:
-        emit(document, f"nothing to do in group {', '.join(map(str, document['skipped']))}", as_json=as_json)
+    document, text = anyio.run(run)
+    emit(document, text, as_json=as_json)
     return document
 
 

@@ -40,8 +40,7 @@ def submit(command: tuple[str, ...], cluster: ClusterLocation, timeout: float, a
         "certificate": receipt.certificate,
         "command_id": [[session_height, session_index], sequence],
     }
-    group = "" if cluster.group is None else f"group {cluster.group}, "
-    emit(document | cluster.in_json(), f"{text} ({group}height {receipt.height})", as_json=as_json)
+    emit(document, f"{text} (height {receipt.height})", as_json=as_json)
 
 
 async def submit_once(cluster: ClusterLocation, command: bytes, timeout: float) -> "Receipt":
@@ -49,7 +48,7 @@ async def submit_once(cluster: ClusterLocation, command: bytes, timeout: float) 
 
     Exceptions from `Client.submit` propagate.
     """
-    async with cluster.group_client(open_timeout_s=timeout) as client:
+    async with cluster.client(open_timeout_s=timeout) as client:
         await cluster.require_schema(client, command, timeout)
         try:
             return await client.submit(command, timeout=timeout)

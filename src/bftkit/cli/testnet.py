@@ -32,8 +32,7 @@ def new(directory: Path, base_port: int | None, as_json: bool, **settings: Any) 
     from bftkit.admin.testnet import NewCluster, usual_base_port, write_testnet
 
     cluster = NewCluster(
-        base_port=usual_base_port(settings["replicas"] * settings["groups"]) if base_port is None else base_port,
-        **settings,
+        base_port=usual_base_port(settings["replicas"]) if base_port is None else base_port, **settings
     )
     genesis = write_testnet(directory, cluster, print_progress)
     print_cluster(directory, genesis, f"bftkit up {directory}", as_json=as_json)

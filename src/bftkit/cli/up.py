@@ -90,7 +90,6 @@ def _require_client(directory: Path, directories: list[Path]) -> None:
     Raises:
         ConfigurationError: The client files are missing or invalid.
     """
-    from bftkit.admin.each_group import groups_in
     from bftkit.client.config import client_parts, find_client_file
     from bftkit.errors import ConfigurationError
 
@@ -102,7 +101,7 @@ def _require_client(directory: Path, directories: list[Path]) -> None:
             f"cannot check that the nodes join: there is no client.toml in {cluster}; start a standalone node with "
             f"`bftkit node run {directories[0]}`"
         ) from None
-    client_parts(cluster, group=0 if groups_in(cluster) else None)
+    client_parts(cluster)
 
 
 def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, detach: bool, as_json: bool) -> int:
@@ -143,15 +142,12 @@ async def _watch(
 
     Nodes in `killed` do not count as failed, because they were stopped from the live page.
     """
-    from bftkit.admin.each_group import groups_in
-
-    groups = groups_in(_cluster_around(directory))
     while not _ended(nodes, killed):
         await anyio.sleep(WATCH_S)
         requested = genesis_file.newest()
         # A node that was started alone watches its own genesis file.
         if requested is not None and nodes[0].directory != directory:
-            await _swap(directory, groups, requested)
+            await _swap(directory, requested)
 
 
 async def _serve(
@@ -181,7 +177,7 @@ def _ended(nodes: "list[NodeProcess]", killed: Collection[str]) -> "list[NodePro
     return [node for node in ended if node.exit_code not in (0, REMOVED) or all(each.name in killed for each in nodes)]
 
 
-async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> None:
+async def _swap(directory: Path, requested: "EngineProposal") -> None:
     """Swap to the engine that the user has written into the cluster's genesis file."""
     from bftkit.admin.operator import Operator
     from bftkit.client.reconfigure import SwapRequest
@@ -189,14 +185,12 @@ async def _swap(directory: Path, groups: range, requested: "EngineProposal") -> 
     from bftkit.host.config.chain_file import GENESIS_FILE
 
     print_progress(f"{GENESIS_FILE} now names the engine {requested.engine}: requesting a swap of the whole cluster")
-    for group in groups or (None,):
-        where = "" if group is None else f"group {group}: "
-        try:
-            async with Operator.open(directory, group=group) as operator:
-                report = await operator.swap(SwapRequest(engine=requested.engine, options=requested.options))
-            print_progress(f"{where}{report.engine} is live after height {report.sealed_at}")
-        except BftkitError as error:
-            print_progress(f"{where}the engine was not swapped: {error}")
+    try:
+        async with Operator.open(directory) as operator:
+            report = await operator.swap(SwapRequest(engine=requested.engine, options=requested.options))
+        print_progress(f"{report.engine} is live after height {report.sealed_at}")
+    except BftkitError as error:
+        print_progress(f"the engine was not swapped: {error}")
 
 
 def _report_start(
@@ -234,6 +228,6 @@ def _report_start(
     sys.stdout.flush()
     for problem in outcome.problems:
         print_progress(problem)
-    if requested is not None and (others := ", ".join(sorted(outcome.engines - {requested.engine}))):
-        print_progress(f"the cluster runs {others}, not the engine in {GENESIS_FILE}; to swap, run `{requested}`")
+    if requested is not None and (engine := outcome.engine) not in ("", requested.engine):
+        print_progress(f"the cluster runs {engine}, not the engine in {GENESIS_FILE}; to swap, run `{requested}`")
     return all_joined

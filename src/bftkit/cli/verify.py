@@ -22,11 +22,8 @@ if TYPE_CHECKING:
 
 def _genesis_beside(file: Path) -> Path | None:
     from bftkit.host.config.chain_file import GENESIS_FILE
-    from bftkit.host.config.groups import group_of_dir
 
     beside = file.parent / GENESIS_FILE
-    if not beside.is_file() and group_of_dir(file.parent) is not None:
-        beside = file.parent.with_name(GENESIS_FILE)
     return beside if beside.is_file() else None
 
 
@@ -34,27 +31,14 @@ def _verify_chain(chain: Path, genesis_file: Path | None, as_json: bool) -> int:
     import msgspec
 
     from bftkit.host.config.chain_file import CHAIN_FILE, read_chain, verify_chain_file
-    from bftkit.host.config.groups import group_dirs, group_of_dir
 
     path = chain / CHAIN_FILE if chain.is_dir() else chain
-    directories = {} if path.exists() else group_dirs(chain)
-    paths = [directory / CHAIN_FILE for directory in directories.values() if (directory / CHAIN_FILE).is_file()] or [
-        path
-    ]
-    documents, lines = [], []
-    for each in paths:
-        content = read_chain(each)
-        verdict = verify_chain_file(content, genesis_file or _genesis_beside(each), group_of_dir(each.parent))
-        group = content.genesis.config.group
-        documents.append(msgspec.to_builtins(verdict) | ({"group": group} if content.genesis.groups else {}))
-        text = (f"group {group}: " if content.genesis.groups else "") + (
-            f"epoch {verdict.epoch}, {verdict.engine}, after height {verdict.height}: "
-            f"{verdict.links} epoch transitions are valid"
-        )
-        lines += [text, *([f"invalid: {verdict.problem}"] if verdict.problem is not None else []), *_limits(verdict)]
-    is_fine = all(document["ok"] for document in documents)
-    emit({"ok": is_fine, "groups": documents} if directories else documents[0], "\n".join(lines), as_json=as_json)
-    return FINE if is_fine else CHECK_FAILED
+    verdict = verify_chain_file(read_chain(path), genesis_file or _genesis_beside(path))
+    reached = f"epoch {verdict.epoch}, {verdict.engine}, after height {verdict.height}"
+    text = f"{reached}: {verdict.links} epoch transitions are valid"
+    lines = [text, *([f"invalid: {verdict.problem}"] if verdict.problem is not None else []), *_limits(verdict)]
+    emit(msgspec.to_builtins(verdict), "\n".join(lines), as_json=as_json)
+    return FINE if verdict.ok else CHECK_FAILED
 
 
 @click.command()
@@ -79,8 +63,7 @@ def verify(path: Path, anchor: Path | None, application: str, is_chain: bool, as
     """Verify a proof or an epoch chain offline.
 
     PATH is a file from `prove`. With --chain, it is a file from `engine history --export`, or a directory that contains
-    a chain.json. In the client directory of a sharded cluster, the chain of every group is verified. The engines need
-    not be installed.
+    a chain.json. The engines need not be installed.
     """
     import msgspec
 
@@ -109,7 +92,6 @@ def verify(path: Path, anchor: Path | None, application: str, is_chain: bool, as
     else:
         command = bytes.fromhex(verdict.command_hex).decode("utf-8", "backslashreplace")
         text = f"{command!r} is at height {verdict.height}, index {verdict.place}, signed by {verdict.client}"
-        text += f", in group {verdict.group}" if isinstance(verdict.group, int) else ""
     emit(msgspec.to_builtins(verdict), "\n".join([text, *_limits(verdict)]), as_json=as_json)
     return FINE if verdict.ok else CHECK_FAILED
 

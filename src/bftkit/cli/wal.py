@@ -1,13 +1,12 @@
 """`bftkit wal`: inspect the write-ahead log of a node."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import rich_click as click
 
 from bftkit.cli.main import CHECK_FAILED, FINE, CommandGroup
-from bftkit.cli.options import emit, group_option, json_option, wrapped
-from bftkit.errors import BftkitError, ConfigurationError
+from bftkit.cli.options import emit, json_option, wrapped
 
 if TYPE_CHECKING:
     from bftkit.admin.wal_inspect import LogReport
@@ -23,44 +22,20 @@ def wal() -> None:
 
 @wal.command("inspect")
 @click.argument("directory", type=click.Path(path_type=Path, exists=True, file_okay=False))
-@group_option
 @json_option
-def inspect(directory: Path, group: int | None, as_json: bool) -> int:
+def inspect(directory: Path, as_json: bool) -> int:
     """Report the contents of a write-ahead log, and any damage.
 
     DIRECTORY is a node, data or log directory. Nothing is modified. If the node is running, its latest records may be
-    missing. The exit code is 1 if a durable record is damaged. In a sharded cluster, a machine has one log per group.
+    missing. The exit code is 1 if a durable record is damaged.
     """
-    from bftkit.admin.each_group import stored_groups
-
-    groups = stored_groups(directory)
-    if group is not None and group not in groups:
-        raise ConfigurationError(
-            f"found no log for group {group} in {directory}: specify the directory of one of its members"
-        )
-    if group is not None or not groups:
-        document, text = _inspected(directory if group is None else groups[group])
-    else:
-        found = {}
-        for number, data in groups.items():
-            try:
-                found[number] = _inspected(data)
-            except BftkitError as error:
-                found[number] = {"ok": False, "starts": False, "error": str(error)}, str(error)
-        reports = [{"group": number, **report} for number, (report, _) in found.items()]
-        document = {"groups": reports, **{key: all(each[key] for each in reports) for key in ("ok", "starts")}}
-        text = "\n\n".join(f"group {number}\n{part}" for number, (_, part) in found.items())
-    emit(document, text, as_json=as_json)
-    return FINE if document["ok"] else CHECK_FAILED
-
-
-def _inspected(directory: Path) -> tuple[dict[str, Any], str]:
     import msgspec
 
     from bftkit.admin.wal_inspect import inspect_dir
 
     report = inspect_dir(directory)
-    return {**msgspec.to_builtins(report), "ok": report.ok, "starts": report.starts}, _text(report)
+    emit({**msgspec.to_builtins(report), "ok": report.ok, "starts": report.starts}, _text(report), as_json=as_json)
+    return FINE if report.ok else CHECK_FAILED
 
 
 def _text(report: "LogReport") -> str:

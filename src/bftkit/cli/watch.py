@@ -35,7 +35,7 @@ def watch(
 
     async def follow() -> None:
         nonlocal count
-        async with cluster.group_client(sessions=0) as client, aclosing(client.watch_query(request)) as stream:
+        async with cluster.client(sessions=0) as client, aclosing(client.watch_query(request)) as stream:
             with anyio.move_on_after(seconds):
                 await ReadTimeout().repeat(
                     partial(cluster.require_schema, client, request), ClientInternals(client).feed

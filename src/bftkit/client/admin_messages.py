@@ -23,10 +23,7 @@ from bftkit.core.bounds import (
     clipped,
 )
 from bftkit.core.checkpoint import CheckpointCertificate
-from bftkit.core.epoch import Genesis
 from bftkit.core.ids import PUBLIC_KEY_BYTES
-from bftkit.host.config.chain_file import AddressHints
-from bftkit.host.network.addresses.record import AddressRecords
 from bftkit.protocol.reconfig.change import Change
 from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
 from bftkit.protocol.reconfig.epoch_chain import MAX_EPOCHS, Links
@@ -255,21 +252,6 @@ class CancelWatch(_Operation, frozen=True, tag=16):
     """Release the pending `AwaitChange` that has the id of this request, so that it no longer counts as waiting."""
 
 
-class OfferEpochs(_Operation, frozen=True, tag=20):
-    """An operator's request that passes a group's epochs and addresses to a machine.
-
-    The machine responds with its failure domain.
-    """
-
-    genesis: Genesis
-    links: Links
-    """The next segment of the epoch transition chain."""
-    is_last: bool
-    addresses: AddressHints
-    """Member address hints, in the same form as in a chain file."""
-    records: AddressRecords
-
-
 Subscription = GetBlocks | AwaitChange
 """Long-polling operations.
 
@@ -292,7 +274,6 @@ NodeOperation = (
     | GetSnapshot
     | GetBodies
     | FindTransaction
-    | OfferEpochs
 )
 """The operations that do not query the application."""
 
@@ -307,7 +288,7 @@ AdminOperation = NodeOperation | AnyQuery | Subscription | CancelWatch | Listen 
 
 
 WITHOUT_LEASE = frozenset(
-    (GetStatus, GetMachine, GetExplanation, GetEpochs, StaleQuery, SubmitChange, TryChange, OfferEpochs, GetSnapshot)
+    (GetStatus, GetMachine, GetExplanation, GetEpochs, StaleQuery, SubmitChange, TryChange, GetSnapshot)
 )
 """Operations whose responses a client accepts without an epoch lease, because they must work without a quorum."""
 
@@ -420,7 +401,6 @@ class BlockList(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 class FoundTransaction(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A node's response to `FindTransaction`, which reveals nothing about the block's other commands."""
 
-    group: Number
     height: Number
     time_ms: TimeMs
     transaction: Annotated[bytes, Meta(max_length=MAX_TRANSACTION_BYTES)]

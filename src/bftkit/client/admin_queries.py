@@ -31,7 +31,6 @@ from bftkit.client.admin_messages import (
     GetStatus,
     IsChangeClosed,
     LinearizableQuery,
-    OfferEpochs,
     StaleQuery,
     SubmitChange,
     TryChange,
@@ -62,7 +61,7 @@ KEPT_BYTES = 1_024
 """Length above which an answer to a query is replaced by a digest until a correct replica has confirmed it."""
 
 MAX_BODY_BYTES: dict[type[AdminOperation], int] = {
-    **dict.fromkeys((SubmitChange, IsChangeClosed, OfferEpochs), 16 << 10),
+    **dict.fromkeys((SubmitChange, IsChangeClosed), 16 << 10),
     GetBlocks: 320 << 10,
     **dict.fromkeys((GetStatus, GetMachine, GetExplanation, TryChange), 1 << 20),
     **dict.fromkeys((GetEpochs, GetSnapshot), 2 << 20),

@@ -12,7 +12,7 @@ envelope, a signature and a write. A result is accepted once enough replicas agr
 """
 
 from collections.abc import Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -23,18 +23,17 @@ import msgspec
 from bftkit.app.typed.calls import RowProofs, TypedCalls
 from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.relay import Relay
-from bftkit.app.typed.routing import GroupAccess, in_all
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.admin import ClientAdmin
-from bftkit.client.config import ClientSettings, client_parts, cluster_of, parts_for_observer, parts_with_key
+from bftkit.client.config import ClientSettings, client_parts, parts_for_observer, parts_with_key
 from bftkit.client.connector import Connector
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
 from bftkit.client.ordered_reads import QueryResult
-from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt, unknown_if_closed
+from bftkit.client.receipt import CommandId, Receipt, unknown_if_closed
 from bftkit.client.repeated import RepeatedCommand
 from bftkit.client.replies import blame_slow_code
-from bftkit.client.runtime import ClientRuntime, reach_any
+from bftkit.client.runtime import ClientRuntime
 from bftkit.client.tracing import find_spans
 from bftkit.core.epoch import Limits
 from bftkit.core.quorum import Quorum
@@ -48,16 +47,13 @@ if TYPE_CHECKING:
     from bftkit.client.spans import Spans
 
 
-class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
+class Client(Openable, TypedCalls, RowProofs, Subscriptions):
     """A client that submits commands and queries to a cluster.
 
     Create a client with `Client.open`.
 
     Any task may enter or exit the client's context, but all calls must come from the event loop that entered it. Calls
     from another loop, or while the client is not open, raise `NotReady`.
-
-    In a sharded cluster, `call`, `watch`, `prove` and `resubmit` are routed automatically. Methods without a shard key,
-    such as `submit` and `blocks`, raise `ConfigurationError`; call them on `group(number)`.
     """
 
     def __init__(
@@ -81,7 +77,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """
         self.public_key: bytes = key.public_key
         """The key that `caller()` returns in this client's commands."""
-        self.cluster_id: bytes = settings.genesis.cluster_id() if settings and settings.genesis else b""
+        self.cluster_id: bytes = settings.genesis.cluster_digest() if settings and settings.genesis else b""
         """The 32-byte ID that signed transactions for this cluster must name."""
         self.directory: Path | None = None
         """The directory passed to `Client.open`."""
@@ -93,26 +89,6 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._task: BackgroundTask | None = None
         self._spans: Spans | None = None
         self._schema = self._runtime.schema
-        if settings is not None and settings.group is not None:
-            self._number = settings.group
-            self._count = len(settings.genesis.groups or ()) if settings.genesis else 1
-
-    @classmethod
-    def _of_groups(cls, groups: Sequence[Self]) -> Self:
-        """Combine per-group clients into a routing client, which has no runtime of its own."""
-        client, first = cls.__new__(cls), groups[0]
-        client.public_key, client.directory, client.is_operator = first.public_key, first.directory, first.is_operator
-        client.cluster_id = first.cluster_id
-        client._groups, client._count, client._spans = tuple(groups), len(groups), None
-        return client
-
-    @cached_property
-    def _runtime(self) -> ClientRuntime:
-        """Reject single-group operations on a routing client.
-
-        Other clients shadow this with an instance attribute.
-        """
-        raise ConfigurationError(self._needs_group())
 
     @classmethod
     def open(
@@ -121,15 +97,13 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         *,
         address: str = "",
         as_operator: bool = False,
-        group: int | None = None,
         observer: str = "",
         **options: Any,
     ) -> Self:
         """Create a client from its configuration directory.
 
         To connect, await the client or enter it with ``async with``. Connecting raises `NotReady` if the cluster is not
-        reached in time. In a sharded cluster one reachable group is enough; calls to other groups wait within their own
-        timeouts.
+        reached in time.
 
         Args:
             where: A directory written by `testnet new`, or its `client` subdirectory.
@@ -137,7 +111,6 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             as_operator: Whether to use the operator certificate, if the directory has one. Members accept that
                 certificate even at their connection limit. Members of other organizations then answer only requests
                 about the status, reconfigurations and revocations.
-            group: Restricts the client to one group of a sharded cluster.
             observer: The "host:port" or "name@host:port" of an observer to connect to and trust instead of the members.
                 Write "authority/name@host:port" if the observer belongs to another organization.
                 Reads are then not linearizable, but reflect everything that this client has already seen. `read`
@@ -150,12 +123,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         Raises:
             ConfigurationError: A file is missing or invalid, or an address is malformed.
         """
-        cluster = cluster_of(Path(where))
-        parts_of = partial(client_parts, Path(where), address, as_operator=as_operator, cluster=cluster)
-        if cluster.groups and group is None and not observer:
-            of_all = (parts_of(group=number) for number in range(len(cluster.groups)))
-            return cls._of_groups([cls._from_parts(each, options, Path(where), as_operator) for each in of_all])
-        parts = parts_of(group=group)
+        parts = client_parts(Path(where), address, as_operator=as_operator)
         if observer:
             parts = parts_for_observer(parts, observer)
         return cls._from_parts(parts, options, Path(where), as_operator)
@@ -180,8 +148,6 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         Raises:
             ConfigurationError: This client was not created by `open`.
         """
-        if self._groups:
-            return self._of_groups([each.with_key(key, **options) for each in self._groups])
         if self._parts is None or self.directory is None:
             raise ConfigurationError("`with_key` requires a client created by `Client.open`")
         parts = parts_with_key(self._parts, key, self._runtime.links)
@@ -198,25 +164,12 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         return self._runtime.trust_anchor
 
     async def __aenter__(self) -> Self:
-        if self.groups[0]._task is not None:
+        if self._task is not None:
             raise NotReady("this client was already opened; create a new one")
         self._spans = find_spans()
-        await (self._open_groups() if self._groups else self._start())
-        return self
-
-    async def _start(self, *, in_background: bool = False) -> None:
-        self._task = BackgroundTask(partial(self._runtime.run, in_background=in_background))
+        self._task = BackgroundTask(self._runtime.run)
         await self._task.start()
-
-    async def _open_groups(self) -> None:
-        try:
-            for each in self._groups:
-                each._spans = self._spans
-                await each._start(in_background=True)
-            await reach_any([each._runtime for each in self._groups])
-        except BaseException:
-            await self.close()
-            raise
+        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -227,10 +180,6 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
         Pending calls raise `OutcomeUnknown` or `NotReady`. If the client has failed, its exception is raised here.
         """
-        if self._groups:
-            with anyio.CancelScope(shield=True):
-                await in_all(self._groups, Client.close)
-            return
         if self._task is not None and not self._task.ended.is_set():
             self._runtime.require_home()
             self._runtime.close()
@@ -261,8 +210,6 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             OutcomeUnknown: No result arrived in time. Use `resubmit` to keep waiting.
         """
         self._runtime.require_open()
-        if self._runtime.opening is not None:
-            timeout = await self._runtime.await_group(timeout)
         if self._spans is None:
             return await self._runtime.commands.submit(command, timeout)
         with self._spans.call("bftkit.submit") as trace:
@@ -283,8 +230,6 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
                 Its `failures` attribute holds every error.
         """
         self._runtime.require_open()
-        if self._runtime.opening is not None:
-            timeout = await self._runtime.await_group(timeout)
         if self._spans is None:
             return await self._runtime.commands.submit_many(commands, timeout)
         with self._spans.call("bftkit.submit_many") as trace:
@@ -306,17 +251,12 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             OutcomeUnknown: No result arrived in time. If `is_final` is set, the result can no longer be obtained.
             ClientError: Any other error that `submit` raises.
         """
-        if (group := self._for_id(command_id)) is not self:
-            return await group.resubmit(command_id, timeout=timeout)
         with unknown_if_closed(command_id):
             self._runtime.require_open()
         if self._spans is None:
             return await self._runtime.commands.resubmit(command_id, timeout)
         with self._spans.call("bftkit.resubmit"):
             return await self._runtime.commands.resubmit(command_id, timeout)
-
-    def _for_id(self, command_id: CommandId) -> Self:
-        return self.group(command_id.group) if isinstance(command_id, CommandIdInGroup) else self
 
     def repeating(self, command_id: CommandId) -> RepeatedCommand:
         """Prepare to repeat a command after a restore from backup, so that it takes effect at most once.
@@ -331,13 +271,10 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         Returns:
             A handle whose `call` and `submit` methods reuse that id.
         """
-        if (group := self._for_id(command_id)) is not self:
-            return group.repeating(command_id)
         (height, index), sequence = command_id  # a JSON round trip may have turned the tuples into lists
 
         async def repeat(command: bytes, timeout: float) -> Receipt:
             self._runtime.require_open()
-            timeout = await self._runtime.await_group(timeout)
             self._runtime.listen_to_all()
             if self._spans is None:
                 return await self._runtime.commands.repeat(((height, index), sequence), command, timeout)
@@ -389,8 +326,6 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             ClientError: Any error that `query` raises.
         """
         self._runtime.require_open()
-        if self._runtime.opening is not None:
-            timeout = await self._runtime.await_group(timeout)
         if self._spans is None:
             return await self._runtime.read(request, timeout, stale_ok)
         with self._spans.call("bftkit.query"):
@@ -423,7 +358,7 @@ class Client(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     async def _prove_row(self, row: bytes, timeout: float) -> RowEvidence:
         self._runtime.require_open()
-        return await self._runtime.prove_row(row, await self._runtime.await_group(timeout))
+        return await self._runtime.prove_row(row, timeout)
 
     @property
     def admin(self) -> ClientAdmin:

@@ -9,7 +9,7 @@ import anyio
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.client.config import ClientSettings, check_command, check_commands
 from bftkit.client.memory import ITEM_BYTES, ClientMemory
-from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt
+from bftkit.client.receipt import CommandId, Receipt
 from bftkit.client.repeated import cannot_repeat, require_session_in_backup
 from bftkit.client.replies import value_of
 from bftkit.client.reply_quorum import DISPUTED, is_disputed
@@ -170,7 +170,7 @@ class ClientCommands:
             case NotAccepted():
                 raise refusal_error(outcome.reason, outcome.retry_after_ms)
             case NoAnswer():
-                raise OutcomeUnknown(self._with_group(run.command_id(offset)), outcome.reason, is_final=True)
+                raise OutcomeUnknown(run.command_id(offset), outcome.reason, is_final=True)
         # A run without data was never signed, so no replica can have it.
         if self._closed and not run.data:
             raise NotReady(f"command not sent: {self._closed}")
@@ -181,14 +181,7 @@ class ClientCommands:
             reason = DISPUTED
         elif slow := self._slow_code():
             reason = f"no answer in time: {slow.text}"
-        raise OutcomeUnknown(self._with_group(self._memory.keep(run, offset)), reason, activity=slow)
-
-    def _with_group(self, command_id: CommandId) -> CommandId:
-        if self._settings.group is None:
-            return command_id
-        marked = CommandIdInGroup(command_id)
-        marked.group = self._settings.group
-        return marked
+        raise OutcomeUnknown(self._memory.keep(run, offset), reason, activity=slow)
 
     # -- what the client's runtime calls -----------------------------------------------------------
 

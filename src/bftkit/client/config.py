@@ -33,10 +33,9 @@ from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, Rejected
 from bftkit.host.clock import Clock, SystemClock
-from bftkit.host.config.addresses import address_hints, next_port, peer_problem
+from bftkit.host.config.addresses import address_hints, peer_problem
 from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_chain
 from bftkit.host.config.file_format import FORMAT_KEY, toml_format_problem
-from bftkit.host.config.groups import GroupGenesis, group_address, group_dir, group_genesis
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.loader import GenesisConfig, first_genesis, load_genesis, refuse_unjoined
 from bftkit.host.config.revoked_file import read_revoked
@@ -51,7 +50,7 @@ from bftkit.host.storage.plain_file import reading_files
 from bftkit.plugins import load_engines
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.wire.auth import SigningKey
-from bftkit.protocol.wire.handshake import OTHER_GENESIS, OTHER_ROLE, UNTRUSTED, LocalIdentity
+from bftkit.protocol.wire.handshake import OTHER_ROLE, UNTRUSTED, LocalIdentity
 
 MAX_CONCURRENT_DIALS = 4
 """Maximum number of concurrent handshakes per member, shared by clients with the same event loop and certificate."""
@@ -106,8 +105,6 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
     chain_file: Path | None = None
     """The file in which the client saves verified epochs, or None to disable saving."""
-    group: int | None = None
-    """The client's group number in a sharded cluster."""
     open_timeout_s: float = 15.0
     """Timeout for opening the client, in seconds."""
     wait_for_replica: bool = False
@@ -231,18 +228,10 @@ def cluster_of(where: Path) -> GenesisConfig:
 
 
 @reading_files()
-def client_parts(
-    where: Path,
-    address: str = "",
-    *,
-    as_operator: bool = False,
-    group: int | None = None,
-    cluster: GenesisConfig | None = None,
-) -> dict[str, Any]:
+def client_parts(where: Path, address: str = "", *, as_operator: bool = False) -> dict[str, Any]:
     """Load the `Client` constructor arguments from a client or testnet directory.
 
-    `address`, `as_operator` and `group` are as in `Client.open`. In a sharded cluster, `address` is the machine's base
-    address, which is that of group 0. `cluster` is the result of `cluster_of`, if the caller already has it.
+    `address` and `as_operator` are as in `Client.open`.
 
     Raises:
         ConfigurationError: A file is missing or invalid, or the address is malformed.
@@ -252,15 +241,10 @@ def client_parts(
     path = find_client_file(where)
     file = read_client_file(path)
     engines = load_engines()
-    genesis = group_genesis(cluster or load_genesis(path.parent / file.genesis, engines), group)
-    shift = genesis.cluster.group if isinstance(genesis, GroupGenesis) else 0
-    address = group_address(address, shift)
-    if (problem := optional_address_rule(address)) is not None:
-        raise ConfigurationError(f"invalid address {address!r} derived for group {shift}: {problem}")
-    peers = {name: group_address(peer, shift) for name, peer in file.peers.items()}
+    genesis = load_genesis(path.parent / file.genesis, engines)
     first = first_genesis(genesis, engines[genesis.cluster.engine])
-    chain_file = group_dir(path.parent, genesis) / CHAIN_FILE
-    chain = read_proved_chain(chain_file, path.parent / file.genesis, group) if chain_file.is_file() else None
+    chain_file = path.parent / CHAIN_FILE
+    chain = read_proved_chain(chain_file, path.parent / file.genesis) if chain_file.is_file() else None
     links = chain.links if chain else ()
     # The members of the first epoch may all have left. Connect to those of the newest epoch that the chain proves.
     config = links[-1].config if links else first.config
@@ -282,10 +266,10 @@ def client_parts(
         revoked=read_revoked(path.parent),
     ).in_epoch(config)
     hints = (chain.addresses if chain else {}, address_hints(genesis))
-    book = AddressBook(first.cluster_digest(), peers=peers, hints=hints, for_clients=True)
+    book = AddressBook(first.cluster_digest(), peers=file.peers, hints=hints, for_clients=True)
     dial, introduction = _Dialer(book, identity, credentials), None
     if address:
-        ports = _ports_of(address, hints, is_sharded=bool(first.groups))
+        ports = _ports_of(address, hints)
         endpoint = Authenticator(identity.for_introduction, {}, credentials=credentials, checks_members=False)
         introduction = partial(introduce, endpoint, ports, book, config.epoch)
     return {
@@ -300,7 +284,6 @@ def client_parts(
             genesis=first,
             links=links,
             chain_file=chain_file.absolute(),
-            group=first.config.group if first.groups else None,
         ),
     }
 
@@ -324,14 +307,11 @@ def holder_in(files: CredentialFiles, clock: Clock) -> SessionHolder:
     return SessionHolder(credentials, lambda: milliseconds_of(clock.wall_time()))
 
 
-def _ports_of(address: str, hints: Sequence[Hints], *, is_sharded: bool) -> list[str]:
+def _ports_of(address: str, hints: Sequence[Hints]) -> list[str]:
     """Return the addresses to try, in order, for a member address supplied by the user."""
     # Users often supply the peer address, where the member would refuse a client and report the attempt.
     key, pairs = address_key(address), [pair for known in hints for pair in known.values()]
     for_clients = [pair[1] for pair in pairs if address_key(pair[0]) == key and pair[1]]
-    if is_sharded and not any(key in map(address_key, pair) for pair in pairs):
-        # A machine that joined later may not host this group, in which case it listens only on the client port.
-        for_clients = [each for each in (next_port(address),) if address_rule(each) is None]
     return [*for_clients[:1], address]
 
 
@@ -356,7 +336,6 @@ class _ObserverDialer(msgspec.Struct, frozen=True):
     book: AddressBook
     identity: LocalIdentity
     credentials: CredentialFiles | None
-    group: int | None
     observer: str
     """The observer, as "[[authority/]name@]host:port"."""
 
@@ -365,10 +344,6 @@ class _ObserverDialer(msgspec.Struct, frozen=True):
             try:
                 return await self._dial(sink)
             except HandshakeRefused as error:
-                if self.group is not None and OTHER_GENESIS in error.reason:
-                    raise HandshakeRefused(
-                        f"group mismatch: the observer does not follow group {self.group} of this cluster"
-                    ) from error
                 if error.key == UNTRUSTED:
                     raise HandshakeRefused(
                         f"untrusted observer: its certificate is not from a current key of {self._authority()}; to "
@@ -414,7 +389,7 @@ def parts_for_observer(parts: dict[str, Any], observer: str) -> dict[str, Any]:
     if (problem := address_rule(observer.rpartition("@")[2])) is not None:
         raise ConfigurationError(f"invalid observer address {observer!r}: {problem}")
     first = parts["connector"].dial
-    dial = _ObserverDialer(first.book, first.identity, first.credentials, parts["settings"].group, observer)
+    dial = _ObserverDialer(first.book, first.identity, first.credentials, observer)
     return parts | {
         "connector": ObserverConnector(observer, first, first.book, dial),
         "settings": msgspec.structs.replace(parts["settings"], names=(observer,)),

@@ -19,10 +19,7 @@ from bftkit.core.statement import PrivateKey
 
 
 class ClientInternals:
-    """The low-level client operations that the gateway, the command line and the node need.
-
-    Except for `continue_trace`, they require the client of a single group.
-    """
+    """The low-level client operations that the gateway, the command line and the node need."""
 
     def __init__(self, client: Client) -> None:
         self._client = client

@@ -32,21 +32,6 @@ def unknown_if_closed(command_id: CommandId) -> Iterator[None]:
         raise OutcomeUnknown(command_id, str(error), is_final=True, activity=error.activity) from None
 
 
-class CommandIdInGroup(tuple[SessionId, int]):
-    """A command id qualified by its group, because session ids are unique only within a group."""
-
-    group: int
-
-    def __eq__(self, other: object) -> bool:
-        return super().__eq__(other) is True and getattr(other, "group", self.group) == self.group
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __hash__(self) -> int:
-        return hash(tuple(self))
-
-
 class Receipt(msgspec.Struct, frozen=True, gc=False):
     """The result of an executed command."""
 

@@ -131,18 +131,13 @@ class ClientRuntime:
         self._refusal = "the client is not open yet"
         """Why calls are refused, or empty while the client is open."""
         self._is_closed = False
-        self.opening: anyio.Event | None = None
-        """The event that `await_group` waits for while the client connects in the background, and None otherwise."""
-        self.not_introduced: str = ""
-        """Why seed discovery failed for this group, or an empty string if it did not fail."""
 
     # -- tasks ------------------------------------------------------------------------------------
 
-    async def run(self, *, in_background: bool = False, task_status: TaskStatus[None]) -> None:
+    async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Connect and serve callers until cancelled, calling `task_status.started()` once the client is open.
 
-        Raises NotReady if the cluster is not reached in time, and stops if the client's certificate is revoked. With
-        `in_background`, the client opens immediately and keeps trying to reach its group indefinitely.
+        Raises NotReady if the cluster is not reached in time, and stops if the client's certificate is revoked.
         """
         self._home = Home("this client")
         problem, was_open, slow = "", False, None
@@ -150,12 +145,8 @@ class ClientRuntime:
             async with anyio.create_task_group() as tasks:
                 self._scope = tasks.cancel_scope
                 self._start_store(tasks)
-                if in_background:
-                    self.opening = anyio.Event()
-                    tasks.start_soon(self._open_in_background, tasks)
-                else:
-                    problem = await self._open(tasks)
-                    slow = self.slow_code()
+                problem = await self._open(tasks)
+                slow = self.slow_code()
                 if problem or self._is_closed:
                     tasks.cancel_scope.cancel()
                 else:
@@ -168,7 +159,8 @@ class ClientRuntime:
         finally:
             self.close()
         if not was_open:
-            _blame_for_opening(slow)
+            if slow is not None:
+                raise NotReady(f"timed out opening a session: {slow.text}", slow)
             target = "cluster" if self._observer is None else "observer"
             raise NotReady(f"cannot reach the {target}{problem}" if problem else self._refusal)
 
@@ -191,16 +183,7 @@ class ClientRuntime:
             except NotReady as error:
                 return f": {error}"
             await self._reach_group(tasks)
-        return self.opening_problem(self._settings.open_timeout_s)
-
-    async def _open_in_background(self, tasks: TaskGroup) -> None:
-        try:
-            await tasks.start(self._connector.run, self)
-        except NotReady as error:  # a machine need not be in every group
-            self.not_introduced = f": {error}"
-            await tasks.start(self._connector.run, self)
-        await self._reach_group(tasks)
-        self._end_opening()
+        return self._opening_problem()
 
     async def _reach_group(self, tasks: TaskGroup) -> None:
         tasks.start_soon(self._flush.run)
@@ -232,37 +215,16 @@ class ClientRuntime:
 
     async def _query_schema(self, request: bytes, *, timeout: float, stale_ok: bool) -> bytes:
         self.require_open()
-        if self.opening is not None:
-            timeout = await self.await_group(timeout)
         return (await self.read(request, timeout, stale_ok)).answer
 
-    def _end_opening(self) -> None:
-        opening, self.opening = self.opening, None
-        if opening is not None:
-            opening.set()
-
-    async def await_group(self, timeout: float) -> float:
-        """Wait until the group is reached and return the remaining seconds.
-
-        Raises:
-            NotReady: The group was not reached within `timeout` seconds.
-        """
-        with anyio.move_on_after(timeout) as scope:
-            if self.opening is not None:
-                await self.opening.wait()
-            self.require_open()
-            return scope.deadline - anyio.current_time()
-        _blame_for_opening(self.slow_code())
-        raise NotReady(f"cannot reach group {self._settings.group}{self.opening_problem(timeout)}")
-
-    def opening_problem(self, waited_s: float) -> str:
+    def _opening_problem(self) -> str:
         """Return an error message suffix that explains why the group was not reached.
 
         The suffix is empty if the group was reached.
         """
         if self._opened.is_set() if self._sessions else self._replicas.connected:
             return ""
-        within = "" if self._opened.is_set() else f" within {waited_s:g} s"
+        within = "" if self._opened.is_set() else f" within {self._settings.open_timeout_s:g} s"
         reasons = [*dict.fromkeys(self._sessions.refusals()), *self._problems()]
         for replica in sorted(self._replicas.connected):
             if (trouble := self._unavailable_reasons.get(replica)) is not None:
@@ -324,7 +286,6 @@ class ClientRuntime:
         """
         if not self._is_closed:
             self._is_closed, self._refusal = True, reason
-            self._end_opening()
             self.commands.close(reason)
             self._queries.close()
             self._reads.close()
@@ -506,7 +467,7 @@ class ClientRuntime:
             self.commands.finish(finished)
         if self._sessions_ended is not None:
             self._check_ended()
-        elif self._refusal or self.opening is not None:
+        elif self._refusal:
             self._check_opened()
         if self._outgoing:
             self._send_outgoing()
@@ -729,35 +690,3 @@ class ClientRuntime:
         self._enqueue(sends)
         self._send_outgoing()
         self._tick.schedule()
-
-
-def _blame_for_opening(slow: Activity | None) -> None:
-    if slow is not None:
-        raise NotReady(f"timed out opening a session: {slow.text}", slow)
-
-
-async def reach_any(groups: Sequence[ClientRuntime]) -> None:
-    """Wait until any of the runtimes has reached its group.
-
-    Raises:
-        NotReady: No group was reached in time.
-    """
-    timeout = groups[0]._settings.open_timeout_s
-
-    def problem_of(group: ClientRuntime) -> str:
-        # If the named address answers for no group, the user may mean another cluster.
-        return group.not_introduced or group.opening_problem(timeout)
-
-    async def wait(group: ClientRuntime) -> None:
-        if group.opening is not None:
-            await group.opening.wait()
-        if not problem_of(group):
-            scope.cancel()
-
-    with anyio.move_on_after(timeout) as scope:
-        async with anyio.create_task_group() as tasks:
-            for group in groups:
-                tasks.start_soon(wait, group)
-    if all(map(problem_of, groups)):
-        _blame_for_opening(groups[0].slow_code())
-        raise NotReady(f"no group is reachable ({len(groups)} tried); cannot reach group 0{problem_of(groups[0])}")

@@ -58,7 +58,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
         return digest_of("grant", msgspec.structs.replace(self, signature=b""))
 
     def statement(self, cluster: str) -> bytes:
-        """Return the bytes that the authority signs, which are the same for all groups of a cluster."""
+        """Return the bytes that the authority signs."""
         return grant_statement(cluster, self.public_key, self.digest())
 
     def claim(self, cluster: str) -> SignedBytes:

@@ -9,16 +9,13 @@ from msgspec import Meta
 from bftkit.core.authority import Authorities
 from bftkit.core.bounds import MAX_PAYLOAD_BYTES, MAX_RESULT_BYTES, Digest, Name, Number, Payload, PublicKey
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, Checkpoint
-from bftkit.core.ids import MAX_GROUPS, MAX_MEMBERS, STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
-from bftkit.core.leader_schedule import LeaderSchedule, schedule_of, weighted_order
+from bftkit.core.ids import MAX_MEMBERS, STATEMENT_VERSION, ZERO_DIGEST, canonical, digest_of
+from bftkit.core.leader_schedule import LeaderSchedule, schedule_of
 from bftkit.core.membership import Members, Membership, sorted_by_name
 from bftkit.core.quorum import FaultModel, Quorum
 
 MAX_SESSION_WINDOW = 1 << 24
 """Maximum allowed value of `Limits.session_window`."""
-
-GroupDigests = Annotated[tuple[Digest, ...], Meta(max_length=MAX_GROUPS)]
-"""One digest for each group of a sharded cluster."""
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -79,7 +76,6 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration that all replicas of an epoch share."""
 
     cluster: Name
-    group: Number
     epoch: Number
     engine: Name
     engine_version: Name
@@ -105,8 +101,6 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     The value is identical in all epochs, and is omitted from the encoding if unset.
     """
-    first_turn: Number | msgspec.UnsetType = msgspec.UNSET
-    """The epoch's starting offset in the leader schedule, set only for groups in a sharded cluster."""
     authorities: Authorities = ()
     """The organizations that admit nodes and clients; empty in a group without TLS, which admits every client."""
 
@@ -140,37 +134,12 @@ class EpochConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Build the leader schedule from the members' leader shares.
 
         Returns:
-            The schedule, starting at `first_turn`.
+            The schedule.
 
         Raises:
             ValueError: A leader share is out of range.
         """
-        return schedule_of([member.leader_share for member in sorted_by_name(self.members)], self.first_turn or 0)
-
-    def first_leader(self) -> str:
-        """Look up the leader of view 0.
-
-        Returns:
-            The member's name.
-        """
-        return sorted_by_name(self.members)[self.leaders().leader(0)].name
-
-    def led_by(self, name: str) -> "EpochConfig":
-        """Rotate the leader schedule so that a given member leads first.
-
-        Args:
-            name: The member's name.
-
-        Returns:
-            A new configuration. It differs from this configuration even if the first leader is unchanged.
-
-        Raises:
-            ValueError: No member has this name.
-        """
-        members = sorted_by_name(self.members)
-        order = [members[index].name for index in weighted_order([member.leader_share for member in members])]
-        turn = order.index(name)
-        return msgspec.structs.replace(self, first_turn=turn + len(order) if turn == self.first_turn else turn)
+        return schedule_of([member.leader_share for member in sorted_by_name(self.members)])
 
     def names(self) -> tuple[str, ...]:
         """List the members and learners.
@@ -228,11 +197,6 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Only the first epoch may set them.
     """
-    groups: GroupDigests | msgspec.UnsetType = msgspec.UNSET
-    """The `cluster_digest` of each group in a sharded cluster, by group number.
-
-    Only the first epoch sets them.
-    """
 
     @property
     def is_restored(self) -> bool:
@@ -246,7 +210,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             The 32-byte digest that identifies the epoch.
         """
         # Use the configuration's own digest, which is independent of the order in which the replicas are listed.
-        optional = [each for each in (self.arguments, self.groups) if each is not msgspec.UNSET]
+        optional = () if self.arguments is msgspec.UNSET else (self.arguments,)
         return digest_of("genesis", (self.config.digest(), self.start, self.parent, *optional))
 
     def first_epoch_problem(self) -> str | None:
@@ -267,37 +231,29 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return None
 
     def cluster_digest(self) -> bytes:
-        """Hash what both ends of a connection must agree on: cluster name, group, members and keys.
+        """Identify the cluster by its name and its first members and keys, given the genesis of its first epoch.
 
-        The handshake compares the other settings individually, so that it can report which one differs.
+        Signed transactions name this digest, and both ends of a connection must agree on it. The handshake compares the
+        other settings individually, so that it can report which one differs.
 
         Returns:
-            The 32-byte digest.
+            The 32-byte digest. A restore or an import changes it, but a reconfiguration does not.
         """
         members = tuple((member.name, member.public_key) for member in self.config.membership().members)
         # A restored cluster is distinct from the original, even if it has the same name and keys.
         origin = (self.start, self.parent) if self.is_restored else ()
-        return digest_of("cluster", (self.config.cluster, self.config.group, members, *origin))
-
-    def cluster_id(self) -> bytes:
-        """Identify the whole cluster in signed transactions, given the genesis of any group's first epoch.
-
-        Returns:
-            The `cluster_digest` of group 0. A restore or an import changes it, but a reconfiguration does not.
-        """
-        return self.groups[0] if self.groups else self.cluster_digest()
+        return digest_of("cluster", (self.config.cluster, members, *origin))
 
     def domain(self) -> bytes:
         """Compute the domain separator for the epoch's signatures.
 
         Returns:
-            32 bytes that bind a signature to the statement format, cluster, group, epoch and engine.
+            32 bytes that bind a signature to the statement format, cluster, epoch and engine.
         """
         config = self.config
         fields = (
             STATEMENT_VERSION,
             config.cluster,
-            config.group,
             config.epoch,
             self.digest(),
             config.engine,

@@ -47,9 +47,6 @@ The same limit applies to its learners, and to its operators.
 MAX_REPLICAS = 2 * MAX_MEMBERS
 """Maximum number of members and learners together."""
 
-MAX_GROUPS = 256
-"""Maximum number of groups in a sharded cluster."""
-
 ReplicaIndex = Annotated[int, msgspec.Meta(ge=0, lt=MAX_REPLICAS)]
 """A replica's zero-based index in an epoch's membership.
 

@@ -197,12 +197,11 @@ def _have_hitting_set(runs: list[int], size: int) -> bool:
     return False
 
 
-def schedule_of(shares: Sequence[int], first_turn: int = 0) -> LeaderSchedule:
+def schedule_of(shares: Sequence[int]) -> LeaderSchedule:
     """Build a leader schedule.
 
     Args:
         shares: The shares by member index.
-        first_turn: The offset of view 0 in the cycle.
 
     Returns:
         A schedule in which members lead in proportion to their shares.
@@ -212,8 +211,6 @@ def schedule_of(shares: Sequence[int], first_turn: int = 0) -> LeaderSchedule:
     """
     if not all(1 <= share <= MAX_LEADER_SHARE for share in shares):
         raise ValueError(f"leader shares must be between 1 and {MAX_LEADER_SHARE}, got {_listed(shares)}")
-    if len(set(shares)) <= 1 and not first_turn:
+    if len(set(shares)) <= 1:
         return RoundRobin(len(shares))
-    order = weighted_order(shares)
-    skipped = first_turn % len(order)
-    return WeightedRoundRobin(order[skipped:] + order[:skipped])
+    return WeightedRoundRobin(weighted_order(shares))

@@ -89,7 +89,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
     def __init__(self) -> None:
         super().__init__()
         self._since = 0.0
-        self._counts: Counter[tuple[str, int, str, str]] = Counter()
+        self._counts: Counter[tuple[str, int, str]] = Counter()
 
     def emit(self, record: logging.LogRecord) -> None:
         if not 0 <= record.created - self._since < REPEATS_S or len(self._counts) >= MAX_DISTINCT:
@@ -103,7 +103,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
         if record.levelno > logging.DEBUG:
             # Warnings that differ only in an address or a duration are repeats. In info messages, the numbers matter.
             text = _NUMBER.sub("N", text) if record.levelno >= logging.WARNING else text
-            kind = record.name, record.levelno, str(getattr(record, "group", "")), text[:1_000]
+            kind = record.name, record.levelno, text[:1_000]
             self._counts[kind] += 1
             if self._counts[kind] > MAX_REPEATS:
                 return
@@ -112,7 +112,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
     def report_repeats(self) -> None:
         """Log how often each message was suppressed, and reset the counters."""
         counts, self._counts = self._counts, Counter()
-        for (name, level, _, text), count in list(counts.items()):
+        for (name, level, text), count in list(counts.items()):
             if (more := count - MAX_REPEATS) > 0:
                 record = logging.LogRecord(name, level, "", 0, "%d more times: %s", (more, text), None)
                 vars(record).update(event="repeated", count=more)

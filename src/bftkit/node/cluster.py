@@ -19,11 +19,10 @@ from bftkit.app.typed.calls import RowProofs, TypedCalls
 from bftkit.app.typed.machine import Application, state_machine_of
 from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.relay import Relay
-from bftkit.app.typed.routing import GroupAccess, in_all
 from bftkit.app.typed.row_proof import RowEvidence
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.subscriptions import Subscriptions
-from bftkit.client.receipt import CommandId, CommandIdInGroup, Receipt, unknown_if_closed
+from bftkit.client.receipt import CommandId, Receipt, unknown_if_closed
 from bftkit.client.reconfigure import date_of
 from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.bounds import bounds_problem
@@ -31,7 +30,7 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineContext
 from bftkit.core.epoch import EpochConfig, Genesis, Governed, Limits, Operators
 from bftkit.core.genesis_arguments import encode_arguments
-from bftkit.core.ids import MAX_GROUPS, canonical
+from bftkit.core.ids import canonical
 from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Member
 from bftkit.errors import ConfigurationError, NotReady, OutcomeUnknown
@@ -41,7 +40,7 @@ from bftkit.host.embedding.lifetime import Openable
 from bftkit.host.network.memory import MemoryNetwork
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.memory import MemoryStorage
-from bftkit.node.backup.from_export import import_export, imported_file
+from bftkit.node.backup.from_export import IMPORTED_FILE, import_export
 from bftkit.node.backup.progress import log_progress
 from bftkit.node.components import CustomizeComponents, NodeComponents
 from bftkit.node.history.own_feed import own_feed
@@ -78,11 +77,9 @@ class _AdvancedClock:
 class _SignedCalls(TypedCalls):
     """Submits calls signed with a given client key."""
 
-    def __init__(self: Self, key: SigningKey, cluster: "Cluster") -> None:
+    def __init__(self, key: SigningKey, cluster: "Cluster") -> None:
         self._key = key
         self._node = cluster._first_node
-        self._count = cluster._count
-        self._groups = [type(self)(key, group) for group in cluster._groups]
 
     async def submit(self, command: bytes, *, timeout: float = 10.0) -> Receipt:
         """Submit one command (see `Node.submit`)."""
@@ -103,7 +100,7 @@ class _SignedCalls(TypedCalls):
         await self._node()._require_schema(procedure, call, timeout)
 
 
-def _require_arguments(members: int, factory: Callable[[], Application], groups: int) -> None:
+def _require_arguments(members: int, factory: Callable[[], Application]) -> None:
     if callable(members):
         raise ConfigurationError(
             "`members` must be an integer, got a callable: pass the count first, e.g. Cluster.in_memory(4, Counter)"
@@ -111,25 +108,14 @@ def _require_arguments(members: int, factory: Callable[[], Application], groups:
     if (hasattr(factory, "__bftkit_name__") or hasattr(factory, "apply")) and not isinstance(factory, type):
         kind = type(factory).__name__
         raise ConfigurationError(f"`factory` must be a class, not an instance: pass {kind}, not {kind}()")
-    if not 1 <= groups <= MAX_GROUPS:
-        raise ConfigurationError(f"`groups` must be between 1 and {MAX_GROUPS}, got {groups}")
 
 
-class _StartFiles:
-    """A temporary directory that is removed when no group refers to it any longer."""
-
-    def __init__(self) -> None:
-        self.path = Path(mkdtemp(prefix="bftkit-"))
-        weakref.finalize(self, shutil.rmtree, self.path, ignore_errors=True)
-
-
-class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
+class Cluster(Openable, TypedCalls, RowProofs, Subscriptions):
     """A cluster of real nodes that run in one process, with an in-memory network and storage.
 
     ``async with Cluster.in_memory(4, Counter) as cluster: await cluster.call(Counter.add, 5)``
 
-    `call`, `submit`, `query` and `prove` go to the first running node. Subscriptions use all nodes. A cluster with
-    several groups routes calls like a `Client`; use `group(number)` to reach a group's `network`, `start` and `stop`.
+    `call`, `submit`, `query` and `prove` go to the first running node. Subscriptions use all nodes.
     """
 
     def __init__(
@@ -155,7 +141,8 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """Customizes a node's components each time the node starts (see `in_memory`)."""
         self.genesis: Genesis = genesis
         self.network: MemoryNetwork = MemoryNetwork()
-        self._nodes: list[Node] = []
+        self.nodes: list[Node] = []
+        """The running nodes, sorted by name."""
         self._options = options
         self._keys = keys
         self._factory = factory
@@ -163,7 +150,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._storages: dict[str, Storage] = {name: MemoryStorage() for name in keys}
         self._home: Home | None = None
         self._ahead = timedelta()
-        self._start_files: _StartFiles | None = None
+        self._start_file: Path | None = None
         self.tuning: ReplicaTuning | None = None
         self.operator: SigningKey | None = None
         """The operator key that the nodes use to request reconfigurations."""
@@ -176,12 +163,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
     @property
     def cluster_id(self) -> bytes:
         """The 32-byte ID that signed transactions for this cluster must name."""
-        return self.genesis.cluster_id()
-
-    @property
-    def nodes(self) -> list[Node]:
-        """The running nodes, sorted by group and name."""
-        return [node for group in self._groups for node in group.nodes] or self._nodes
+        return self.genesis.cluster_digest()
 
     @classmethod
     def in_memory(
@@ -189,7 +171,6 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         members: int,
         factory: Callable[[], Application],
         *,
-        groups: int = 1,
         engine: str = "pbft",
         options: dict[str, Any] | None = None,
         limits: Limits | None = None,
@@ -201,9 +182,8 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         """Create an in-memory cluster.
 
         Args:
-            members: Number of nodes in each group.
+            members: Number of nodes.
             factory: Creates the state machine of each node; usually the application class.
-            groups: Number of groups.
             engine: Name of the consensus engine.
             options: Engine options that differ from the defaults.
             limits: The cluster's limits, or None for the defaults.
@@ -218,9 +198,9 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             The cluster, not yet running. Start it with ``async with``.
 
         Raises:
-            ConfigurationError: The factory, options, limits, initial state, or number of members or groups is invalid.
+            ConfigurationError: The factory, options, limits, initial state, or number of members is invalid.
         """
-        _require_arguments(members, factory, groups)
+        _require_arguments(members, factory)
         spec = load_engine(engine)
         if members < spec.min_members:
             raise ConfigurationError(f"too few members: {engine} needs at least {spec.min_members}, got {members}")
@@ -237,7 +217,6 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         machine = state_machine_of(factory())
         config = EpochConfig(
             cluster="in-memory",
-            group=0,
             epoch=0,
             engine=spec.name,
             engine_version=spec.version,
@@ -256,29 +235,16 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         genesis = Genesis(config, EMPTY_CHECKPOINT, arguments=encode_arguments(genesis_arguments))
         cluster = cls(genesis, chosen, keys, factory, [machine])
         cluster.operator, cluster.adapt = operator, adapt
-        return cluster._divided(groups, initial_state)
-
-    def _divided(self, count: int, initial_state: str | os.PathLike[str] | None) -> Self:
-        """Split this cluster into `count` groups on the same machines, and import their initial state.
-
-        The cluster must never have been started.
-        """
-        replace, first = msgspec.structs.replace, self.genesis
-        alone = [replace(first, config=replace(first.config, group=number)) for number in range(count)]
         if initial_state is not None:
-            self._start_files, machine = _StartFiles(), state_machine_of(self._factory())
-            alone = import_export(Path(initial_state), machine, alone, self._start_files.path, log_progress)
-        if count == 1:
-            self.genesis = alone[0]
-            return self
-        digests = tuple(each.cluster_digest() for each in alone)
-        self._groups = [
-            type(self)(replace(each, groups=digests), self._options, self._keys, self._factory, ()) for each in alone
-        ]
-        for number, group in enumerate(self._groups):
-            group._number, group._count, group._start_files = number, count, self._start_files
-        self.genesis, self._count = self._groups[0].genesis, count
-        return self
+            cluster._import(Path(initial_state))
+        return cluster
+
+    def _import(self, export: Path) -> None:
+        """Make an export the first state, and keep its start file for as long as this cluster exists."""
+        directory, machine = Path(mkdtemp(prefix="bftkit-")), state_machine_of(self._factory())
+        weakref.finalize(self, shutil.rmtree, directory, ignore_errors=True)
+        self.genesis = import_export(export, machine, self.genesis, directory, log_progress)
+        self._start_file = directory / IMPORTED_FILE
 
     async def __aenter__(self) -> Self:
         """Start all nodes and wait up to 10 seconds for them to become ready.
@@ -295,14 +261,10 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             raise NotReady("this cluster is already running; close it first, or create another one")
         self._home = Home("this cluster")
         try:
-            for group in self._groups:
-                group.operator, group.adapt = self.operator, group.adapt or self.adapt
-                group.tuning = group.tuning or self.tuning
-            await in_all(self._groups, Cluster.__aenter__)
-            for name in () if self._groups else sorted(self._keys):
+            for name in sorted(self._keys):
                 await self.start(name)
             with anyio.move_on_after(_READY_S):
-                for node in self._nodes:
+                for node in self.nodes:
                     await self._ready_or_failed(node)
         except BaseException as error:
             await self.__aexit__(type(error), error, error.__traceback__)
@@ -329,18 +291,14 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._home.require()
         self._home = None
         nodes = AsyncExitStack()
-        for group in self._groups:
-            nodes.push_async_exit(group)
-        while self._nodes:
-            nodes.push_async_exit(self._nodes.pop(0))
+        while self.nodes:
+            nodes.push_async_exit(self.nodes.pop(0))
         await nodes.__aexit__(kind, error, traceback)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {', '.join(self._keys)}>"
 
     def _require_running(self) -> None:
-        if self._groups:
-            raise ConfigurationError(self._needs_group())
         if self._home is None:
             raise NotReady("the cluster is not running: start it with `async with`", is_final=True)
         self._home.require()
@@ -359,7 +317,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             NotReady: The cluster is not running.
         """
         self._require_running()
-        if name in [node.name for node in self._nodes]:
+        if name in [node.name for node in self.nodes]:
             raise ConfigurationError(f"{name} is already running: call `stop` before starting it again")
         spec = load_engine(self.genesis.config.engine)
         own = self.genesis.config.membership().index(name)
@@ -372,13 +330,13 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             storage=self._storages[name],
             transport=self.network.transport(name),
             operators=(self.operator,) if self.operator is not None else (),
-            start_file=None if self._start_files is None else imported_file(self._start_files.path, self._number),
+            start_file=self._start_file,
         )
         machine = self._first.pop() if self._first else self._factory()
         parts = parts if self.adapt is None else self.adapt(parts)
         node = Node(msgspec.structs.replace(parts, clock=_AdvancedClock(parts.clock, lambda: self._ahead)), machine)
         await node
-        self._nodes = sorted([*self._nodes, node], key=lambda running: running.name)
+        self.nodes = sorted([*self.nodes, node], key=lambda running: running.name)
         return node
 
     async def stop(self, name: str) -> None:
@@ -394,12 +352,12 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             NotReady: The cluster is not running.
         """
         self._require_running()
-        node = next((node for node in self._nodes if node.name == name), None)
+        node = next((node for node in self.nodes if node.name == name), None)
         if node is None:
             raise ConfigurationError(
                 f"cannot stop: {name} is {'not running' if name in self._keys else 'not a member of this cluster'}"
             )
-        self._nodes.remove(node)
+        self.nodes.remove(node)
         await node.close()
 
     async def advance(self, by: timedelta, *, timeout: float = 10.0) -> None:
@@ -416,15 +374,12 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
             ConfigurationError: `by` is not a non-negative timedelta, or the limit `clock_ms` is 0.
             NotReady: The agreed time did not catch up within the timeout. The clocks remain advanced.
         """
-        if self._groups:
-            await in_all(self._groups, lambda group: group.advance(by, timeout=timeout))
-            return
         settings = self._first_node().runtime.replica.settings
         if not isinstance(cast("object", by), timedelta) or by < timedelta():
             raise ConfigurationError(f"`by` must be a non-negative timedelta, not {by!r}")
         if not settings.limits.clock_ms:
             raise ConfigurationError("agreed time is disabled: clock_ms is 0; set a positive clock_ms in `limits`")
-        running = [node.runtime for node in self._nodes if node.runtime.is_running]
+        running = [node.runtime for node in self.nodes if node.runtime.is_running]
         if max(runtime.changes.shown_ms() for runtime in running) + by // timedelta(milliseconds=1) > MAX_TIME_MS:
             raise ConfigurationError(f"cannot advance by {by}: the time would be after the year 9999")
         self._ahead += by
@@ -481,11 +436,10 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         Raises:
             OutcomeUnknown: The timeout expired again, or the node has stopped.
         """
-        group = self.group(command_id.group) if isinstance(command_id, CommandIdInGroup) else self
-        if not any(node.runtime.is_running for node in group._nodes):
+        if not any(node.runtime.is_running for node in self.nodes):
             raise OutcomeUnknown(command_id, "no node of this cluster is running", is_final=True)
         with unknown_if_closed(command_id):
-            return await group._first_node().resubmit(command_id, timeout=timeout)
+            return await self._first_node().resubmit(command_id, timeout=timeout)
 
     async def query(self, request: bytes, *, timeout: float = 5.0) -> bytes:
         """Query the first running node.
@@ -520,7 +474,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
         self._require_running()
         return own_feed(
             list(self._keys),
-            lambda name: next((node.runtime for node in self._nodes if node.name == name), None),
+            lambda name: next((node.runtime for node in self.nodes if node.name == name), None),
             self._require_running,
             self.genesis,
         )
@@ -533,7 +487,7 @@ class Cluster(Openable, TypedCalls, RowProofs, Subscriptions, GroupAccess):
 
     def _first_node(self) -> Node:
         self._require_running()
-        for node in self._nodes:
+        for node in self.nodes:
             if node.runtime.is_running:
                 return node
         raise NotReady("no node of this cluster is running: start a node with `Cluster.start`")

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import msgspec
 
-from bftkit.client.admin_messages import OfferEpochs
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey
@@ -134,11 +133,6 @@ class NodeComponents(msgspec.Struct, kw_only=True):
     """A callback that updates the node's handshake identity at the start of each epoch.
 
     The callback receives the epoch's configuration and the node's key in that epoch.
-    """
-    on_offer: Callable[[OfferEpochs, bool], None] = lambda offer, is_own: None
-    """Called with an epoch chain from an operator, which may show that the group has moved to other machines.
-
-    The second argument is true if the operator is from this node's organization. May raise Rejected or NotReady.
     """
     present_program: Callable[[str, bytes], None] = lambda name, first_schema: None
     """Called once, before any connection is made, with the application's name and initial schema."""

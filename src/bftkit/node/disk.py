@@ -40,14 +40,14 @@ class ReplicaDisk:
         Returns:
             The index of the last durable record, or None if the disk is full.
         """
-        self._hit("shard.before_sync")
+        self._hit("driver.before_sync")
         try:
             durable = self.log.flush_and_sync()
         except StorageFull:
             return None
-        self._hit("shard.after_sync")
+        self._hit("driver.after_sync")
         if trim_below:
-            self._hit("shard.before_trim")
+            self._hit("driver.before_trim")
             with suppress(StorageFull):  # trimming writes the mark; the next trim deletes these records, too
                 self.log.trim(trim_below)
                 self.trimmed_below = trim_below

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from time import perf_counter_ns
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import anyio
 import msgspec
@@ -38,11 +38,13 @@ from bftkit.replication.member.history.effects import (
 )
 from bftkit.replication.member.member import MemberMachine
 from bftkit.replication.member.reads import Read
-from bftkit.replication.observer.machine import ObserverMachine
 from bftkit.replication.replica import outputs
 from bftkit.replication.replica.replica import Replica
 
-M = TypeVar("M", bound=MemberMachine | ObserverMachine)
+if TYPE_CHECKING:  # a member does not load the observer
+    from bftkit.replication.observer.machine import ObserverMachine
+
+M = TypeVar("M", bound="MemberMachine | ObserverMachine")
 
 MAX_INLINE_BYTES = 32 * 1024
 """Maximum number of bytes to write and sync inline on the event loop."""
@@ -213,7 +215,7 @@ class MachineDriver(Generic[M]):
             for effect in member.turn(now, only_results=only_results):
                 performers.get(type(effect), self._on_report)(effect)
             only_results = True
-            self._hit("shard.before_flush")
+            self._hit("driver.before_flush")
             self._flush()
             if self._wanted_sync is not None:
                 self._begin_sync(self._wanted_sync)
@@ -344,7 +346,7 @@ class MemberDriver(MachineDriver[MemberMachine]):
             self._send(effect.peer, body_frame(*body))
 
     def _send(self, peer: str, encoded: Encoded) -> None:
-        self._hit("shard.before_send")
+        self._hit("driver.before_send")
         if self._transport.send(peer, encoded.priority, encoded.buffers):
             self.counters.messages_sent += 1
         else:

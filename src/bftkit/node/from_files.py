@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from hashlib import sha256
-from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -19,7 +18,6 @@ from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.addresses import address_hints, own_addresses
 from bftkit.host.config.chain_file import GENESIS_FILE, ChainFile, read_proved_chain
 from bftkit.host.config.comparison import KEPT_SETTINGS
-from bftkit.host.config.groups import GroupGenesis, group_genesis
 from bftkit.host.config.hosts import host_key
 from bftkit.host.config.loader import (
     NODE_FILE,
@@ -28,7 +26,6 @@ from bftkit.host.config.loader import (
     consensus_settings,
     engine_options,
     first_genesis,
-    group_config,
     load_genesis,
     load_node_config,
 )
@@ -69,11 +66,6 @@ _LOGGER = logging.getLogger("bftkit.node")
 
 FIRST_GENESIS_FILE = "first-genesis.toml"
 """File name under which a node saves a copy of its genesis file on first start."""
-ABSENT_FILE = "absent.json"
-"""Name of the file that records that a group has moved away from this machine.
-
-The file is in the group's data directory and holds an epoch chain whose last epoch excludes this machine.
-"""
 _APPLICATION_NAME, _MIN_FAULTS = "cluster.application_name", "cluster.min_faults"
 _IMMUTABLE_SETTINGS = (_APPLICATION_NAME, _MIN_FAULTS)
 """Genesis settings that a reconfiguration cannot change."""
@@ -87,13 +79,12 @@ class EditedGenesis(ConfigurationError):
     REMEDY = f"If the other members have the earlier value, undo the edit. {KEPT_SETTINGS}"
 
 
-def node_parts(path: str | Path, clock: Clock | None = None, group: int | None = None) -> NodeComponents:
+def node_parts(path: str | Path, clock: Clock | None = None) -> NodeComponents:
     """Build a node's components from its configuration files.
 
     Args:
         path: The node's configuration file, or the directory that contains it.
         clock: The node's clock. Defaults to the system clock.
-        group: The group number. In a sharded cluster, a machine runs one node per group.
 
     Returns:
         The components, ready to pass to `Node`.
@@ -101,7 +92,7 @@ def node_parts(path: str | Path, clock: Clock | None = None, group: int | None =
     Raises:
         ConfigurationError: The configuration, genesis or key files are invalid.
     """
-    return parts_of(group_config(load_node_config(path, load_engines()), group), clock or SystemClock())
+    return parts_of(load_node_config(path, load_engines()), clock or SystemClock())
 
 
 @reading_files()
@@ -110,10 +101,6 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
 
     The possible errors are the same as for `node_parts`.
     """
-    if (Path(config.node.data) / ABSENT_FILE).is_file():
-        raise ConfigurationError(
-            f"cannot start group {config.genesis.cluster.group}: not assigned to machine {config.node.name}"
-        )
     prepare_data_dir(Path(config.node.data))  # before `_first_genesis` writes there
     first_start = _first_start(config)
     keys = own_keys(config)
@@ -173,19 +160,13 @@ def _require_first_fault_model(config: NodeConfig) -> None:
         )
 
 
-def is_placed(config: NodeConfig) -> bool:
-    """Return whether the local files show that this machine belongs to the group that `config` describes."""
-    has_joined = bool(config.node.chain) or any(member.name == config.node.name for member in config.genesis.members)
-    return has_joined and not (Path(config.node.data) / ABSENT_FILE).is_file()
-
-
 def own_chain(config: NodeConfig) -> ChainFile:
     """Read and verify the epoch chain that the node joined with.
 
     Raises:
         ConfigurationError: The chain file is invalid.
     """
-    return read_proved_chain(Path(config.node.chain), Path(config.node.genesis), config.genesis.cluster.group)
+    return read_proved_chain(Path(config.node.chain), Path(config.node.genesis))
 
 
 def own_keys(config: NodeConfig) -> KeyFiles | SignerLink:
@@ -351,16 +332,9 @@ def links_until_joined(chain: ChainFile, config: NodeConfig) -> tuple[EpochTrans
 
     The result is empty for a founding member. A node joins in the first epoch that lists its name and key, so a longer
     chain gives the same result.
-
-    A machine in a sharded cluster may have belonged to the group before, with a different log. In that case, the most
-    recent arrival is used, and any of the machine's keys may match.
     """
     name, epochs = config.node.name, (chain.genesis.config, *(link.config for link in chain.links))
     keys = own_keys(config)
-    if isinstance(config.genesis, GroupGenesis):
-        arrivals = [new for old, new in pairwise(epochs) if name in new.names() and name not in old.names()]
-        if arrivals and key_listed_in(arrivals[-1], name, keys):
-            return chain.links[: arrivals[-1].epoch]
     for number, epoch in enumerate(epochs):
         if keys_of(epoch.members + epoch.learners).get(name) == keys.first.public_key:
             return chain.links[:number]
@@ -394,7 +368,6 @@ def _genesis_in_force(config: NodeConfig) -> GenesisConfig:
     if not kept.is_file():
         return config.genesis
     first = load_genesis(kept, load_engines())
-    first = group_genesis(first, config.genesis.cluster.group if first.groups else None)
     cluster = msgspec.structs.replace(config.genesis.cluster, engine=first.cluster.engine)
     genesis = msgspec.structs.replace(config.genesis, cluster=cluster, engine_options=first.engine_options)
     before, now = dict(consensus_settings(first)), dict(consensus_settings(genesis))

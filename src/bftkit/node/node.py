@@ -155,7 +155,6 @@ class Node(EmbeddedNode):
         self._runtime = NodeRuntime(machine, parts)
         super().__init__(parts.settings.name, self._runtime.run)
         self._first_genesis = parts.first_genesis
-        self._count = len(parts.first_genesis.groups or ()) or 1
 
     @classmethod
     def open(
@@ -165,7 +164,6 @@ class Node(EmbeddedNode):
         *,
         adapt: CustomizeComponents | None = None,
         clock: Clock | None = None,
-        group: int | None = None,
     ) -> Self:
         """Create a node from its configuration files.
 
@@ -174,7 +172,6 @@ class Node(EmbeddedNode):
             machine: The application instance to replicate.
             adapt: Replaces components, such as the storage or the transport.
             clock: The clock for all components. Defaults to the system clock.
-            group: In a sharded cluster, the number of the group that this node belongs to.
 
         Returns:
             The node, not yet running. Start it with ``async with``, or await it and call `close` when done.
@@ -182,7 +179,7 @@ class Node(EmbeddedNode):
         Raises:
             ConfigurationError: The configuration, genesis or key files are invalid.
         """
-        parts = node_parts(path, clock, group)
+        parts = node_parts(path, clock)
         return cls(parts if adapt is None else adapt(parts), machine)
 
     @property
@@ -273,7 +270,7 @@ class Node(EmbeddedNode):
             registry: The registry to use. Defaults to the global registry.
 
         Raises:
-            ConfigurationError: The registry already has a running node with the same cluster, group and name, or other
+            ConfigurationError: The registry already has a running node with the same cluster and name, or other
                 metrics with conflicting names.
         """
         from bftkit.node.monitoring.collector import export

@@ -73,13 +73,13 @@ _LOGGER = logging.getLogger("bftkit.process")
 
 
 class _Role(NamedTuple):
-    """The process behaviour that differs between a member, a sharded machine and an observer."""
+    """The process behaviour that differs between a member and an observer."""
 
     node: BackgroundNode
     why_not_ready: WhyNotReady
     begin: Callable[[anyio.abc.TaskGroup], Awaitable[None]]
     """A callback that is invoked after the node has started."""
-    reload: Callable[[NodeConfig], Awaitable[None]] | None = None
+    reload: Callable[[NodeConfig], None] | None = None
 
 
 @ignoring_sighup()
@@ -98,28 +98,19 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
         The exit code for the process.
 
     Raises:
-        ConfigurationError: The node's files are invalid, or `adapt` or `clock` was passed for an observer or a sharded
-            machine.
+        ConfigurationError: The node's files are invalid, or `adapt` or `clock` was passed for an observer.
     """
-    parse_failpoints(os.environ.get(VARIABLE, ""))  # validate early, even if only workers use the failpoints
+    parse_failpoints(os.environ.get(VARIABLE, ""))  # validate early
     settings = _load_settings(Path(path))
     _warn_of_misspelled_variables(settings)
-    is_adapted = adapt is not None or clock is not None
     if isinstance(settings, ObserverFile):
-        if is_adapted:
+        if adapt is not None or clock is not None:
             raise ConfigurationError("`adapt` and `clock` are not supported for observers; omit them")
         own = settings.observer
         prepare_data_dir(Path(own.data))
         application = load_application(load_genesis(own.genesis, load_engines()).cluster.application, Path(own.data))
         _tune(own.max_clients, settings)
         make_role = partial(_observer, Path(path), application)
-    elif settings.genesis.groups:
-        if is_adapted:
-            raise ConfigurationError(
-                "`adapt` and `clock` are not supported for sharded nodes: use Node.open with `group`"
-            )
-        _set_log_level(settings)
-        make_role = partial(_machine, settings)
     else:
         check_dir(settings.node.data)  # before the application, which may write there
         application = load_application(settings.genesis.cluster.application, Path(settings.node.data))
@@ -148,7 +139,7 @@ def _set_log_level(settings: NodeConfig | ObserverFile) -> None:
     logging.getLogger().setLevel(own.log_level.upper())
 
 
-async def reloaded_settings(name: str, path: Path) -> NodeConfig | ObserverFile | None:
+async def _reloaded_settings(name: str, path: Path) -> NodeConfig | ObserverFile | None:
     """Reload a running node's settings and apply the log level.
 
     Returns:
@@ -242,22 +233,7 @@ def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeCompo
             text = f"{'listening for' if port.is_open else 'waiting to listen for'} clients at {port.address}"
         _log_listening(node, text, engine=runtime.settings.spec.name, clients=port and port.address)
 
-    async def reload(new: NodeConfig) -> None:
-        runtime.use_peers(new.peers)
-
-    return _Role(node, why_not_ready, begin, reload)
-
-
-def _machine(config: NodeConfig) -> _Role:
-    from bftkit.node.groups.supervisor import ShardedNode
-
-    node = ShardedNode.open(config.path)
-
-    async def begin(tasks: anyio.abc.TaskGroup) -> None:
-        groups = list(await node.status())
-        _log_listening(node, f"listening for groups {groups}", groups=groups)
-
-    return _Role(node, node.why_not_ready, begin, lambda new: node.reload())
+    return _Role(node, why_not_ready, begin, lambda new: runtime.use_peers(new.peers))
 
 
 def _observer(path: Path, application: StateMachine) -> _Role:
@@ -338,11 +314,11 @@ async def _reload_on_signal(
     with anyio.open_signal_receiver(signal.SIGHUP) as signals:
         task_status.started()
         async for _ in signals:
-            if (new := await reloaded_settings(role.node.name, path)) is None:
+            if (new := await _reloaded_settings(role.node.name, path)) is None:
                 continue
             if role.reload is not None and isinstance(new, NodeConfig):
                 with suppress(NotReady):  # the node is stopping
-                    await role.reload(new)
+                    role.reload(new)
             keys = list(keys_for_restart(first, new))
             level = logging.WARNING if keys or not _LOGGER.isEnabledFor(logging.INFO) else logging.INFO
             text = f"settings reloaded{'; these need a restart: ' if keys else ''}{', '.join(keys)}"

@@ -8,29 +8,25 @@ from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.first_state import begin
 from bftkit.app.execution.state_machine import application_name, supported_version
 from bftkit.app.typed.machine import typed_machine_in
-from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
+from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import Genesis
-from bftkit.core.statement import VerifySignature
 from bftkit.errors import ConfigurationError, CorruptLog
 from bftkit.host.clock import Clock
 from bftkit.host.storage.interface import Storage
 from bftkit.host.storage.snapshots.file import CHUNK_BYTES
 from bftkit.host.storage.snapshots.store import SnapshotStore
 from bftkit.node.backup.start_state import install_start
-from bftkit.node.disk import ReplicaDisk
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
 from bftkit.node.state.in_database import StateInDatabase
 from bftkit.node.state.in_files import StateInFiles
-from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, Restored, StateKeeper
+from bftkit.node.state.keeper import SNAPSHOT_DIRECTORY, StateKeeper
 from bftkit.node.state.program_file import ProgramCheck
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
-from bftkit.replication.observer.chain import ObservedChain
-from bftkit.replication.observer.evidence import KnownEpochs
 from bftkit.replication.replica.recovery import LoggedRecord, recover
 from bftkit.replication.replica.recovery_check import lost_height, start_problem
 from bftkit.replication.replica.replica import Replica
-from bftkit.replication.replica.settings import InstalledApplication, ReplicaSettings, ReplicaTuning
+from bftkit.replication.replica.settings import InstalledApplication, ReplicaSettings
 from bftkit.replication.replica.sync.state_transfer import PartialDownload
 
 
@@ -77,7 +73,7 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     """
     application = executor.application
     try:
-        settings = settings.running(_installed(executor, settings.genesis))
+        settings = settings.running(installed_application(executor, settings.genesis))
     except ValueError as error:
         raise ConfigurationError(str(error)) from error
     restored = state.restore_newest()
@@ -115,45 +111,8 @@ def recover_replica(  # noqa: PLR0913  # all that a node has found on its disk
     return replica
 
 
-def recover_observer(
-    first: Genesis,
-    executor: Executor,
-    disk: ReplicaDisk,
-    verify: VerifySignature,
-    find_engine: Callable[[str], EngineSpec],
-    tuning: ReplicaTuning | None = None,
-    *,
-    has_begun: bool = False,
-) -> ObservedChain:
-    """Recover an observer's executor and chain from the newest snapshot and the log.
-
-    `first` is the genesis of the first epoch.
-
-    Raises:
-        ConfigurationError: The log belongs to a member, or requires an engine or application that is not installed.
-    """
-
-    def settings_in(genesis: Genesis) -> ReplicaSettings:
-        spec = find_engine(genesis.config.engine)
-        return ReplicaSettings.of(genesis.config.members[0].name, genesis, spec, tuning, _installed(executor, first))
-
-    restored = disk.state.restore_newest()
-    if restored is None and disk.state.is_empty and not has_begun:
-        begin(executor.application, first)
-    certificate, head, links = restored or Restored(CheckpointCertificate(first.start, None), None, ())
-    chain = ObservedChain(KnownEpochs(first, verify), settings_in)
-    for link in links:
-        chain.epochs.add(link)
-    records = (LoggedRecord(item.index, item.kind, item.epoch, item.payload) for item in disk.log.records())
-    chain.recover(certificate, head, executor.changes.state, records, disk.log.next_index)
-    for digest, body in chain.bodies.items():
-        disk.bodies.recovered(digest, body.record)
-    disk.state.resume(chain.commits, chain.stable.checkpoint, has_peers=True)
-    chain.skip_damaged(executor.height, executor.changes.state)
-    return chain
-
-
-def _installed(executor: Executor, genesis: Genesis) -> InstalledApplication:
+def installed_application(executor: Executor, genesis: Genesis) -> InstalledApplication:
+    """Describe the application that an executor runs, for comparison with what the epochs require."""
     application, is_typed = executor.application, executor.rows is not None
     typed = typed_machine_in(application)
     return InstalledApplication(

@@ -398,7 +398,6 @@ class NodeRuntime(NodeTasks):
         self.clients: ClientFrames = ClientFrames(
             self.member.requests, driver.wake, self, self._start_task, self.traces
         )
-        group = parts.first_genesis.config.group if parts.first_genesis.groups else None
         holder = None if parts.certificate is None else holder_in(parts.certificate.files, clock)
         self.local: MemberClient = MemberClient(
             replica,
@@ -407,7 +406,6 @@ class NodeRuntime(NodeTasks):
             self.member.health.activity,
             self.slow_code.activity,
             spans,
-            group,
             holder,
         )
         self.on_frames: Callable[[str, list[Frame]], None] = driver.on_frames

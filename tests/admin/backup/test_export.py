@@ -3,7 +3,6 @@
 import shutil
 import subprocess
 import sys
-from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from pathlib import Path
@@ -14,7 +13,7 @@ import anyio
 import msgspec
 import pytest
 
-from bftkit import Client, Cluster, ConfigurationError, Node, ObserverNode, command
+from bftkit import Client, ConfigurationError, Node, ObserverNode
 from bftkit.admin.backup.export import export_backup
 from bftkit.admin.observers import new_observer
 from bftkit.admin.testnet import NewCluster, write_testnet
@@ -27,10 +26,11 @@ from bftkit.cli.main import FINE, USAGE, run
 from bftkit.client.config import cluster_of
 from bftkit.core.checkpoint import GENERATION_SPAN
 from bftkit.core.epoch import Limits
+from bftkit.host.config.genesis_schema import StartSection
 from bftkit.host.network.credentials import read_private_key
 from bftkit.node.backup.start_state import START_FILE
 from tests.admin.backup.clusters import running
-from tests.app.export.shop import END, HEADER, PLACEMENT, Shop, cluster_from, order, read_lines, write_lines
+from tests.app.export.shop import END, HEADER, Shop, cluster_from, order, read_lines, write_lines
 from tests.integration.tables import BankNet
 from tests.node.state.clusters import until
 
@@ -63,22 +63,18 @@ class Origin(NamedTuple):
     timers: dict[str, int]
 
     def lines(self):
-        header, *lines = read_lines(self.directory / "export")
-        return [header | {"placement": PLACEMENT}, *lines]
+        return read_lines(self.directory / "export")
 
 
 @pytest.fixture(scope="module")
 async def origin(tmp_path_factory, anyio_backend):
-    """The backup and the export of a cluster with two groups."""
-    found = Origin(new_shop(tmp_path_factory.mktemp("origin") / "net", groups=2), {}, {})
+    """The backup and the export of a cluster."""
+    found = Origin(new_shop(tmp_path_factory.mktemp("origin") / "net"), {}, {})
     backup = str(found.directory / "backup")
-    async with AsyncExitStack() as stack:
-        for group in range(2):
-            await stack.enter_async_context(Node.open(found.directory / "n0", Shop(), group=group))
-        client = await stack.enter_async_context(Client.open(found.directory, open_timeout_s=60))
+    async with Node.open(found.directory / "n0", Shop()), Client.open(found.directory, open_timeout_s=60) as client:
         calls = client.within(60)
         for number, name in enumerate(NAMES):
-            await sell_once(client.group(client.group_of(UUID(int=number))), UUID(int=number))
+            await sell_once(client, UUID(int=number))
             await calls.call(Shop.put_for, name, name, 3_600)
             found.leases[name] = await calls.call(Locks.acquire, name, "ann", 3_600)
             await calls.call(Locks.acquire, name, "eve", 60, claim=60)
@@ -93,40 +89,36 @@ async def origin(tmp_path_factory, anyio_backend):
     return found
 
 
-@pytest.mark.parametrize("groups", [1, 2, 3, 4])
-@pytest.mark.quick("3")
-async def test_the_batteries_work_with_any_number_of_groups(origin, groups):
-    lines = [line for line in origin.lines() if line.get("command") != "remind" and line.get("field") != "sold"]
-    async with cluster_from([*lines[:-1], END], groups) as cluster:
+@pytest.mark.full
+async def test_the_batteries_continue_after_an_import(origin):
+    async with cluster_from(origin.lines()) as cluster:
         calls = cluster.within(60)
         for name in NAMES:
             assert await calls.call(Shop.get, name) == name
             assert await calls.call(Locks.lease, name) == origin.leases[name]
-            assert await calls.call(Locks.awaits_lock, name, "eve") == (groups == 2)
-            assert await calls.call(Queue.awaits_job, f"idle {name}", "eve") == (groups == 2)
+            assert await calls.call(Locks.awaits_lock, name, "eve")
+            assert await calls.call(Queue.awaits_job, f"idle {name}", "eve")
             await calls.call(Queue.push, name, "4")
         await cluster.advance(timedelta(hours=2), timeout=60)
-        assert sum(await calls.query_all(Shop.size)) == 0
+        assert await calls.call(Shop.size) == 0
         for name in NAMES:
             assert (await calls.call(Locks.acquire, name, "eve", 60)).token > GENERATION_SPAN
             for payload in "2341":
                 job = await calls.call(Queue.take, name, 60)
                 assert job.payload == payload
                 assert await calls.call(Queue.ack, job.number)
-        assert sum(await calls.query_all(Queue.unfinished)) == 0
+        assert await calls.call(Queue.unfinished) == 0
 
 
 @pytest.mark.full
-async def test_rows_timers_and_idempotency_keys_follow_their_keys(origin):
+async def test_rows_timers_and_idempotency_keys_come_along(origin):
     key = read_private_key(origin.directory / "client/keys/signing.key")
-    async with cluster_from(origin.lines(), 4) as cluster:
+    async with cluster_from(origin.lines()) as cluster:
         calls = cluster.within(60)
         for customer in (UUID(int=number) for number in range(len(NAMES))):
             assert await calls.call(Shop.orders_of, customer) == [customer.int]
-            group = cluster.group(cluster.group_of(customer))
-            assert await sell_once(group.signed_by(key), customer) is ClaimState.REPEATED
-        orders, sold, currencies = zip(*await calls.query_all(Shop.totals), strict=True)
-        assert (sum(orders), sum(sold), set(currencies)) == (len(NAMES), len(NAMES), {"EUR"})
+            assert await sell_once(cluster.signed_by(key), customer) is ClaimState.REPEATED
+        assert await calls.call(Shop.totals) == (len(NAMES), len(NAMES), "EUR")
         assert await calls.call(Shop.cancel, "a", origin.timers["a"])
         await cluster.advance(timedelta(hours=2), timeout=60)
         assert [name for name in NAMES if not await calls.call(Shop.is_reminded, name)] == ["a"]
@@ -136,15 +128,13 @@ async def test_an_export_that_lost_a_row_is_refused(origin):
     lines = origin.lines()
     lines.remove(next(line for line in lines if line.get("table") == "orders"))
     with pytest.raises(ConfigurationError, match=f"expected {len(lines) - 1}, found {len(lines) - 2}"):
-        cluster_from(lines, 2)
+        cluster_from(lines)
 
 
-async def test_an_export_needs_the_whole_backup_and_overwrites_nothing(origin, tmp_path):
+async def test_an_export_overwrites_nothing(origin, tmp_path):
     backup = origin.directory / "backup"
-    with pytest.raises(ConfigurationError, match="only one group"):
-        export_backup(backup / "group-0.backup", tmp_path / "file", print)
     with pytest.raises(ConfigurationError, match="already exists"):
-        export_backup(backup, backup / "group-0.backup", print)
+        export_backup(backup, backup, print)
     export_backup(backup, tmp_path / "file", print, generation=7)
     assert read_lines(tmp_path / "file")[0]["generation"] == 7
 
@@ -176,11 +166,9 @@ async def test_raised_limits_and_long_rows_come_along(tmp_path):
 
 
 def test_another_operator_can_reproduce_the_roots_from_the_file(tmp_path):
-    file = write_lines(tmp_path / "file", [HEADER | {"placement": PLACEMENT}, *map(order, range(9)), END])
-    created, audit = (new_shop(tmp_path / name, initial_state=file, groups=2, cluster_id=name) for name in "ab")
-    starts = [group.start for group in cluster_of(created).groups]
-    assert len(set(starts)) == 2
-    assert starts == [group.start for group in cluster_of(audit).groups]
+    file = write_lines(tmp_path / "file", [HEADER, *map(order, range(9)), END])
+    created, audit = (new_shop(tmp_path / name, initial_state=file, cluster_id=name) for name in "ab")
+    assert cluster_of(created).start == cluster_of(audit).start != StartSection()
 
 
 def test_a_bad_file_creates_nothing(tmp_path, capsys):
@@ -255,17 +243,3 @@ async def test_a_member_that_is_killed_while_loading_starts_again(tmp_path):
     async with Node.open(net / "n0", Shop()) as node:
         assert await node.within(60).call(Shop.size) == 200
         assert await node.within(60).call(Shop.get, "99") == "x" * 50_000
-
-
-class Rerouted(Shop, name="shop"):
-    @command(shard_by="branch")
-    def sell(self, customer: UUID, branch: str = "main") -> None:
-        self.sold += 1
-
-
-async def test_a_retry_is_recognized_after_the_shard_key_has_changed(origin, tmp_path):
-    key = read_private_key(origin.directory / "client/keys/signing.key")
-    file = write_lines(tmp_path / "file", origin.lines())
-    async with Cluster.in_memory(1, Rerouted, engine="raft", groups=2, initial_state=file) as cluster:
-        calls = cluster.group(cluster.group_of("main")).signed_by(key)
-        assert {await sell_once(calls, UUID(int=number)) for number in range(len(NAMES))} == {ClaimState.REPEATED}

@@ -106,12 +106,12 @@ async def call_with_key(node: Node, key: bytes) -> ClaimState:
     return decode_outcome((await node.submit(msgspec.msgpack.encode(call), timeout=60)).result).state
 
 
-def test_the_generation_is_above_that_of_every_group():
-    heights = [5, 2 * GENERATION_SPAN + 1]
-    assert (restore.new_generation(heights, None), restore.new_generation(heights, 7)) == (3, 7)
+def test_the_generation_is_above_that_of_the_backup():
+    height = 2 * GENERATION_SPAN + 1
+    assert (restore.new_generation(height, None), restore.new_generation(height, 7)) == (3, 7)
     for refused in (1, 2, LAST_GENERATION + 1):
         with pytest.raises(ConfigurationError, match="must be above 2"):
-            restore.new_generation(heights, refused)
+            restore.new_generation(height, refused)
 
 
 async def test_numbers_rise_with_each_restore_and_a_subscriber_learns_of_it(tmp_path):

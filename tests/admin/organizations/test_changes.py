@@ -33,7 +33,7 @@ def shown(old, new) -> str:
 
 
 def test_the_threshold_follows_the_number_of_organizations(tmp_path):
-    config, thresholds = assemble(tmp_path).configs[0], []
+    config, thresholds = assemble(tmp_path).config, []
     for new in map(read_public_file, publish(tmp_path, ["echo", "fern", "gale"])):
         learning = changes.with_organization(config, new)
         assert (learning.operators, learning.members) == (config.operators, config.members)
@@ -52,13 +52,13 @@ def test_the_threshold_follows_the_number_of_organizations(tmp_path):
 
 
 def test_expelling_a_candidate_keeps_the_threshold(tmp_path):
-    config = assemble(tmp_path, threshold=4).configs[0]
+    config = assemble(tmp_path, threshold=4).config
     learning = changes.with_organization(config, read_public_file(publish(tmp_path, ["echo"])[0]))
     assert changes.without_organization(learning, "echo") == replace(config, epoch=2)
 
 
 def test_a_further_member_brings_no_second_operator(tmp_path):
-    config = found(tmp_path).configs[0]
+    config = found(tmp_path).config
     (tmp_path / "dune/operator/signing.key").unlink()
     new = read_public_file(create_organization(tmp_path / "dune", "trade", {"dune-2": "two.example:1"}))
     learning = changes.with_organization(config, new)
@@ -68,7 +68,7 @@ def test_a_further_member_brings_no_second_operator(tmp_path):
 
 
 def test_a_candidate_cannot_take_what_belongs_to_another(tmp_path):
-    config, new = assemble(tmp_path).configs[0], read_public_file(publish(tmp_path, ["echo"])[0])
+    config, new = assemble(tmp_path).config, read_public_file(publish(tmp_path, ["echo"])[0])
     for fields, message in (
         ({"name": "acme"}, "organization name acme is taken"),
         ({"members": (replace(new.members[0], name="acme-1"),)}, "member name acme-1 is taken"),
@@ -80,7 +80,7 @@ def test_a_candidate_cannot_take_what_belongs_to_another(tmp_path):
 
 
 def test_a_new_operator_key_needs_an_organization(tmp_path):
-    config, key = assemble(tmp_path).configs[0], SigningKey.generate().public_key
+    config, key = assemble(tmp_path).config, SigningKey.generate().public_key
     kept = [("", each) for each in config.operators.keys[1:]]
     with pytest.raises(Rejected, match="write NAME=KEY"):
         with_operators(config, [*kept, ("", key)])
@@ -90,7 +90,7 @@ def test_a_new_operator_key_needs_an_organization(tmp_path):
 
 
 def test_warnings_apply_only_to_several_organizations(tmp_path):
-    config = assemble(tmp_path).configs[0]
+    config = assemble(tmp_path).config
     assert trust_risks(config) == []
     for fields, message in (
         ({"fault_model": FaultModel.CRASH}, "does not tolerate Byzantine faults"),
@@ -102,7 +102,7 @@ def test_warnings_apply_only_to_several_organizations(tmp_path):
 
 
 def test_the_next_key_issues_certificates_only_once_the_group_lists_it(tmp_path):
-    config, acme = found(tmp_path).configs[0], tmp_path / "acme"
+    config, acme = found(tmp_path).config, tmp_path / "acme"
     place, certificate = (ClusterDirectory(acme), acme / "authority"), acme / "acme-1/keys/certificate.pem"
     before = contents(acme)
     changes.adding_next_key(*place, is_dry_run=True)(config)
@@ -126,7 +126,7 @@ def test_the_next_key_issues_certificates_only_once_the_group_lists_it(tmp_path)
 
 
 def test_another_organization_cannot_block_an_address(tmp_path):
-    config, claimed = found(tmp_path).configs[0], ("two.example:1", "two.example:2")
+    config, claimed = found(tmp_path).config, ("two.example:1", "two.example:2")
     directory = ClusterDirectory(tmp_path / "acme")
     directory.new_member(config, "acme-2", claimed[0], others={"dune-1": claimed})
     assert directory.planned["acme-2"] == claimed
@@ -138,7 +138,7 @@ def test_an_organization_signs_first_for_a_new_key_under_its_name(tmp_path):
     def signs(name: str, *options: str) -> bool:
         return run(["engine", "sign", str(file), "--yes", "--cluster", str(tmp_path / name), *options]) == FINE
 
-    config, key, file = found(tmp_path).configs[0], SigningKey.generate().public_key, tmp_path / "request.json"
+    config, key, file = found(tmp_path).config, SigningKey.generate().public_key, tmp_path / "request.json"
     acme, *others = config.authorities
     for forged in (
         with_key(config, "acme-1", key),
@@ -161,7 +161,7 @@ def test_a_renewal_covers_remote_clients_unless_they_are_revoked(tmp_path):
 
 
 def test_an_old_public_file_cannot_bring_back_a_removed_key(tmp_path):
-    config, dune = assemble(tmp_path).configs[0], read_public_file(tmp_path / "dune/public.json")
+    config, dune = assemble(tmp_path).config, read_public_file(tmp_path / "dune/public.json")
     changes.require_current_file([config, without_member(config, "acme-1")], dune)
     with pytest.raises(Rejected, match="key of dune-1 was removed"):
         changes.require_current_file([config, without_member(config, "dune-1")], dune)

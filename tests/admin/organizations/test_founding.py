@@ -41,12 +41,11 @@ def test_the_order_of_files_and_arguments_does_not_change_the_genesis(tmp_path):
         cluster = NewCluster(application="absent:App", genesis_arguments=dict(arguments[::step]))
         founded = founding.assemble_genesis(files[::step], tmp_path / name, cluster)
     assert (tmp_path / "one").read_bytes() == (tmp_path / "two").read_bytes()
-    assert founded.configs[0].operators.threshold == 3
+    assert founded.config.operators.threshold == 3
 
 
-@pytest.mark.parametrize("groups", [1, 2])
-def test_each_directory_is_complete_and_has_only_its_own_keys(tmp_path, groups):
-    config = found(tmp_path, groups=groups).configs[0]
+def test_each_directory_is_complete_and_has_only_its_own_keys(tmp_path):
+    config = found(tmp_path).config
     assert run(["config", "check", *(str(tmp_path / name) for name in NAMES)]) == FINE
     assert {each.name for each in renew(tmp_path / "bolt")} == {"bolt-1", "client", "operator"}
     holders = {path.relative_to(tmp_path).parts[1] for path in tmp_path.glob("bolt/**/*.key")}
@@ -186,9 +185,9 @@ def test_each_organization_verifies_the_initial_state(tmp_path):
 
 def test_a_chain_must_start_from_the_genesis(tmp_path):
     founded, chain = assemble(tmp_path), tmp_path / "chain.json"
-    write_chain(chain, Genesis(assemble(tmp_path / "other").configs[0], EMPTY_CHECKPOINT), ())
+    write_chain(chain, Genesis(assemble(tmp_path / "other").config, EMPTY_CHECKPOINT), ())
     with pytest.raises(ConfigurationError, match="genesis that differs"):
-        founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", founded.fingerprint, chains=[chain])
+        founding.join_cluster(tmp_path / "acme", tmp_path / "genesis.toml", founded.fingerprint, chain=chain)
 
 
 def test_a_member_on_another_machine_is_not_created_again(tmp_path):

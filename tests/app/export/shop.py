@@ -15,7 +15,6 @@ from bftkit import Cluster, Index, Table, caller, command, genesis, now, query, 
 from bftkit.batteries.store import Store
 
 HEADER, END = {"format": "bftkit export 1"}, {"end": True}
-PLACEMENT = {"orders": "value.customer", "reminded": "key", "currency": "all", "sold": "group"}
 
 
 class Size(Enum):
@@ -38,32 +37,28 @@ class Shop(Store, name="shop"):
     def open(self, currency: str = "EUR") -> None:
         self.currency = currency
 
-    @command(shard_by="customer")
+    @command
     def sell(self, customer: UUID) -> None:
         self.orders[customer.int] = Order(customer, f"c{customer.int}")
         self.sold += 1
 
-    @command(shard_by="name")
+    @command
     def plan(self, name: str) -> int:
         return schedule(now() + timedelta(hours=1), Shop.remind, name)
 
-    @command(shard_by="name")
+    @command
     def cancel(self, name: str, timer: int) -> bool:
         return unschedule(timer)
 
-    @command(shard_by="name", internal=True)
+    @command(internal=True)
     def remind(self, name: str, length: int = 32) -> None:
         self.reminded[name] = caller()[:length]
 
-    @command(internal=True)
-    def sweep(self) -> None:
-        self.reminded.clear()
-
-    @query(shard_by="name")
+    @query
     def is_reminded(self, name: str) -> bool:
         return name in self.reminded
 
-    @query(shard_by="customer")
+    @query
     def orders_of(self, customer: UUID) -> list[int]:
         return list(self.orders.filter(customer=customer).keys())
 
@@ -88,8 +83,8 @@ def read_lines(path):
     return [*map(json.loads, path.read_bytes().splitlines())]
 
 
-def cluster_from(lines, groups=1, **more):
+def cluster_from(lines, **more):
     """Return a cluster that starts from a file, which no longer exists."""
     with TemporaryDirectory() as directory:
         file = write_lines(Path(directory, "shop.jsonl"), lines)
-        return Cluster.in_memory(1, Shop, engine="raft", groups=groups, initial_state=file, **more)
+        return Cluster.in_memory(1, Shop, engine="raft", initial_state=file, **more)

@@ -7,75 +7,55 @@ from uuid import UUID
 import pytest
 
 from bftkit import Cluster, ConfigurationError, command
-from bftkit.app.export.lines import ExportHeader, IdempotencyLine
-from bftkit.app.export.placement import LinePlacement
-from bftkit.app.typed.machine import interface_of
 from bftkit.core.epoch import Limits
-from bftkit.core.shard_router import group_of
 from bftkit.node.backup import from_export
-from tests.app.export.shop import END, HEADER, PLACEMENT, Shop, cluster_from, order, write_lines
+from tests.app.export.shop import END, HEADER, Shop, cluster_from, order, write_lines
 from tests.machines import KeyValue
 
 LATER = "2999-01-01T00:00:00Z"
-SOLD, CURRENCY = {"field": "sold", "value": 0}, {"field": "currency", "value": "EUR"}
+SOLD = {"field": "sold", "value": 0}
 TIMER = {"timer": 5, "due": LATER, "command": "remind", "arguments": {"name": "ann"}}
 ENTRY = {"table": "entries", "key": "a", "value": "b"}
-JOB = {"table": "queue.jobs", "key": 99, "value": {"number": 99, "queue": "q", "payload": "", "due": LATER}}
 KEY = ["", "", 0, str(UUID(int=1)), "2030-01-02", LATER, "1", "SMALL", []]
 KEYED = {"table": "keyed", "key": KEY, "value": None}
-OF_TWO = HEADER | {"groups": 2, "placement": PLACEMENT}
 
 REFUSED = {
-    "empty": (1, [], "1: missing header"),
-    "no header": (1, [order(1), END], "1: missing header"),
-    "other format": (1, [{"format": "bftkit export 2"}], "1: .*export 2"),
-    "truncated": (1, [HEADER, order(1)], "2: truncated file"),
-    "lost line": (1, [HEADER, order(1), "", END | {"lines": 2}], "4: wrong number .* expected 2, found 1"),
-    "added line": (2, [HEADER, ENTRY, END | {"lines": 0}], "3: wrong number .* expected 0, found 1"),
-    "cut line": (1, [HEADER, "", '{"table": "or'], "3: invalid or truncated JSON"),
-    "after the end": (1, [HEADER, END, order(1)], "3: unexpected line"),
-    "two headers": (1, [HEADER, HEADER], "2: unexpected second header"),
-    "time after 9999": (1, [HEADER | {"time": "9999-12-31T23:00:00-02:00"}, END], "1: time out of range"),
-    "due before year 1": (1, [HEADER, TIMER | {"due": "0001-01-01T00:00:00+02:00"}, END], "2: time out of range"),
-    "no object": (1, [HEADER, "[]"], "2: unknown kind of line"),
-    "deep": (1, [HEADER, "[" * 100_000], "2: "),
-    "unknown member": (1, [HEADER, order(1, shard=1)], "2: .*unknown field `shard`"),
-    "unknown table": (1, [HEADER, order(1, table="bftkit.timers")], "2: unknown table 'bftkit.timers'"),
-    "table as field": (1, [HEADER, SOLD | {"field": "orders"}], "2: unknown plain field 'orders'"),
-    "unknown attribute": (1, [HEADER, order(1, value={"x": 1})], "2: invalid value for orders: .*`x`"),
-    "wrong key": (1, [HEADER, order(1, key=1.5)], "2: invalid key for orders"),
-    "enum name": (1, [HEADER, KEYED], "2: invalid key for keyed: Invalid enum value 'SMALL': expected one of 's'"),
-    "duplicate key": (1, [HEADER, order(1), order(2, key="1"), END], "3: duplicate key 1 in orders"),
-    "unique index": (1, [HEADER, order(1), order(1, key=2), END], "3: .*unique index on orders"),
-    "duplicate entry": (2, [HEADER, ENTRY, ENTRY, END], "3: duplicate key 'a' in entries"),
-    "duplicate job": (2, [HEADER, JOB, JOB, END], "3: duplicate or unsorted key 99"),
-    "duplicate field": (1, [HEADER, SOLD, SOLD, END], "3: duplicate value for the field sold"),
-    "duplicate timer": (1, [HEADER, TIMER, TIMER, END], "3: duplicate timer number 5"),
-    "large row": (1, [HEADER, ENTRY | {"value": "x" * 1_000}], "2: .*header.*max_row_bytes"),
-    "high limit": (1, [HEADER | {"limits": {"max_row_bytes": 2**40}}], "1: invalid limit max_row_bytes"),
-    "large key": (1, [HEADER, ENTRY | {"key": "x" * Limits().max_key_bytes}], "2: .*max_key_bytes"),
-    "unknown command": (1, [HEADER, TIMER | {"command": "totals"}], "2: unknown or retired command"),
-    "wrong argument": (1, [HEADER, TIMER | {"arguments": {}}], "2: .*`name`"),
-    "no rule": (2, [HEADER, SOLD, END], "2: no placement rule for sold.*: currency, keyed, orders, reminded$"),
-    "timer without key": (2, [HEADER, TIMER | {"command": "sweep", "arguments": {}}], r"2: no .* for sweep\(\)"),
-    "unknown rule": (2, [HEADER | {"placement": {"order": "key"}}], "1: unexpected placement rule"),
-    "dropping rule": (2, [HEADER | {"placement": {"orders": "rebuilt"}}], "1: invalid placement rule"),
-    "wrong path": (2, [HEADER | {"placement": {"orders": "key.1"}}, order(1)], "2: cannot find the shard key"),
-    "wrong shard key": (4, [OF_TWO, order(1, group=1 - group_of(UUID(int=1), 2)), END], "2: wrong shard key"),
-    "unknown group": (4, [OF_TWO, SOLD | {"group": 2}], "2: unknown group 2"),
-    "lost group": (2, [OF_TWO | {"groups": 4}, SOLD | {"group": 3}], "2: cannot keep the group"),
-    "moved job": (2, [OF_TWO, JOB, END], '2: missing "group"'),
-    "merged timers": (1, [OF_TWO, TIMER | {"group": 0}, END], "2: ambiguous timer number"),
-    "merged sums": (1, [OF_TWO, SOLD | {"group": 0}, SOLD | {"group": 1}, END], "3: .*groups are merged"),
-    "unequal copies": (3, [OF_TWO, CURRENCY, CURRENCY | {"value": "USD"}, END], "3: .*groups are merged"),
+    "empty": ([], "1: missing header"),
+    "no header": ([order(1), END], "1: missing header"),
+    "other format": ([{"format": "bftkit export 2"}], "1: .*export 2"),
+    "truncated": ([HEADER, order(1)], "2: truncated file"),
+    "lost line": ([HEADER, order(1), "", END | {"lines": 2}], "4: wrong number .* expected 2, found 1"),
+    "added line": ([HEADER, ENTRY, END | {"lines": 0}], "3: wrong number .* expected 0, found 1"),
+    "cut line": ([HEADER, "", '{"table": "or'], "3: invalid or truncated JSON"),
+    "after the end": ([HEADER, END, order(1)], "3: unexpected line"),
+    "two headers": ([HEADER, HEADER], "2: unexpected second header"),
+    "time after 9999": ([HEADER | {"time": "9999-12-31T23:00:00-02:00"}, END], "1: time out of range"),
+    "due before year 1": ([HEADER, TIMER | {"due": "0001-01-01T00:00:00+02:00"}, END], "2: time out of range"),
+    "no object": ([HEADER, "[]"], "2: unknown kind of line"),
+    "deep": ([HEADER, "[" * 100_000], "2: "),
+    "unknown member": ([HEADER, order(1, extra=1)], "2: .*unknown field `extra`"),
+    "unknown table": ([HEADER, order(1, table="bftkit.timers")], "2: unknown table 'bftkit.timers'"),
+    "table as field": ([HEADER, SOLD | {"field": "orders"}], "2: unknown plain field 'orders'"),
+    "unknown attribute": ([HEADER, order(1, value={"x": 1})], "2: invalid value for orders: .*`x`"),
+    "wrong key": ([HEADER, order(1, key=1.5)], "2: invalid key for orders"),
+    "enum name": ([HEADER, KEYED], "2: invalid key for keyed: Invalid enum value 'SMALL': expected one of 's'"),
+    "duplicate key": ([HEADER, order(1), order(2, key="1"), END], "3: duplicate key 1 in orders"),
+    "unique index": ([HEADER, order(1), order(1, key=2), END], "3: .*unique index on orders"),
+    "duplicate field": ([HEADER, SOLD, SOLD, END], "3: duplicate value for the field sold"),
+    "duplicate timer": ([HEADER, TIMER, TIMER, END], "3: duplicate timer number 5"),
+    "large row": ([HEADER, ENTRY | {"value": "x" * 1_000}], "2: .*header.*max_row_bytes"),
+    "high limit": ([HEADER | {"limits": {"max_row_bytes": 2**40}}], "1: invalid limit max_row_bytes"),
+    "large key": ([HEADER, ENTRY | {"key": "x" * Limits().max_key_bytes}], "2: .*max_key_bytes"),
+    "unknown command": ([HEADER, TIMER | {"command": "totals"}], "2: unknown or retired command"),
+    "wrong argument": ([HEADER, TIMER | {"arguments": {}}], "2: .*`name`"),
 }
 
 
 @pytest.mark.parametrize("case", REFUSED)
 def test_a_bad_file_is_refused_with_its_line_number(case):
-    groups, lines, words = REFUSED[case]
+    lines, words = REFUSED[case]
     with pytest.raises(ConfigurationError, match=f"shop.jsonl, line {words}"):
-        cluster_from(lines, groups, limits=Limits(max_row_bytes=1_000))
+        cluster_from(lines, limits=Limits(max_row_bytes=1_000))
 
 
 def test_a_file_may_have_a_byte_order_mark_but_must_be_text(tmp_path):
@@ -136,10 +116,3 @@ async def test_values_from_init_are_not_added(tmp_path):
     file = write_lines(tmp_path / "file", [HEADER, END])
     async with Cluster.in_memory(1, Stocked, engine="raft", initial_state=file) as cluster:
         assert await cluster.within(60).call(Shop.totals) == (0, 0, "")
-
-
-def test_idempotency_keys_reach_all_groups_only_if_a_shard_key_has_changed():
-    line = IdempotencyLine(bytes(32), b"", group=1)
-    for old, groups in (("name str", [1]), ("name UUID", [0, 1]), ("owner str", [0, 1]), ("", [0, 1])):
-        header = ExportHeader(**OF_TWO, shard_keys={"plan": old, "removed": ""})
-        assert list(LinePlacement(interface_of(Shop), header, 2).groups_of(line)) == groups

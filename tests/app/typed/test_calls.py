@@ -27,11 +27,10 @@ async def test_calls_return_typed_results_and_raise_what_the_method_raises():
         assert await node.within(60).call(Bank.balance, "eve") == 7
 
 
-async def test_methods_with_shard_by_keep_their_types_and_need_no_sharding():
+async def test_calls_keep_the_types_of_their_results():
     async with Cluster.in_memory(1, Dict, engine="raft") as cluster:
         assert assert_type(await cluster.call(Dict.swap, "sky", None, "blue"), str | None) is None
-        assert assert_type(await cluster.group(0).call(Dict.get, "sky"), str | None) == "blue"
-        assert assert_type(await cluster.query_all(Dict.size), list[int]) == [1]
+        assert assert_type(await cluster.call(Dict.get, "sky"), str | None) == "blue"
 
 
 async def test_exceptions_reach_the_caller_and_the_group_goes_on():

@@ -244,7 +244,7 @@ Offer = tuple[Side, Decimal, date, datetime]
 class Exchange(Replicated):
     offers: Table[Offer, int]
 
-    @command(shard_by="offer")
+    @command
     def place(self, offer: Offer) -> None:
         self.offers[offer] = 1
 

@@ -28,7 +28,6 @@ from bftkit import (
 )
 from bftkit.app.execution.blocks import BlockHeader, after_block
 from bftkit.app.execution.requests import CommandFailure
-from bftkit.app.execution.shard import Shard
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.app.typed import schema
 from bftkit.app.typed.machine import Interface, TypedMachine
@@ -64,7 +63,7 @@ class Coins(Replicated):
         if not 0 < amount <= self.balances.get(caller(), 0):
             raise Rejected("not covered")
 
-    @command(open_to_all=True, shard_by="to")
+    @command(open_to_all=True)
     def pay_later(self, to: bytes, amount: int, note: Any = None, tip: Decimal = Decimal(0)) -> None:
         schedule(now() + timedelta(seconds=1), Coins.pay, to, amount)
 
@@ -95,10 +94,10 @@ def signed(amount: int = 5, key: SigningKey = ANN, **fields: Any) -> bytes:
 class Member:
     """Executes whatever a Byzantine origin orders, and reports each outcome as a state or a reason."""
 
-    def __init__(self, kind: type[Coins] = Coins, shard: Shard | None = None, **limits: int) -> None:
+    def __init__(self, kind: type[Coins] = Coins, **limits: int) -> None:
         self.coins, self.limits = kind(), Limits(**limits)
         self.machine = TypedMachine(self.coins)
-        self.runner = CommandRunner(self.machine, shard=shard, cluster_id=CLUSTER)
+        self.runner = CommandRunner(self.machine, cluster_id=CLUSTER)
 
     def run(self, *commands: bytes, at: int = 0, relay: bytes = RELAY, holder: str = "a/gateway") -> list[str]:
         clients = ((relay, len(commands)),)
@@ -233,12 +232,6 @@ def test_a_signer_cannot_exhaust_its_relay():
     assert member.run(flood[-1], holder="b/gateway") == ["EXECUTED"]
 
 
-def test_only_one_group_executes_a_transaction():
-    for method in ("pay", "pay_later"):
-        states = [Member(shard=Shard(group, (CLUSTER,) * 3)).run(signed(method=method))[0] for group in range(3)]
-        assert sorted(states) == ["EXECUTED", "wrong group", "wrong group"]
-
-
 @pytest.mark.parametrize(
     "members",
     [
@@ -324,7 +317,7 @@ class Cash(msgspec.Struct, tag=True):
 def test_a_new_program_reads_the_arguments_like_the_old_one():
     def program(means: Any) -> Any:
         class Till(Replicated):
-            @command(open_to_all=True, shard_by="to")
+            @command(open_to_all=True)
             def pay(self, to: int, by: means) -> None:
                 pass
 
@@ -336,11 +329,10 @@ def test_a_new_program_reads_the_arguments_like_the_old_one():
 
     old, without_tag = program(Card), signed(arguments='{"to": 1, "by": {"number": 1}}')
     for kind in (old, program(Card | Cash)):
-        members = [Member(kind, Shard(group, (CLUSTER,) * 2)) for group in range(2)]
-        for member in members:
-            member.machine.schema.first = Interface(old).program.encoded
-            member.machine.schema.begin()
-        assert sorted(member.run(without_tag)[0] for member in members) == ["EXECUTED", "wrong group"]
+        member = Member(kind)
+        member.machine.schema.first = Interface(old).program.encoded
+        member.machine.schema.begin()
+        assert member.run(without_tag) == ["EXECUTED"]
 
 
 def test_an_open_command_keeps_its_check():
@@ -392,12 +384,10 @@ def test_a_sandbox_relays_structured_arguments():
 
 
 @pytest.mark.anyio
-async def test_a_sharded_cluster_routes_a_transaction_and_names_its_signer():
-    async with Cluster.in_memory(1, Coins, engine="raft", groups=2) as cluster:
+async def test_a_block_names_the_signer_of_a_relayed_transaction():
+    async with Cluster.in_memory(1, Coins, engine="raft") as cluster:
         transaction = sign_transaction(ANN, cluster.cluster_id, Coins.pay, {"to": b"x", "amount": 60})
-        group = cluster.group(cluster.group_of(ANN.public_key))
         for _ in range(2):
             assert await cluster.within(60).relay(Coins.pay, transaction) == 40
-            block = await group.block_at(await group.newest_height(timeout=60), timeout=60)
+            block = await cluster.block_at(await cluster.newest_height(timeout=60), timeout=60)
             assert block.callers == (ANN.public_key,)
-        assert {each.cluster_id for each in cluster.groups} == {cluster.cluster_id}

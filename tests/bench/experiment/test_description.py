@@ -80,7 +80,6 @@ def test_a_pause_belongs_to_the_event_that_it_follows():
         ("--fault kill:n5@1 --replicas 7,4", "matches no member"),
         ("--fault partition:n0+n1+n2+n3@1", "cannot include every member"),
         ("--fault byzantine:n0:silent@1", "only in the simulator"),
-        ("--fault kill:n0@1 --groups 1,2", "omit --groups"),
         ("--fault kill:n0@1 --processes 2", "one process per member"),
         ("--link-ms 5 --cluster .", "describes a new cluster"),
         ("--link-ms 5 --replicas 40", "up to 32 members"),

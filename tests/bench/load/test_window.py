@@ -32,10 +32,10 @@ class ModelledLoad(LoadGenerator):
     def report(self, event, **fields):
         self.events[event] = fields
 
-    def _client(self, group):
+    def _client(self):
         return nullcontext(self)
 
-    async def _verdict(self, client, streams):
+    async def _verdict(self, client):
         return VERDICT
 
     async def status(self, timeout):

@@ -67,20 +67,6 @@ def test_a_run_has_every_figure():
     assert run.is_safe
 
 
-def test_blocks_of_groups_add_up_and_no_repeat_hides_a_group():
-    def sharded(lost):
-        after = [counters(blocks, 100, 50 * blocks) | {"client": at // 2} for at, blocks in enumerate((30, 29, 9, 10))]
-        found = events(before=[counters(0, 0, 0)] * 4, after=after)
-        good = found["done"]["verdict"]
-        found["done"]["verdicts"] = [good | {"group": 0}, good | {"group": 1, "lost": lost}]
-        return run_figures(PLAN | {"groups": 2}, found, tls=True, fsync=True)
-
-    run = median_run([sharded(0), sharded(0), sharded(3)])
-    assert (run.messages_per_block, run.commands_per_block) == (400 / 40, 50)
-    assert [each.is_safe for each in run.verdicts] == [True, False]
-    assert runs_table([run, made_up()])[1][0][1] == "2x4"
-
-
 def test_unknown_figures_are_none():
     run = run_figures(PLAN, events(cpu_s=None, after=[{"error": "gone"}, {"error": "gone"}]), tls=True, fsync=True)
     names = ("cpu_s_per_1000_tx", "messages_per_block", "commands_per_block")

@@ -94,7 +94,6 @@ def test_a_report_is_written_beside_the_table(measured, tmp_path, capsys):
         (["--records", "5"], "--records needs --workload"),
         (["--workload", "ycsb-a", "--payload", "64"], "--payload does not apply with --workload"),
         (["--workload", "ycsb-a", "--outstanding", "5"], "--outstanding does not apply with --workload"),
-        (["--workload", "ycsb-e", "--groups", "2"], "--groups does not apply with --workload"),
     ],
 )
 def test_invalid_options_are_rejected_before_measuring(measured, arguments, reason, capsys):

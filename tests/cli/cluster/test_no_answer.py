@@ -30,9 +30,7 @@ def fail_with(error: Exception, monkeypatch) -> None:
 
     @asynccontextmanager
     async def connected(*_, **__):
-        yield SimpleNamespace(
-            submit=fail, _schema=AsyncMock(), groups=[SimpleNamespace(read=fail, _schema=AsyncMock())]
-        )
+        yield SimpleNamespace(submit=fail, read=fail, _schema=AsyncMock())
 
     monkeypatch.setattr(Client, "open", connected)
 

@@ -61,12 +61,3 @@ def test_without_an_operators_key_nothing_is_signed(directory, capsys):
 def test_an_incomplete_request_is_not_submitted(directory, capsys):
     assert run(["engine", "submit", "change.json", "change.json"]) == CHECK_FAILED
     assert "not enough signatures: got 0 of 2; collect 2 more from" in capsys.readouterr().err
-
-
-def test_a_request_of_another_group_is_not_signed(directory, capsys):
-    sign = ["engine", "sign", "change.json", "--key", "ann.key", "--yes"]
-    for arguments in (sign, ["engine", "cancel", "--of", "change.json", "--out", "cancel.json"]):
-        assert run([*arguments, "--group", "1"]) == USAGE
-        assert "is for group 0, not for group 1" in capsys.readouterr().err
-    assert read_request(directory / "change.json") == REQUEST
-    assert run([*sign, "--group", "0"]) == FINE

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
 import msgspec
 import pytest
+from msgspec.structs import asdict, replace
 
 from bftkit.admin.testnet import NewCluster, write_testnet
+from bftkit.core.epoch import Governed
 from bftkit.errors import ConfigurationError
+from bftkit.host.config import chain_file
 from bftkit.host.config.chain_file import ChainFile, first_genesis_problem, read_chain, verify_chain_file, write_chain
-from bftkit.host.config.loader import load_genesis, render_genesis
+from bftkit.host.config.loader import first_genesis, load_genesis, render_genesis
 from bftkit.node.from_files import node_parts
 from bftkit.plugins import load_engines
 from tests.client.epoch_chain import chain_of
@@ -52,9 +58,32 @@ def test_the_first_genesis_is_compared_with_the_genesis_file(tmp_path):
         assert not verify_chain_file(ChainFile(genesis, ()), file).ok
 
 
+def test_no_claim_in_a_first_genesis_lowers_what_a_forger_needs():
+    """Alter each field of the configuration; a field may pass only if it is known not to affect any signature check."""
+    harmless = {"engine", "engine_version", "options", "application", "application_version", "limits"}
+    with TemporaryDirectory() as name:
+        shapes = {"own": NewCluster(replicas=5), "other": NewCluster(engine="raft")}
+        first, other = (
+            first_genesis(write_testnet(Path(name, where), shape), load_engines()[shape.engine])
+            for where, shape in shapes.items()
+        )
+        file = Path(name, "own/genesis.toml")
+        file.write_text(file.read_text().replace('engine = "pbft"', 'engine = "raft"'))  # requests a hot swap
+        assert chain_file.first_genesis_problem(first, file) is None
+        claims = asdict(other.config) | {
+            "cluster": "other",
+            "epoch": 1,
+            "learners": (replace(other.config.members[0], name="stranger"),),
+            "governed": Governed(),
+        }
+        for field in claims.keys() - harmless:
+            claimed = replace(first, config=replace(first.config, **{field: claims[field]}))
+            assert chain_file.first_genesis_problem(claimed, file), field
+
+
 def test_a_chain_with_a_number_too_long_to_be_signed_is_refused(tmp_path):
     genesis, links = chain_of("pbft", "hotstuff")
-    config = msgspec.structs.replace(genesis.config, group=1 << 80)
+    config = msgspec.structs.replace(genesis.config, application_version=1 << 80)
     write_chain(tmp_path / "chain.json", msgspec.structs.replace(genesis, config=config), links)
     with pytest.raises(ConfigurationError, match="invalid chain"):
         read_chain(tmp_path / "chain.json")

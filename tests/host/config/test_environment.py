@@ -62,10 +62,3 @@ def test_one_underscore_in_place_of_two_is_a_warning(net, monkeypatch):
     assert load_node_config(net / "n0", load_engines()).node.log_level == "info"
     monkeypatch.setenv("BFTKIT_OBSERVER_SEEDS", "[]")
     assert load_observer_file(net / "o1").observer.seeds == ("db:1",)
-
-
-def test_has_run_is_refused_where_groups_arrive_with_empty_directories(tmp_path, monkeypatch):
-    write_testnet(tmp_path, NewCluster(groups=2))
-    monkeypatch.setenv("BFTKIT_NODE__HAS_RUN", "true")
-    with pytest.raises(ConfigurationError, match="not supported in sharded clusters"):
-        load_node_config(tmp_path / "n0", load_engines())

@@ -127,7 +127,7 @@ def test_paths_are_relative_to_the_file(directory, monkeypatch):
 
 
 def test_rendered_files_load_as_the_same_settings(directory):
-    written = msgspec.structs.replace(genesis(7, min_faults=2, group=3), limits=LimitsSection(checkpoint_interval=9))
+    written = msgspec.structs.replace(genesis(7, min_faults=2), limits=LimitsSection(checkpoint_interval=9))
     (directory / "genesis.toml").write_text(render_genesis(written))
     loaded = load_genesis(directory / "genesis.toml", ENGINES)
     assert loaded == msgspec.structs.replace(written, engine_options={"timeout_ms": 1000, "window": 256})
@@ -186,7 +186,6 @@ def test_five_mistakes_are_reported_together(directory):
 
 MISTAKES = {
     'id = "testnet"': ('id = "Test Net"', "cluster.id"),
-    "group = 0": ("group = -1", "cluster.group"),
     'engine = "pbft"': ('engine = "paxos"', "cluster.engine"),
     'application = ""': ('application = "kv"', "cluster.application"),
     "authority_bytes = 268435456": ("authority_bytes = 0", "limits.authority_bytes"),
@@ -395,7 +394,7 @@ def test_an_empty_directory_is_a_problem(tmp_path):
 
 
 def test_a_mistake_in_the_genesis_is_reported_once(directory):
-    (directory / "genesis.toml").write_text(GENESIS.replace("group = 0", "group = -1"))
+    (directory / "genesis.toml").write_text(GENESIS.replace('engine = "pbft"', 'engine = "paxos"'))
     assert len(check_files([directory, directory / "genesis.toml", directory / "bftkit.toml"], ENGINES)) == 1
 
 

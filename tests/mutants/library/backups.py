@@ -9,8 +9,7 @@ from bftkit.core.checkpoint import EMPTY_CHECKPOINT, CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.core.merkle import MerkleRoot
 from bftkit.node.backup.file import MIN_CHUNK_BYTES, BackupManifest
-from tests.admin.backup.group_sets import look_at_a_foreign_file, look_at_an_older_file
-from tests.mutants.runner import DirectCheck, Mutant, doing_nothing, rewriting
+from tests.mutants.runner import DirectCheck, Mutant, doing_nothing
 from tests.replication.replica.parts import genesis_of
 
 _STATE = replace(EMPTY_CHECKPOINT, position=8, height=8, state_root=b"s" * 32)
@@ -29,20 +28,6 @@ def _look_at_an_unsigned_checkpoint() -> str | None:
 
 
 MUTANTS = (
-    Mutant(
-        "backup: a group starts from the state of another group",
-        "Each key stays in its group, so a restored group needs its own state.",
-        "bftkit.admin.backup.backup_set:BackupSet.verified",
-        rewriting("(first.groups, first.config.group) != (self._list.groups, group)", "False"),
-        (DirectCheck(look_at_a_foreign_file),),
-    ),
-    Mutant(
-        "backup: groups of different backups are restored together",
-        "A group is not set back behind the others unless the operator allows it.",
-        "bftkit.admin.backup.backup_set:BackupSet.verified",
-        rewriting("not allow_mixed and", "False and"),
-        (DirectCheck(look_at_an_older_file),),
-    ),
     Mutant(
         "backup: a restored cluster takes the requests of its origin",
         "A cluster with the name and the keys of its origin is still another cluster (decision 0060).",

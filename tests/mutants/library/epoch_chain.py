@@ -26,6 +26,7 @@ from bftkit.testing.sim.node import SimulatedNode
 from bftkit.testing.sim.workload import Sum
 from bftkit.testing.sim.world import World
 from bftkit.testing.simulation import finish
+from tests.host.config import test_chain_file
 from tests.mutants.library.schedules import CHANGING
 from tests.mutants.runner import (
     ArrangedSchedules,
@@ -235,6 +236,13 @@ def _ending_at_once(original: Any) -> Any:
 
 
 MUTANTS = (
+    Mutant(
+        "chain: a first genesis chooses its fault model",
+        "A majority of the first keys forges proofs, while the status asks for no anchor.",
+        "bftkit.host.config.chain_file:first_genesis_problem",
+        rewriting("file.cluster.first_fault_model", "genesis.config.fault_model"),
+        fails(test_chain_file.test_no_claim_in_a_first_genesis_lowers_what_a_forger_needs),
+    ),
     Mutant(
         "change: no learner step",
         "The new member cannot sign the handoff, so one silent member stops the group.",

@@ -1,8 +1,7 @@
 """The checks that keep an import from losing or misplacing data, broken on purpose."""
 
-from tests.app.export import test_importer
 from tests.app.export.test_importer import test_a_bad_file_is_refused_with_its_line_number as refuses
-from tests.mutants.runner import Mutant, doing_nothing, fails, rewriting
+from tests.mutants.runner import Mutant, fails, rewriting
 from tests.protocol.state.test_stream import test_a_malformed_tree_is_refused_despite_matching_roots as forges
 
 MUTANTS = (
@@ -23,23 +22,9 @@ MUTANTS = (
     Mutant(
         "import: a second line overwrites a row",
         "An import drops no line (decision 0114).",
-        "bftkit.app.export.importer:RowImporter._require_new",
-        doing_nothing,
+        "bftkit.app.export.importer:RowImporter._add_row",
+        rewriting("self._state.read(field.row_of(key)) is not None", "False"),
         fails(refuses, "duplicate key"),
-    ),
-    Mutant(
-        "import: a placement rule may contradict the old groups",
-        "A row reaches the group to which its calls are routed (decision 0114).",
-        "bftkit.app.export.placement:LinePlacement._owner",
-        rewriting("if line.group not in", "if False and line.group not in"),
-        fails(refuses, "wrong shard key"),
-    ),
-    Mutant(
-        "import: merged groups keep their timer numbers",
-        "A timer number in a row never refers to another group's timer (decision 0114).",
-        "bftkit.app.export.placement:LinePlacement.groups_of",
-        rewriting("self.merges and", "False and"),
-        fails(refuses, "merged timers"),
     ),
     Mutant(
         "start file: row digests are trusted",
@@ -61,12 +46,5 @@ MUTANTS = (
         "bftkit.protocol.state.stream:_verify_subtree",
         rewriting(".keys[0] != key", ".keys[0] > key"),
         fails(forges, "row that no search finds"),
-    ),
-    Mutant(
-        "import: idempotency keys ignore a new shard key",
-        "A retry after an import executes at most once.",
-        "bftkit.app.export.placement:LinePlacement.groups_of",
-        rewriting("self._reroutes", "False"),
-        fails(test_importer.test_idempotency_keys_reach_all_groups_only_if_a_shard_key_has_changed),
     ),
 )

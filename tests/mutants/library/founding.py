@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.admin.organizations import test_changes, test_founding, test_sharded
+from tests.admin.organizations import test_changes, test_founding
 from tests.mutants.runner import Mutant, fails, rewriting
 
 
@@ -27,13 +27,6 @@ MUTANTS = (
         "bftkit.admin.certificates:_recorded_owners",
         rewriting("each.digest() not in revoked", "True"),
         fails(_in_directory, test_changes.test_a_renewal_covers_remote_clients_unless_they_are_revoked),
-    ),
-    Mutant(
-        "founding: an organization chooses its failure domains",
-        "Group moves treat each organization as one failure domain.",
-        "bftkit.admin.groups.moves:Mover.plan",
-        rewriting("trusted[name]", "self._domains[name]"),
-        fails(_in_directory, test_sharded.test_false_failure_domains_give_an_organization_no_second_seat),
     ),
     Mutant(
         "founding: a request plants a key on another organization",

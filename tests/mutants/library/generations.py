@@ -46,7 +46,7 @@ MUTANTS = (
         "admin.backup.restore:new_generation",
         "old < generation",
         "old <= generation",
-        fails(test_generations.test_the_generation_is_above_that_of_every_group),
+        fails(test_generations.test_the_generation_is_above_that_of_the_backup),
     ),
     _mutant(
         "counters continue from the backup",

@@ -88,7 +88,7 @@ def _any_question(original: Any) -> Any:
 
 def _look_at_exchanged_questions() -> str | None:
     """A query under a client's signature is the one that the client asked."""
-    config = EpochConfig("c", 0, 0, "none", "1", FaultModel.CRASH, b"", (Member("n0", KEY.public_key),))
+    config = EpochConfig("c", 0, "none", "1", FaultModel.CRASH, b"", (Member("n0", KEY.public_key),))
     genesis = Genesis(config, EMPTY_CHECKPOINT)
     executor = Executor(_Echo(), genesis, verify)
     statement = client_messages.read_statement(client_domain(genesis), KEY.public_key, NONCE, b"mine")

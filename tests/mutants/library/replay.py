@@ -111,13 +111,6 @@ MUTANTS = (
         fails(signed.test_forged_and_foreign_transactions_are_refused),
     ),
     Mutant(
-        "transactions: any group is accepted",
-        "A transaction is valid in one group (decision 0118).",
-        "bftkit.app.typed.signed:verified_call",
-        rewriting("shard().groups > 1", "False"),
-        fails(signed.test_only_one_group_executes_a_transaction),
-    ),
-    Mutant(
         "transactions: any command is open",
         "A transaction reaches only open commands (decision 0118).",
         "bftkit.app.typed.active_schema:Calls.__init__",
@@ -178,13 +171,6 @@ MUTANTS = (
         "Old and new programs agree until the upgrade (decision 0118).",
         "bftkit.app.typed.machine:TypedMachine._run_checks",
         rewriting("self._find_command(call)", "None, procedure.decode(call)"),
-        fails(signed.test_a_new_program_reads_the_arguments_like_the_old_one),
-    ),
-    Mutant(
-        "transactions: the shard key is decoded with the program's own types",
-        "Old and new programs agree until the upgrade (decision 0118).",
-        "bftkit.app.typed.signed:verified_call",
-        rewriting("getattr(arguments, procedure.shard_by)", "procedure.key_in(call)"),
         fails(signed.test_a_new_program_reads_the_arguments_like_the_old_one),
     ),
     Mutant(

@@ -5,7 +5,6 @@ from tests.client import test_admin_queries
 from tests.host.network import test_quotas
 from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
 from tests.node.frontend import test_local_reads
-from tests.node.groups import test_arrival
 from tests.trust import test_hostile_organization as hostile, test_many_names as names
 
 MUTANTS = (
@@ -57,13 +56,6 @@ MUTANTS = (
         "bftkit.node.frontend.client_listener:ClientConnection.__init__",
         rewriting("and is_foreign", "and False"),
         (GroupTest(hostile.test_its_operator_cannot_harm_the_nodes_of_others),),
-    ),
-    Mutant(
-        "isolation: a standby accepts any addresses",
-        "An organization cannot redirect the machine of another.",
-        "bftkit.node.groups.arrival:_Standby._perform",
-        rewriting("authority != self._authority", "False"),
-        fails(test_arrival.test_a_standby_accepts_unsigned_addresses_only_from_its_own_organization),
     ),
     Mutant(
         "isolation: one authority fills a queue",

@@ -76,7 +76,7 @@ def test_no_field_can_be_changed(name):
     lines = lines_of(3)
     told = msgspec.json.decode(lines[1])
     digest = told.pop("digest")
-    other = (OTHER | {"group": 1})[name]  # only the lines of a sharded cluster have a group
+    other = OTHER[name]
     assert told.get(name) != other
     changed = msgspec.json.encode({**told, name: other})
     lines[1] = b'%s,"digest":"%s"}\n' % (changed[:-1], digest.encode())

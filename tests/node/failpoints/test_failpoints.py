@@ -40,11 +40,11 @@ IDENTITY = bytes(32)
 
 def test_a_text_arms_several_failpoints():
     armed = parse_failpoints(
-        " wal.before_fsync=kill@3; shard.before_send=sleep=20%0.25 ;mark.after_write=exit=7@2+;seed=9"
+        " wal.before_fsync=kill@3; driver.before_send=sleep=20%0.25 ;mark.after_write=exit=7@2+;seed=9"
     )
     assert armed.armed == (
         Armed("wal.before_fsync", Action.KILL, 0, 3, again=False),
-        Armed("shard.before_send", Action.SLEEP, 20, 1, again=True, chance=0.25),
+        Armed("driver.before_send", Action.SLEEP, 20, 1, again=True, chance=0.25),
         Armed("mark.after_write", Action.EXIT, 7, 2, again=True),
     )
     assert not parse_failpoints("")
@@ -83,7 +83,7 @@ def test_names_are_unique_and_well_formed():
 # --- When ---
 
 
-def acted(text: str, hits: int, name: str = "shard.before_send") -> list[int]:
+def acted(text: str, hits: int, name: str = "driver.before_send") -> list[int]:
     seen: list[int] = []
     armed = parse_failpoints(text, act=lambda one: seen.append(number))
     for number in range(1, hits + 1):  # noqa: B007  # the action notes it
@@ -92,16 +92,16 @@ def acted(text: str, hits: int, name: str = "shard.before_send") -> list[int]:
 
 
 def test_a_failpoint_acts_at_the_configured_hits():
-    assert acted("shard.before_send=kill@3", 6) == [3]
-    assert acted("shard.before_send=kill@3+", 6) == [3, 4, 5, 6]
-    assert acted("shard.before_send=kill", 3) == [1, 2, 3]
-    assert acted("shard.after_sync=kill", 3) == []
+    assert acted("driver.before_send=kill@3", 6) == [3]
+    assert acted("driver.before_send=kill@3+", 6) == [3, 4, 5, 6]
+    assert acted("driver.before_send=kill", 3) == [1, 2, 3]
+    assert acted("driver.after_sync=kill", 3) == []
 
 
 def test_chance_is_drawn_from_the_seed():
-    some = acted("shard.before_send=kill%0.5;seed=3", 200)
+    some = acted("driver.before_send=kill%0.5;seed=3", 200)
     assert 60 < len(some) < 140
-    assert some == acted("shard.before_send=kill%0.5;seed=3", 200) != acted("shard.before_send=kill%0.5;seed=4", 200)
+    assert some == acted("driver.before_send=kill%0.5;seed=3", 200) != acted("driver.before_send=kill%0.5;seed=4", 200)
 
 
 # --- The disk ---
@@ -294,5 +294,5 @@ def test_a_node_with_a_wrong_failpoint_does_not_start(tmp_path):
 
 def test_an_unarmed_failpoint_costs_one_lookup():
     seen: list[Armed] = []
-    Failpoints((), act=seen.append).hit("shard.before_send")
+    Failpoints((), act=seen.append).hit("driver.before_send")
     assert seen == []

@@ -48,7 +48,7 @@ async def test_a_leader_whose_disk_hangs_is_replaced_and_all_say_why(engine):
 
     def adapt(parts):
         def hit(failpoint):
-            if failpoint == "shard.before_sync" and parts.settings.name in hanging:
+            if failpoint == "driver.before_sync" and parts.settings.name in hanging:
                 released.wait()
 
         return msgspec.structs.replace(parts, hit=hit)

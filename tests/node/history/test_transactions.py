@@ -126,7 +126,7 @@ def test_a_node_that_lacks_blocks_reports_no_absence():
 
 def test_one_member_can_neither_forge_nor_hide_a_transaction():
     genuine, forged = (
-        AdminResponse(1, FOUND_TRANSACTIONS.encode(FoundTransaction(0, 1, 1, SIGNED[1], result)))
+        AdminResponse(1, FOUND_TRANSACTIONS.encode(FoundTransaction(1, 1, SIGNED[1], result)))
         for result in (b"paid", b"false")
     )
     absent, quorum = AdminResponse(1), Quorum.of(FaultModel.BYZANTINE, 4)
@@ -140,26 +140,22 @@ def test_one_member_can_neither_forge_nor_hide_a_transaction():
 
 
 @pytest.mark.anyio
-async def test_a_sharded_cluster_finds_the_first_execution_although_another_group_is_down():
-    async with Cluster.in_memory(1, Coins, engine="raft", groups=2, adapt=_archive) as cluster:
+async def test_a_cluster_finds_the_first_execution():
+    async with Cluster.in_memory(1, Coins, engine="raft", adapt=_archive) as cluster:
         payment = sign_transaction(ANN, cluster.cluster_id, Coins.pay, {"to": b"x", "amount": 60})
         assert await cluster.find_transaction(payment.hash, timeout=60) is None
         await cluster.within(60).relay(Coins.pay, payment)
         found = await cluster.find_transaction(payment.hash, timeout=60)
-        assert (found.transaction, found.value(Coins.pay), found.group) == (
-            payment,
-            40,
-            cluster.group_of(payment.signer),
-        )
+        assert (found.transaction, found.value(Coins.pay)) == (payment, 40)
         await cluster.within(60).relay(Coins.pay, payment)
-        await cluster.group(1 - found.group).nodes[0].close()
         assert await cluster.find_transaction(payment.hash, timeout=60) == found
-        with pytest.raises(NotReady):
-            await cluster.find_transaction(bytes(32), timeout=0.1)
         with pytest.raises(ValueError, match="32 bytes"):
             await cluster.find_transaction(payment.hash.hex())
         with pytest.raises(TypeError, match="wrong method"):
             found.value(Coins.mint)
+        await cluster.stop("n0")
+        with pytest.raises(NotReady):
+            await cluster.find_transaction(bytes(32), timeout=0.1)
 
 
 def _archive(parts):

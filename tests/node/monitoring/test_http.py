@@ -173,7 +173,7 @@ async def test_the_page_has_every_documented_metric(tmp_path) -> None:
                     await anyio.sleep(0.2)
         tasks.cancel_scope.cancel()
     # A busy machine may be late with an answer, and then the session is opened once more.
-    own = r'cluster_id="testnet",group="0",member="n0"'
+    own = r'cluster_id="testnet",member="n0"'
     values = {name: float(value) for name, value in re.findall(rf"^(\w+)\{{{own}\}} (.+)$", page, re.MULTILINE)}
     for name in ("committed_blocks_total", "head_finality_delay_seconds_count"):
         assert values[f"consensus_{name}"] >= 2, name

@@ -293,7 +293,6 @@ def test_config_check_finds_a_mistake_in_an_observers_file(tmp_path):
         ("far/client", {}, "already has a certificate"),
         ("o 1", {}, "invalid observer name"),
         ("o1", {"address": "0.0.0.0:1"}, "all interfaces"),
-        ("o1", {"group": 3}, "not sharded"),
     ],
 )
 def test_a_directory_that_could_not_run_is_not_written(tmp_path, name, options, words):
@@ -301,11 +300,3 @@ def test_a_directory_that_could_not_run_is_not_written(tmp_path, name, options, 
     with pytest.raises(ConfigurationError, match=words):
         new_observer(tmp_path / name, tmp_path, ["127.0.0.1:1"], **options)
     assert not list(tmp_path.rglob("observer.toml"))
-
-
-async def test_a_client_of_another_group_is_told_so(tmp_path):
-    write_testnet(tmp_path, NewCluster(replicas=1, groups=2, engine="raft", base_port=0))
-    address = new_observer(tmp_path / "o1", tmp_path, ["127.0.0.1:1"], group=1)
-    async with ObserverNode.open(tmp_path / "o1", Notes()):
-        with pytest.raises(NotReady, match="the observer does not follow group 0 of this cluster"):
-            await Client.open(tmp_path, observer=address, group=0, sessions=0, open_timeout_s=PATIENCE_S)

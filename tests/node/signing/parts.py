@@ -81,13 +81,13 @@ class HostileNode:
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[SignerChannel]:
-        async with dial_signer(self.config.signer, SignerHello("n0", 0, KEYS[1].public_key)) as (channel, greeting):
+        async with dial_signer(self.config.signer, SignerHello("n0", KEYS[1].public_key)) as (channel, greeting):
             assert greeting.certificates[0].number > self.run, "two runs have one number"
             self.run = greeting.certificates[0].number
             yield channel
 
     def request(self, statements: tuple[Statement, ...], epoch: int = 0) -> SignRequest:
-        return SignRequest(0, 1, epoch, self.epochs[epoch].digest(), statements, (self.link,)[:epoch])
+        return SignRequest(1, epoch, self.epochs[epoch].digest(), statements, (self.link,)[:epoch])
 
     async def ask(self, channel: SignerChannel, statements: tuple[Statement, ...], epoch: int = 0) -> int:
         """Return how many of the statements the signer has signed."""

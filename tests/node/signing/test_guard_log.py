@@ -7,7 +7,7 @@ from random import Random
 from hypothesis import example, given, settings, strategies as st
 
 from bftkit.errors import StorageError
-from bftkit.node.signing.guard_log import GuardLog, create_guards
+from bftkit.node.signing.guard_log import GuardLog, create_guard
 from bftkit.replication.signer.machine import first_record
 from bftkit.testing.faults.disk import SimulatedCrash, SimulatedDisk
 from bftkit.testing.faults.disk_files import CrashMode
@@ -24,7 +24,7 @@ def signed_positions(disk: SimulatedDisk, content: bytes) -> set[int]:
     """Start a signer, and request votes at three positions unless its power fails first."""
     signed = set()
     with suppress(SimulatedCrash):
-        guard = GuardLog(disk, "n0", 0, [KEYS[0].public_key])
+        guard = GuardLog(disk, "n0", [KEYS[0].public_key])
         for position in (1, 2, 3):
             if isinstance(guard.handle(hostile_node().request(votes([position], content))).unsigned.results[0], bytes):
                 signed.add(position)
@@ -34,7 +34,7 @@ def signed_positions(disk: SimulatedDisk, content: bytes) -> set[int]:
 def check_crashes(crashes: list[tuple[int, CrashMode]], damaged_bytes: int) -> None:
     """Check that a signer survives crashes, and does not equivocate if the end of any one file is then zeroed."""
     disk, signed = SimulatedDisk(Random(damaged_bytes)), set[int]()
-    create_guards(disk, "n0", {0: first_record(hostile_node().epochs[0])})
+    create_guard(disk, "n0", first_record(hostile_node().epochs[0]))
     for operations, mode in crashes:
         disk.crash_after(operations)
         signed |= signed_positions(disk, b"a")

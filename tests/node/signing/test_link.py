@@ -63,7 +63,7 @@ async def change(net, nodes, next_config):
 
 def metric(node, name):
     node.export_metrics(registry := CollectorRegistry())
-    return registry.get_sample_value(name, {"cluster_id": "testnet", "group": "0", "member": node.name})
+    return registry.get_sample_value(name, {"cluster_id": "testnet", "member": node.name})
 
 
 async def test_a_member_is_silent_without_its_signer_and_goes_on_with_a_new_key(net):
@@ -217,10 +217,10 @@ async def test_a_new_signer_takes_over_epoch_and_votes():
             with pytest.raises(ConfigurationError, match="stop it first"):
                 new_signer(net / "s0", net / "n0")
         new_signer(net / "s0", net / "n0")
-        hello = SignerHello("n0", 0, bytes(32))
+        hello = SignerHello("n0", bytes(32))
         async with running(net / "s0"), dial_signer(config_of(net / "n0").signer, hello) as (channel, _):
             others = tuple(Statement(slot.kind, slot.view, slot.position, bytes(32)) for slot in slots)
-            await channel.send(SignRequest(0, 1, 1, genesis.digest(), others))
+            await channel.send(SignRequest(1, 1, genesis.digest(), others))
             assert set(map(type, (await channel.receive(ANSWERS)).results)) == {SignRefusal}, "old votes are forgotten"
         shutil.rmtree(net / "n1/data/log")
         with pytest.raises(ConfigurationError, match="holds no log"):
@@ -265,7 +265,7 @@ async def test_a_signer_cannot_present_keys_without_bound(net, monkeypatch):
         for is_done in (link.later, lambda: len(link.later()) > 1 or "too many keys" in str(results)):
             path = write_rotated_key(net / "s0/keys", SigningKey.generate())
             async with running(net / "s0"):
-                link.send(SignRequest(0, len(results), 0, bytes(32)))
+                link.send(SignRequest(len(results), 0, bytes(32)))
                 await until(is_done)
             path.unlink()
         tasks.cancel_scope.cancel()

@@ -79,7 +79,7 @@ def test_a_request_whose_record_was_not_written_is_not_signed_later():
     with short_dir() as directory:
         node, refused = HostileNode(directory), 0
         storage = FailpointStorage(FileStorage(node.signer / "data"), parse_failpoints("wal.before_write=full@1").hit)
-        with closing(guard_log.GuardLog(storage, "n0", 0, [KEYS[0].public_key])) as guard:
+        with closing(guard_log.GuardLog(storage, "n0", [KEYS[0].public_key])) as guard:
             for _ in range(2):
                 try:
                     guard.handle(node.request(votes([1], b"a")))
@@ -88,7 +88,7 @@ def test_a_request_whose_record_was_not_written_is_not_signed_later():
         assert refused == 2, "a vote without a record may be signed"
 
 
-@pytest.mark.parametrize("lost", ["**/*", "guard-0/*", "guard-0/*.log", "tally-0/*", "runs*"])
+@pytest.mark.parametrize("lost", ["**/*", "guard/*", "guard/*.log", "tally/*", "runs*"])
 @pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_bytes(path.read_bytes()[:-7] + b"damaged")])
 async def test_it_does_not_start_without_its_guard(node, lost, harm):
     for path in filter(Path.is_file, list((node.signer / "data").glob(lost))):
@@ -114,9 +114,8 @@ async def test_bad_input_and_many_connections_end_only_connections(node):
                 await stream.send(junk)
                 with pytest.raises((anyio.EndOfStream, anyio.BrokenResourceError)):
                     await stream.receive()
-        for hello in (SignerHello("n1", 0), SignerHello("n0", 1)):
-            with pytest.raises(ChannelLost, match="serves member n0"):
-                await opened.enter_async_context(dial_signer(node.config.signer, hello))
+        with pytest.raises(ChannelLost, match="serves member n0"):
+            await opened.enter_async_context(dial_signer(node.config.signer, SignerHello("n1")))
         oldest, *others = [await opened.enter_async_context(node.connection()) for _ in range(MAX_CONNECTIONS + 1)]
         with pytest.raises((anyio.IncompleteRead, anyio.BrokenResourceError)):
             await node.ask(oldest, ())
@@ -200,9 +199,7 @@ async def test_tls_admits_only_the_newest_certificate_of_its_own_node(tmp_path, 
         monkeypatch.setattr("bftkit.node.signing.channel.client_context", lambda files, _: client_context(files, None))
         for files in (tmp_path / "stolen", own.parent):
             with pytest.raises(ChannelLost):
-                await dial_signer(
-                    replace(node.config.signer, certificates=str(files)), SignerHello("n0", 0)
-                ).__aenter__()
+                await dial_signer(replace(node.config.signer, certificates=str(files)), SignerHello("n0")).__aenter__()
         async with node.connection() as channel:
             assert await node.ask(channel, votes([1], b"a"))
 

@@ -46,7 +46,6 @@ REFUSED = {
     "the same epoch": ({"epoch": 0}, "the next epoch is 1"),
     "an epoch left out": ({"epoch": 2}, "the next epoch is 1"),
     "another cluster": ({"cluster": "another"}, "another cluster"),
-    "another group": ({"group": 1}, "another cluster or group"),
     "other limits": ({"limits": Limits(checkpoint_interval=7)}, "checkpoint_interval cannot change"),
     "another application": ({"application": "Bank"}, "the application of a running group cannot be changed"),
     "nothing": ({"engine": "scripted"}, "nothing would change"),

@@ -17,22 +17,16 @@ BODIES = st.recursive(
 
 
 @given(
-    st.integers(0, 2**32 - 1),
     st.integers(0, 2**53 - 1),
     st.binary(max_size=ROUTING_KEY_BYTES),
     st.integers(0, 255),
     BODIES,
 )
-def test_envelope_round_trip(group, epoch, routing_key, kind, body):
-    payload = encode_envelope(group, epoch, routing_key, kind, body)
+def test_envelope_round_trip(epoch, routing_key, kind, body):
+    payload = encode_envelope(epoch, routing_key, kind, body)
     for form in (payload, memoryview(payload), bytearray(payload)):
         envelope = decode_envelope(form)
-        assert (envelope.group, envelope.epoch, envelope.routing_key, envelope.kind) == (
-            group,
-            epoch,
-            routing_key,
-            kind,
-        )
+        assert (envelope.epoch, envelope.routing_key, envelope.kind) == (epoch, routing_key, kind)
         assert bytes(envelope.body) == body
 
 
@@ -42,7 +36,7 @@ def test_random_bytes_are_malformed_or_canonical(data):
         envelope = decode_envelope(data)
     except MalformedMessage:
         return
-    again = encode_envelope(envelope.group, envelope.epoch, envelope.routing_key, envelope.kind, bytes(envelope.body))
+    again = encode_envelope(envelope.epoch, envelope.routing_key, envelope.kind, bytes(envelope.body))
     assert again == data
 
 
@@ -50,15 +44,15 @@ def test_random_bytes_are_malformed_or_canonical(data):
     "payload",
     [
         pytest.param(b"", id="nothing"),
-        pytest.param(b"\x95\xcc\x01\x01\xc4\x00\x01\x01", id="group in two bytes"),
-        pytest.param(b"\x95\xff\x01\xc4\x00\x01\x01", id="negative group"),
-        pytest.param(b"\x95\x01\xcf" + b"\xff" * 8 + b"\xc4\x00\x01\x01", id="epoch of 2**64 - 1"),
-        pytest.param(b"\x95\x01\x01\xc4\x21" + bytes(33) + b"\x01\x01", id="routing key of 33 bytes"),
-        pytest.param(b"\x95\x01\x01\xc4\x00\xcd\x01\x00\x01", id="kind 256"),
-        pytest.param(b"\x94\x01\x01\xc4\x00\x01", id="no body"),
-        pytest.param(b"\x96\x01\x01\xc4\x00\x01\x01\x01", id="field too many"),
-        pytest.param(b"\x95\x01\x01\xc4\x00\x01\x01\x01", id="trailing byte"),
-        pytest.param(b"\x95\x01\x01\xc4\x00\x01" + b"\x91" * 50_000, id="deep body"),
+        pytest.param(b"\x94\xcc\x01\xc4\x00\x01\x01", id="epoch in two bytes"),
+        pytest.param(b"\x94\xff\xc4\x00\x01\x01", id="negative epoch"),
+        pytest.param(b"\x94\xcf" + b"\xff" * 8 + b"\xc4\x00\x01\x01", id="epoch of 2**64 - 1"),
+        pytest.param(b"\x94\x01\xc4\x21" + bytes(33) + b"\x01\x01", id="routing key of 33 bytes"),
+        pytest.param(b"\x94\x01\xc4\x00\xcd\x01\x00\x01", id="kind 256"),
+        pytest.param(b"\x93\x01\xc4\x00\x01", id="no body"),
+        pytest.param(b"\x95\x01\xc4\x00\x01\x01\x01", id="field too many"),
+        pytest.param(b"\x94\x01\xc4\x00\x01\x01\x01", id="trailing byte"),
+        pytest.param(b"\x94\x01\xc4\x00\x01" + b"\x91" * 50_000, id="deep body"),
     ],
 )
 def test_bad_envelopes_are_refused(payload):
@@ -67,7 +61,7 @@ def test_bad_envelopes_are_refused(payload):
 
 
 def test_the_body_is_a_view_and_not_decoded():
-    payload = encode_envelope(0, 1, b"key", 2, msgspec.msgpack.encode({"any": [1.5]}))
+    payload = encode_envelope(1, b"key", 2, msgspec.msgpack.encode({"any": [1.5]}))
     assert decode_envelope(payload).routing_key == b"key"
 
 

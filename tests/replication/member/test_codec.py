@@ -54,7 +54,7 @@ def test_each_message_has_its_frame_type_and_priority(message, kind, priority, c
     (frame,) = frames_of(encoded.buffers)
     assert frame.type == kind
     envelope = decode_envelope(frame.payload)
-    assert (envelope.group, envelope.epoch, envelope.kind) == (0, 0, codec)
+    assert (envelope.epoch, envelope.kind) == (0, codec)
     half = CODEC.engine if codec == ENGINE_KIND else CODEC.replica
     assert half.decode(memoryview(envelope.body)) == message
 

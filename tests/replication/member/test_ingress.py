@@ -157,12 +157,12 @@ def changed(message, **fields) -> Frame:
     return frame_of(msgspec.structs.replace(message, **fields))
 
 
-def reenveloped(message, group: int = 0, epoch: int = 0, kind: int | None = None, body: bytes | None = None) -> Frame:
+def reenveloped(message, epoch: int = 0, kind: int | None = None, body: bytes | None = None) -> Frame:
     frame = frame_of(message)
     envelope = decode_envelope(frame.payload)
     whole = bytes(memoryview(envelope.body)) if body is None else body
     kind = envelope.kind if kind is None else kind
-    return Frame(frame.type, encode_envelope(group, epoch, envelope.routing_key, kind, whole))
+    return Frame(frame.type, encode_envelope(epoch, envelope.routing_key, kind, whole))
 
 
 def body_frame(body) -> Frame:
@@ -223,12 +223,6 @@ def test_an_invalid_message_is_rejected_and_the_next_one_accepted(frame):
     counters = stage.counters
     assert (counters.received, counters.rejected) == (2, 1)
     assert stage.ingress.last_rejection.startswith("n2: ")
-
-
-def test_messages_of_another_group_are_dropped_before_decoding():
-    stage = Stage()
-    assert stage.through(2, reenveloped(vote(), body=b"j", group=1)) == []
-    assert (stage.counters.foreign, stage.counters.rejected) == (1, 0)
 
 
 def test_of_an_engine_message_of_another_epoch_only_the_epoch_is_delivered():

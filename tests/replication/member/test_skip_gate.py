@@ -93,7 +93,8 @@ def test_replica_and_executor_both_ignore_a_skipped_reconfiguration(monkeypatch)
     world = World(1, Profile(clients=0))
     world.start()
     genesis = world.settings.genesis
-    world.operators._submit_once(genesis, Change(replace(genesis.config, epoch=1, first_turn=1), 100))
+    limits = replace(genesis.config.limits, max_key_bytes=genesis.config.limits.max_key_bytes + 1)
+    world.operators._submit_once(genesis, Change(replace(genesis.config, epoch=1, limits=limits), 100))
     run_a_second(world)
     for node in world.nodes:
         assert node.executor.height == 1

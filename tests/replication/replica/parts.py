@@ -170,7 +170,7 @@ LIMITS = Limits(
 def genesis_of(members: int = 4, limits: Limits = LIMITS, spec: EngineSpec | None = None) -> Genesis:
     spec = spec or scripted_spec()
     named = tuple(Member(f"n{index}", KEYS[index].public_key) for index in range(members))
-    config = EpochConfig("test", 0, 0, spec.name, spec.version, spec.fault_model, canonical(Options()), named, limits)
+    config = EpochConfig("test", 0, spec.name, spec.version, spec.fault_model, canonical(Options()), named, limits)
     return Genesis(config, EMPTY_CHECKPOINT)
 
 

@@ -91,7 +91,7 @@ class Signer:
 
 
 def request_in(genesis, statements, links=()):
-    return SignRequest(0, 1, genesis.config.epoch, genesis.digest(), tuple(statements), tuple(links))
+    return SignRequest(1, genesis.config.epoch, genesis.digest(), tuple(statements), tuple(links))
 
 
 def test_a_request_costs_one_record_and_its_repetition_none_even_after_the_end_of_the_epoch():
@@ -215,7 +215,7 @@ def test_a_member_that_joins_late_or_has_a_new_key_signs_with_the_key_of_the_epo
 def test_it_says_why_it_can_sign_nothing_and_goes_on_once_the_engine_is_installed():
     signer, vote = Signer(), Statement("vote", 0, 11, A)
     assert "disagree on the genesis" in signer.ask(vote, at=governed(5)).problem
-    assert decoding_problem(SignRequest(0, 1, 0, A, (vote,) * (MAX_STATEMENTS + 1)))
+    assert decoding_problem(SignRequest(1, 0, A, (vote,) * (MAX_STATEMENTS + 1)))
     spec = signer.engines.pop("other")
     assert signer.ask(vote, at=EPOCHS[1], links=CHAIN[:1]).problem == "other is not installed"
     signer.engines["other"] = replace(spec, version="2")

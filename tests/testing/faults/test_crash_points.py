@@ -126,9 +126,9 @@ def test_crashes_in_recovery_repeat_until_a_start_succeeds():
 
 def test_a_failpoint_may_be_armed_without_a_fault_to_say_what_its_crash_leaves():
     world = World(1, Profile(clients=1), engine=solo_spec(), replicas=1)
-    world.nodes[0].arm("shard.before_sync")
+    world.nodes[0].arm("driver.before_sync")
     assert finish(world).ok
-    assert world.hits["failpoint: shard.before_sync"] == world.counters["crashes"] == 1
+    assert world.hits["failpoint: driver.before_sync"] == world.counters["crashes"] == 1
 
 
 @pytest.mark.parametrize("name", ["node.after_recovery", "node.before_listen", "node.after_listen"])

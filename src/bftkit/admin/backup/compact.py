@@ -38,7 +38,7 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
         ConfigurationError: The directory has no operator key, or the operator's organization has no member.
         NotReady: The cluster is not committing or has a learner, or a member did not finish within `options.wait_s`.
     """
-    parts, keys = client_parts(where, options.address, as_operator=True, group=options.group), read_operator_keys(where)
+    parts, keys = client_parts(where, options.address, as_operator=True), read_operator_keys(where)
     if not keys:
         raise ConfigurationError(f"{NO_KEY}: only operators may compact a cluster")
     settings = replace(parts["settings"], sessions=0, open_timeout_s=options.timeout_s)

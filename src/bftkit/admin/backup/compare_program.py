@@ -5,7 +5,6 @@ from pathlib import Path
 import anyio
 import msgspec
 
-from bftkit.admin.backup.backup_set import BackupSet
 from bftkit.app.execution.state_machine import SCHEMA_QUERY, StateMachine
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.schema import Schema, decode_schema, differences
@@ -17,7 +16,7 @@ from bftkit.protocol.reconfig.change import short_schema_digest
 
 
 class ProgramComparison(msgspec.Struct, frozen=True):
-    """The result of comparing a program with the schemas of all groups."""
+    """The result of comparing a program with the schema of a cluster or a backup."""
 
     differences: list[str]
     """The incompatibilities that would make a node reject the program."""
@@ -33,7 +32,7 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
     Args:
         machine: The state machine to check.
         cluster: The directory of a running cluster or of a client, or None.
-        backup: A backup file, a sharded cluster's backup directory, or None.
+        backup: A backup file, or None.
 
     Returns:
         The incompatibilities and schema changes, without duplicates.
@@ -46,12 +45,12 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
         raise ConfigurationError(
             f"cannot compare schemas: {type(machine).__name__} is not a Replicated class; omit --cluster and --backup"
         )
-    states = [] if cluster is None else anyio.run(_read_cluster, cluster)
+    states = [] if cluster is None else [anyio.run(_read_cluster, cluster)]
     if backup is not None:
-        for file in BackupSet(backup).verified(None, allow_mixed=True) if backup.is_dir() else [BackupFile(backup)]:
-            states.append((file.manifest.first.config.application, bool(file.manifest.first.groups), file.schema()))
+        file = BackupFile(backup)
+        states.append((file.manifest.first.config.application, file.schema()))
     program, found, changed = machine.interface.program, list[str](), list[str]()
-    for name, is_sharded, schema in states:
+    for name, schema in states:
         if schema is None:
             raise ConfigurationError(
                 "cannot compare schemas: the state has no schema because its application is not a Replicated class; "
@@ -59,15 +58,14 @@ def compare_program(machine: StateMachine, cluster: Path | None, backup: Path | 
             )
         if name not in ("", program.name):
             found.append(f"the application is named {name}, not {program.name}")
-        found += differences(schema, program.schema, is_sharded=is_sharded)
+        found += differences(schema, program.schema)
         changed += machine.changes_from(schema)
     digest = short_schema_digest(program.encoded)
     return ProgramComparison(list(dict.fromkeys(found)), [] if found else list(dict.fromkeys(changed)), digest)
 
 
-async def _read_cluster(directory: Path) -> list[tuple[str, bool, Schema | None]]:
-    """Return each group's application name, whether the cluster is sharded, and the group's schema."""
+async def _read_cluster(directory: Path) -> tuple[str, Schema | None]:
+    """Return a cluster's application name and schema."""
     async with Client.open(directory, sessions=0) as client:
-        answers = [await group.query(SCHEMA_QUERY) for group in client.groups]
-    name = cluster_of(directory).cluster.required_application()
-    return [(name, len(answers) > 1, decode_schema(data) if data else None) for data in answers]
+        data = await client.query(SCHEMA_QUERY)
+    return cluster_of(directory).cluster.required_application(), decode_schema(data) if data else None

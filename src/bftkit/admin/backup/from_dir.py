@@ -19,8 +19,7 @@ from bftkit.core.ids import DECODE_ERRORS, ZERO_DIGEST
 from bftkit.core.merkle import MerkleRoot, MerkleTree
 from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.host.clock import SystemClock
-from bftkit.host.config.groups import group_dirs, group_genesis
-from bftkit.host.config.loader import NODE_FILE, NodeConfig, first_genesis, group_config, load_genesis, load_node_config
+from bftkit.host.config.loader import NODE_FILE, NodeConfig, first_genesis, load_genesis, load_node_config
 from bftkit.host.storage.atomic_write import join, make_durable_directory, replace_file
 from bftkit.host.storage.existing import open_existing
 from bftkit.host.storage.file_header import PREAMBLE_BYTES
@@ -67,16 +66,13 @@ class _NodeData(NamedTuple):
     """Transitions from the first epoch to the epoch in which the node joined."""
 
 
-def save_from_dir(
-    directory: Path, path: Path, application: str = "", group: int | None = None
-) -> tuple[SavedBackup, Genesis]:
+def save_from_dir(directory: Path, path: Path, application: str = "") -> tuple[SavedBackup, Genesis]:
     """Save a node's newest intact snapshot as a backup.
 
     Args:
         directory: The node directory or its data directory.
         path: The backup file to write.
         application: The "package.module:Class" that verifies the state. Defaults to the class in the genesis file.
-        group: The group to back up, in a sharded cluster.
 
     Returns:
         A description of the backup, and the cluster's first genesis.
@@ -85,7 +81,7 @@ def save_from_dir(
         ConfigurationError: The directory does not belong to a node, or the file cannot be written.
         Rejected: There is no usable snapshot.
     """
-    node, problems = _node_data(directory, _config_in(directory, group), group), []
+    node, problems = _node_data(directory, _config_in(directory)), []
     names = node.storage.list(SNAPSHOT_DIRECTORY) if node.storage.exists(SNAPSHOT_DIRECTORY) else []
     for name in reversed(names):
         if name.endswith(SUFFIX) and name.removesuffix(SUFFIX).isdecimal():
@@ -144,19 +140,17 @@ def _version_in_database(data: Path, snapshot: SnapshotManifest) -> Iterator[tup
         raise UnusableSnapshot(str(error)) from error
 
 
-def replay_dir(
-    directory: Path, path: Path, application: str = "", group: int | None = None
-) -> tuple[SavedBackup, Genesis]:
+def replay_dir(directory: Path, path: Path, application: str = "") -> tuple[SavedBackup, Genesis]:
     """Replay a stopped node's log on top of its snapshot, and save the resulting uncertified state.
 
     The replay works on a temporary copy next to `path` and needs as much memory as a running node. See
     `save_from_dir` for the arguments, result and exceptions. Errors that would prevent the node from starting are
     also raised.
     """
-    config = _config_in(directory, group)
+    config = _config_in(directory)
     if config is None:
         raise ConfigurationError(f"--replay needs the complete node directory, but {directory} has no {NODE_FILE}")
-    node = _node_data(directory, config, group)
+    node = _node_data(directory, config)
     genesis = node.links[-1].genesis() if node.links else node.first
     try:
         settings = ReplicaSettings.of(config.node.name, genesis, load_engine(genesis.config.engine))
@@ -232,25 +226,21 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
     return replica.commits.executing
 
 
-def first_genesis_in(directory: Path, group: int | None) -> Genesis:
+def first_genesis_in(directory: Path) -> Genesis:
     """Return the first genesis stored in a node directory or data directory.
 
     Raises:
         ConfigurationError: The directory does not contain a node's data and genesis.
     """
-    return _node_data(directory, _config_in(directory, group), group).first
+    return _node_data(directory, _config_in(directory)).first
 
 
-def _config_in(directory: Path, group: int | None) -> NodeConfig | None:
-    return (
-        group_config(load_node_config(directory, load_engines()), group) if (directory / NODE_FILE).is_file() else None
-    )
+def _config_in(directory: Path) -> NodeConfig | None:
+    return load_node_config(directory, load_engines()) if (directory / NODE_FILE).is_file() else None
 
 
-def _node_data(directory: Path, config: NodeConfig | None, group: int | None) -> _NodeData:
+def _node_data(directory: Path, config: NodeConfig | None) -> _NodeData:
     data = directory if config is None else Path(config.node.data)
-    if config is None and group is not None:
-        data = group_dirs(directory).get(group, directory)
     storage = open_existing(data)
     if storage is None:
         raise ConfigurationError(
@@ -264,12 +254,6 @@ def _node_data(directory: Path, config: NodeConfig | None, group: int | None) ->
     # Prefer the copy made at the first start: operators may have edited the genesis file to request a hot swap.
     if (data / FIRST_GENESIS_FILE).is_file():
         genesis = load_genesis(data / FIRST_GENESIS_FILE, load_engines())
-        if genesis.groups and data == directory:
-            raise ConfigurationError(
-                f"invalid --from-dir: {directory} holds only one group of a sharded cluster; pass the machine's "
-                "directory and --group"
-            )
-        genesis = group_genesis(genesis, group)
     elif config is not None:
         genesis = config.genesis
     else:

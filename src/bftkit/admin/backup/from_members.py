@@ -81,8 +81,6 @@ class BackupOptions(msgspec.Struct, frozen=True, kw_only=True):
     """
     address: str = ""
     """The address of a seed member for discovering the cluster, as in `Client.open`."""
-    group: int | None = None
-    """The group to back up, in a sharded cluster."""
     timeout_s: float = 10.0
     """Timeout for each request to the members."""
     wait_s: float = 600.0
@@ -140,7 +138,7 @@ async def save_from_member(where: Path, path: Path, member: str, options: Backup
 
 @asynccontextmanager
 async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIterator["_Members"]:
-    parts, keys = client_parts(where, options.address, as_operator=True, group=options.group), read_operator_keys(where)
+    parts, keys = client_parts(where, options.address, as_operator=True), read_operator_keys(where)
     if not keys:
         raise ConfigurationError(f"{NO_KEY}: only operators may fetch the whole state")
     options = msgspec.structs.replace(options, application=options.application or cluster_of(where).cluster.application)
@@ -155,7 +153,7 @@ async def _connected(where: Path, path: Path, options: BackupOptions) -> AsyncIt
 
 async def open_session(where: Path, options: BackupOptions) -> None:
     """Open and close a client session, which increases the height without changing the application's state."""
-    async with Client.open(where, address=options.address, group=options.group, open_timeout_s=options.timeout_s):
+    async with Client.open(where, address=options.address, open_timeout_s=options.timeout_s):
         pass
 
 

@@ -3,13 +3,12 @@
 Restoring records the start state in the genesis and copies the backup file to each member.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection
 from pathlib import Path
 from shutil import copyfileobj
 
 import msgspec
 
-from bftkit.admin.backup.backup_set import BackupSet
 from bftkit.admin.backup.writing import scratch_dir
 from bftkit.admin.testnet import CLIENTS_DIR, organization_of
 from bftkit.app.execution.blocks import LastBlock, milliseconds_of
@@ -21,9 +20,8 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.genesis_schema import GenesisConfig, StartSection
-from bftkit.host.config.groups import group_dir, group_dirs, group_genesis
 from bftkit.host.config.loader import NODE_FILE, load_genesis, load_node_config
-from bftkit.host.config.render import render_genesis, render_start
+from bftkit.host.config.render import render_start
 from bftkit.host.storage.existing import open_existing
 from bftkit.host.storage.plain_file import replace_file, writing_private_file
 from bftkit.node.backup.file import BackupFile
@@ -89,40 +87,26 @@ def restore_backup(
             or the disk is full. No files are changed.
     """
     genesis, backup = _new_cluster(directory), BackupFile(path)
-    require_whole(backup)
-    if genesis.groups:
-        raise ConfigurationError(
-            f"group count mismatch: {path} has one group, but the new cluster has {len(genesis.groups)}; create the "
-            "new cluster without --groups, or use `bftkit snapshot export` and --initial-state"
-        )
-    return _restore([backup], genesis, directory, allow_uncertified, generation, reset_time)[0]
-
-
-def restore_groups(
-    path: Path,
-    directory: Path,
-    *,
-    allow_uncertified: bool = False,
-    allow_mixed: bool = False,
-    generation: int | None = None,
-    reset_time: bool = False,
-) -> list[RestoredBackup]:
-    """Restore all groups of a sharded cluster.
-
-    See `restore_backup` and `BackupSet.verified` for exceptions.
-    """
-    genesis = _new_cluster(directory)
-    backups = BackupSet(path).verified(len(genesis.groups) or 1, allow_mixed=allow_mixed)
-    return _restore(backups, genesis, directory, allow_uncertified, generation, reset_time)
-
-
-def require_whole(backup: BackupFile) -> None:
-    """Raise ConfigurationError if a backup holds only one group of a sharded cluster."""
-    if backup.manifest.first.groups:
-        raise ConfigurationError(
-            f"incomplete backup: {backup.path} holds only one group of a sharded cluster; pass the whole backup "
-            "directory"
-        )
+    members = genesis.members
+    if len(genesis.authorities) > 1:  # each organization restores the backup for its own members
+        members = tuple(member for member in members if member.authority == organization_of(directory))
+    genesis_files = [_genesis_of_unused(directory / member.name) for member in members]
+    if not allow_uncertified:
+        require_certified(backup)
+    _require_new_keys(backup, genesis, directory)
+    _require_application(backup, genesis, directory)
+    _require_limits(backup, genesis, directory)
+    block = _start_block(backup, new_generation(backup.manifest.checkpoint.height, generation), reset_time)
+    start = _start_of(backup, block)
+    # Clients and operators also have copies of the genesis. The top-level copy is written last.
+    others = (*directory.glob(f"*/{GENESIS_FILE}"), *directory.glob(f"{CLIENTS_DIR}/*/{GENESIS_FILE}"))
+    files = [file.resolve() for file in (*genesis_files, *others, directory / GENESIS_FILE)]
+    contents = {file: _with_start(file, start) for file in files}
+    _copy(path, [file.parent / START_FILE for file in genesis_files])
+    for file, content in contents.items():
+        if content is not None:
+            replace_file(file, content)
+    return _restored(backup, block, start, genesis)
 
 
 def require_certified(backup: BackupFile) -> None:
@@ -141,54 +125,13 @@ def _new_cluster(directory: Path) -> GenesisConfig:
     return load_genesis(directory / GENESIS_FILE, load_engines())
 
 
-def _restore(
-    backups: Sequence[BackupFile],
-    genesis: GenesisConfig,
-    directory: Path,
-    allow_uncertified: bool,
-    generation: int | None,
-    reset_time: bool,
-) -> list[RestoredBackup]:
-    """Validate the backups of all groups, and then write them into the new cluster."""
-    members = genesis.members
-    if len(genesis.authorities) > 1:  # each organization restores the backup for its own members
-        members = tuple(member for member in members if member.authority == organization_of(directory))
-    genesis_files = {member.name: _genesis_of_unused(directory / member.name) for member in members}
-    for backup in backups:
-        if not allow_uncertified:
-            require_certified(backup)
-        _require_new_keys(backup, genesis, directory)
-        _require_application(backup, genesis, directory)
-        _require_limits(backup, genesis, directory)
-    generation = new_generation([backup.manifest.checkpoint.height for backup in backups], generation)
-    blocks = [_start_block(backup, generation, reset_time) for backup in backups]
-    starts = [*map(_start_of, backups, blocks)]
-    groups = [group_genesis(genesis, group) for group in range(len(genesis.groups))] or [genesis]
-    # Clients and operators also have copies of the genesis. The top-level copy is written last.
-    others = (*directory.glob(f"*/{GENESIS_FILE}"), *directory.glob(f"{CLIENTS_DIR}/*/{GENESIS_FILE}"))
-    files = [file.resolve() for file in (*genesis_files.values(), *others, directory / GENESIS_FILE)]
-    contents = {file: _with_starts(file, starts) for file in files}
-    _copy(
-        {
-            group_dir(genesis_files[member.name].parent, group) / START_FILE: backup.path
-            for backup, group in zip(backups, groups, strict=True)
-            for member in group.members
-            if member.name in genesis_files
-        }
-    )
-    for file, content in contents.items():
-        if content is not None:
-            replace_file(file, content)
-    return [*map(_restored, backups, blocks, starts, groups)]
-
-
-def new_generation(heights: Sequence[int], requested: int | None) -> int:
-    """Return the generation number for a cluster restored from backups taken at `heights`.
+def new_generation(height: int, requested: int | None) -> int:
+    """Return the generation number for a cluster restored from a backup taken at `height`.
 
     Raises:
-        ConfigurationError: The new generation is not above the generation of the backups, or exceeds the maximum.
+        ConfigurationError: The new generation is not above the generation of the backup, or exceeds the maximum.
     """
-    old = generation_of(max(heights))
+    old = generation_of(height)
     generation = old + 1 if requested is None else requested
     if not old < generation <= LAST_GENERATION:
         raise ConfigurationError(
@@ -244,7 +187,7 @@ def _genesis_of_unused(directory: Path) -> Path:
             f"{directory} is missing: restore before you move the node directories to their machines"
         )
     config = load_node_config(directory, load_engines())
-    if group_dirs(Path(config.node.data)) or open_existing(config.node.data) is not None:
+    if open_existing(config.node.data) is not None:
         raise ConfigurationError(
             f"cannot restore: the node in {directory} has run before; create a new cluster with `bftkit cluster new`, "
             "`testnet new` or `org new`"
@@ -313,7 +256,7 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
         except ConfigurationError:
             return  # the application need not be installed here: each node checks its program at startup
     if isinstance(machine, TypedMachine) and (schema := backup.schema()) is not None:
-        machine.interface.program.require_extends(schema, is_sharded=bool(genesis.groups))
+        machine.interface.program.require_extends(schema)
     elif (installed := supported_version(machine)) < needed:
         raise ConfigurationError(
             f"application too old: {backup.path} requires version {needed} of {old}, but {installed} is installed; "
@@ -321,42 +264,31 @@ def _require_application(backup: BackupFile, genesis: GenesisConfig, directory: 
         )
 
 
-def _with_starts(file: Path, starts: Sequence[StartSection]) -> bytes | None:
-    """Return a genesis file's content with the start sections added, or None if it already has them.
+def _with_start(file: Path, start: StartSection) -> bytes | None:
+    """Return a genesis file's content with the start section added, or None if it already has that section.
 
     Raises:
-        ConfigurationError: The file's start sections or group count do not match `starts`.
+        ConfigurationError: The file has a different start section.
     """
-    genesis, replace = load_genesis(file, load_engines()), msgspec.structs.replace
-    present = [group.start for group in genesis.groups] or [genesis.start]
-    if present == starts:
+    present = load_genesis(file, load_engines()).start
+    if present == start:
         return None
-    if len(present) != len(starts):
+    if present != StartSection():
         raise ConfigurationError(
-            f"group count mismatch: {file} has {len(present)} groups, expected {len(starts)}; replace the file with a "
-            "copy of the cluster's genesis"
+            f"conflicting restore: {file} already starts from another backup, generation or time (height "
+            f"{present.height}); restore into a newly created cluster"
         )
-    for other in present:
-        if other != StartSection():
-            raise ConfigurationError(
-                f"conflicting restore: {file} already starts from another backup, generation or time (height "
-                f"{other.height}); restore into a newly created cluster"
-            )
-    if not genesis.groups:
-        return file.read_bytes() + render_start(starts[0]).encode()
-    groups = tuple(replace(group, start=start) for group, start in zip(genesis.groups, starts, strict=True))
-    return render_genesis(replace(genesis, groups=groups)).encode()
+    return file.read_bytes() + render_start(start).encode()
 
 
-def _copy(sources: dict[Path, Path]) -> None:
-    """Copy files, given a mapping from target path to source path.
+def _copy(path: Path, targets: Collection[Path]) -> None:
+    """Copy a file to each target.
 
     If a copy fails, all newly created targets are removed.
     """
-    new = [target for target in sources if not target.exists()]
+    new = [target for target in targets if not target.exists()]
     try:
-        for target, path in sources.items():
-            target.parent.mkdir(exist_ok=True)
+        for target in targets:
             with path.open("rb") as source, writing_private_file(target) as file:
                 copyfileobj(source, file)
     except BaseException:

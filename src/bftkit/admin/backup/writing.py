@@ -11,7 +11,6 @@ from typing import BinaryIO, Literal
 import msgspec
 
 from bftkit.app.execution.executor import Executor
-from bftkit.core.bounds import LongText, Number
 from bftkit.core.quorum import FaultModel
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
 from bftkit.host.storage.plain_file import write_json, writing_private_file
@@ -34,15 +33,15 @@ With "root", the state root covers the bytes. With "members", at least one corre
 class SavedBackup(msgspec.Struct, frozen=True, kw_only=True):
     """Metadata about a saved backup."""
 
-    file: LongText
+    file: str
     at: datetime
-    height: Number
+    height: int
     """The height of the last block included in the backup."""
-    epoch: Number
-    state_root: LongText
-    size: Number
+    epoch: int
+    state_root: str
+    size: int
     """Length of the state in bytes."""
-    source: LongText
+    source: str
     """The members or the directory that supplied the state."""
     is_complete: bool = msgspec.field(name="complete")
     """Whether the backup is guaranteed to include every command acknowledged before it was requested."""
@@ -74,10 +73,8 @@ class UnusableSnapshot(Exception):
     """
 
 
-def record_backup(where: Path, at: datetime, height: int | None, file: str) -> None:
+def record_backup(where: Path, at: datetime, height: int, file: str) -> None:
     """Record the most recent backup in the cluster directory.
-
-    For a sharded cluster, `height` is None.
 
     Raises:
         ConfigurationError: The record cannot be written.

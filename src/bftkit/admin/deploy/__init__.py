@@ -8,7 +8,6 @@ from importlib.resources import files
 from pathlib import Path
 from string import Template
 
-from bftkit.host.config.groups import PORTS_PER_GROUP
 from bftkit.host.config.loader import GenesisConfig, split_address
 from bftkit.host.storage.plain_file import replace_file
 
@@ -21,11 +20,6 @@ This directory must not contain keys, because a build uploads the entire context
 """
 PAGE_FILE = "README.md"
 
-_GROUPS = """
-The cluster has {} groups, and each has its own two ports. Open all of them on every machine: groups move when machines
-are added or removed. One service runs all groups of its machine. `cluster status` first says how many are healthy.
-"""
-
 
 def write_unit(directory: Path, unit: str = UNIT_FILE) -> None:
     """Write the systemd unit into the directory of a node or a signer."""
@@ -37,17 +31,11 @@ def write_instructions(directory: Path, genesis: GenesisConfig, machines: Mappin
     rows = []
     for name, address in machines.items():
         host, port = split_address(address)
-        rows.append(f"| `{name}` | {host} | {_ports(port, genesis)} | {_ports(port + 1, genesis)} |")
+        rows.append(f"| `{name}` | {host} | {port} | {port + 1} |")
     values = {"cluster": genesis.cluster.id, "name": next(iter(machines)), "rows": "\n".join(rows)}
-    values["groups"] = _GROUPS.format(len(genesis.groups)) if genesis.groups else ""
     replace_file(directory / PAGE_FILE, Template(_text("page.md")).substitute(values).encode())
     (directory / CONTAINER_DIR).mkdir(exist_ok=True)
     replace_file(directory / CONTAINER_DIR / "Containerfile", _text("Containerfile").encode())
-
-
-def _ports(first: int, genesis: GenesisConfig) -> str:
-    ports = [str(first + PORTS_PER_GROUP * group) for group in range(len(genesis.groups) or 1)]
-    return ", ".join(ports if len(ports) <= 4 else [*ports[:2], "…", ports[-1]])
 
 
 def _text(name: str) -> str:

@@ -35,15 +35,14 @@ _REMOTE = ("nfs", "cifs", "smb", "fuse", "9p", "afpfs", "virtiofs", "vboxsf")
 def data_dir(node: LocalNode) -> Iterator[Observation]:
     """Check that the current user can write to the data directory or create it."""
     way_out = "Put the directory on a writable disk, make the node's user its owner, and run this check as that user."
-    for disk in dict.fromkeys(each.disk for each in (node, *node.groups.values())):
-        if (problem := dir_problem(disk) if disk.is_dir() else "it is a file") is not None:
-            yield Observation("FAIL", f"{disk}: {problem}", way_out)
+    if (problem := dir_problem(node.disk) if node.disk.is_dir() else "it is a file") is not None:
+        yield Observation("FAIL", f"{node.disk}: {problem}", way_out)
     yield Observation("PASS", "it is writable" if node.data.exists() else "it can be created")
 
 
 def disk_space(node: LocalNode) -> Iterator[Observation]:
-    """Check that the disk has room for a full log and three snapshots per hosted group."""
-    yield judge_space([*map(_disk_use, node.groups.values() or [node])], node.config.storage.log_limit())
+    """Check that the disk has room for a full log and three snapshots."""
+    yield judge_space(_disk_use(node), node.config.storage.log_limit())
 
 
 def _disk_use(node: LocalNode) -> DiskUse:

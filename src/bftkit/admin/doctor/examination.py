@@ -13,13 +13,9 @@ import msgspec
 from bftkit.admin.doctor import disk, files, machine, members
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict
 from bftkit.admin.doctor.site import LocalNode, Site
-from bftkit.admin.each_group import by_groups
 
 CHECK_TIMEOUT_S = 30.0
 """Timeout for one check, in addition to the time spent waiting for members."""
-
-PASSED_LINES = 4
-"""Maximum number of per-group output lines for a passing check."""
 
 _UNCHECKED = "The check did not complete: fix the cause, and run `doctor` again."
 _ORDER: tuple[Verdict, ...] = get_args(Verdict)
@@ -32,8 +28,6 @@ class DoctorCheck(NamedTuple):
     of_site: Callable[[Site], Iterable[Observation]] | None = None
     of_node: Callable[[LocalNode], Iterable[Observation]] | None = None
     if_it_hangs: Observation = Observation("WARN", "the check timed out", _UNCHECKED)
-    per_group: bool = False
-    """Whether the check runs once per group in a sharded cluster."""
 
 
 class CheckOutcome(msgspec.Struct, frozen=True):
@@ -62,29 +56,29 @@ CHECKS = (
     DoctorCheck("authority", of_node=files.authority),
     DoctorCheck("address", of_node=machine.address),
     DoctorCheck("listen", of_node=machine.listen),
-    DoctorCheck("peers", of_node=machine.peers, per_group=True),
+    DoctorCheck("peers", of_node=machine.peers),
     DoctorCheck("data-directory", of_node=disk.data_dir),
     DoctorCheck("file-system", of_node=disk.file_system_kind),
     DoctorCheck("disk-space", of_node=disk.disk_space),
     DoctorCheck("disk-sync", of_node=disk.disk_sync, if_it_hangs=_HANGS),
-    DoctorCheck("log", of_node=disk.log, per_group=True),
-    DoctorCheck("snapshots", of_node=disk.snapshots, per_group=True),
+    DoctorCheck("log", of_node=disk.log),
+    DoctorCheck("snapshots", of_node=disk.snapshots),
     DoctorCheck("client", files.client),
-    DoctorCheck("members", members.members, per_group=True),
-    DoctorCheck("quorum", members.quorum, per_group=True),
-    DoctorCheck("links", members.links, per_group=True),
-    DoctorCheck("progress", members.progress, per_group=True),
-    DoctorCheck("lag", members.lag, per_group=True),
-    DoctorCheck("states", members.states, per_group=True),
+    DoctorCheck("members", members.members),
+    DoctorCheck("quorum", members.quorum),
+    DoctorCheck("links", members.links),
+    DoctorCheck("progress", members.progress),
+    DoctorCheck("lag", members.lag),
+    DoctorCheck("states", members.states),
     DoctorCheck("versions", members.versions),
     DoctorCheck("settings", members.settings),
-    DoctorCheck("clock-skew", members.clock_skew, per_group=True),
-    DoctorCheck("agreed-time", members.agreed_time, per_group=True),
-    DoctorCheck("failure-domains", members.failure_domains, per_group=True),
-    DoctorCheck("organizations", members.organizations, per_group=True),
+    DoctorCheck("clock-skew", members.clock_skew),
+    DoctorCheck("agreed-time", members.agreed_time),
+    DoctorCheck("failure-domains", members.failure_domains),
+    DoctorCheck("organizations", members.organizations),
     DoctorCheck("member-disks", members.member_disks),
     DoctorCheck("member-tls", members.member_tls),
-    DoctorCheck("member-signers", members.member_signers, per_group=True),
+    DoctorCheck("member-signers", members.member_signers),
     DoctorCheck("backup", files.backup),
 )
 
@@ -96,28 +90,18 @@ def examine(site: Site, check: DoctorCheck, timeout_s: float = CHECK_TIMEOUT_S) 
     """
     findings: list[Observation] = []
     if check.of_site is not None:
-        for part in site.groups() if check.per_group else [site]:
-            found = _attempt(partial(check.of_site, part), timeout_s, check.if_it_hangs)
-            findings += [finding._replace(group=part.group if check.per_group else None) for finding in found]
+        findings += _attempt(partial(check.of_site, site), timeout_s, check.if_it_hangs)
     elif check.of_node is not None:
         for node in site.nodes:
-            parts: dict[int | None, LocalNode] = node.groups if check.per_group else {None: node}
-            chosen = [group for group in parts if group is None or site.group in (None, group)]
-            for group in chosen:
-                found = _attempt(partial(check.of_node, parts[group]), timeout_s, check.if_it_hangs)
-                findings += [finding._replace(subject=node.name, group=group) for finding in found]
+            found = _attempt(partial(check.of_node, node), timeout_s, check.if_it_hangs)
+            findings += [finding._replace(subject=node.name) for finding in found]
     findings = findings or [
         Observation("SKIP", "no node directory found" if check.of_node and not site.nodes else "nothing to examine")
     ]
     status = max((finding.status for finding in findings), key=_ORDER.index)
     problems = [finding for finding in findings if finding.status in ("WARN", "FAIL")]
     way_out = "\n".join(dict.fromkeys(finding.way_out for finding in problems)) or None
-    shown = problems or findings
-    groups = sorted({finding.group for finding in shown if finding.group is not None})
-    lines = by_groups((group, line) for group in groups for line in _lines(shown, group))
-    if not problems and len(lines) > PASSED_LINES:
-        lines[1:] = ["no problem in the other groups either; --group shows one"]
-    return CheckOutcome(check.code, status, "\n".join([*_lines(shown, None), *lines]), way_out)
+    return CheckOutcome(check.code, status, "\n".join(_lines(problems or findings)), way_out)
 
 
 def _attempt(run: Callable[[], Iterable[Observation]], timeout_s: float, if_it_hangs: Observation) -> list[Observation]:
@@ -143,11 +127,10 @@ def _attempt(run: Callable[[], Iterable[Observation]], timeout_s: float, if_it_h
     return [*findings, if_it_hangs] if thread.is_alive() else findings
 
 
-def _lines(findings: Iterable[Observation], group: int | None) -> Iterator[str]:
-    """Yield each distinct finding for a group, prefixed with the names of its subjects."""
+def _lines(findings: Iterable[Observation]) -> Iterator[str]:
+    """Yield each distinct finding, prefixed with the names of its subjects."""
     subjects: dict[str, dict[str, None]] = {}
     for finding in findings:
-        if finding.group == group:
-            subjects.setdefault(finding.evidence, {})[finding.subject] = None
+        subjects.setdefault(finding.evidence, {})[finding.subject] = None
     for evidence, names in subjects.items():
         yield f"{', '.join(filter(None, names))}: {evidence}" if any(names) else evidence

@@ -12,7 +12,7 @@ import msgspec
 
 from bftkit.admin.backup.writing import LAST_BACKUP_FILE
 from bftkit.admin.certificates import REFRESH_CHAIN, issuer_problem
-from bftkit.admin.config_check import checked_machine, may_know_later_epochs, node_issuer_problem
+from bftkit.admin.config_check import may_know_later_epochs, node_issuer_problem
 from bftkit.admin.doctor.findings import CannotCheck, Observation, Verdict, judge_expiry
 from bftkit.admin.doctor.site import LocalNode, Site
 from bftkit.admin.testnet import AUTHORITY_DIR
@@ -31,7 +31,7 @@ from bftkit.host.network.credentials import (
     read_signing_key,
 )
 from bftkit.host.platform import private_file_problem
-from bftkit.node.from_files import EditedGenesis
+from bftkit.node.from_files import EditedGenesis, checked_start
 from bftkit.node.signing.channel import ChannelLost, SignerHello, dial_signer
 from bftkit.plugins import load_engines
 from bftkit.replication.replica.settings import declare_name
@@ -114,7 +114,7 @@ def keys(node: LocalNode) -> Iterator[Observation]:
         for path in paths:
             _require_private(path)
             read_signing_key(path)
-        checked_machine(settings)
+        checked_start(settings)
     except EditedGenesis as error:
         yield Observation("FAIL", str(error).removesuffix(f" {error.REMEDY}"), error.REMEDY)
     except ConfigurationError as error:
@@ -128,7 +128,7 @@ def signer(node: LocalNode) -> Iterator[Observation]:
     own = node.config.signer
 
     async def greet() -> None:
-        async with dial_signer(own, SignerHello(node.name, node.config.genesis.cluster.group)):
+        async with dial_signer(own, SignerHello(node.name)):
             return
 
     if not own.address:
@@ -240,7 +240,7 @@ def _days_until(moment: datetime) -> int:
 
 class _LastBackup(msgspec.Struct):
     at: datetime
-    height: int | None
+    height: int
     file: str
 
 
@@ -262,8 +262,7 @@ def backup(site: Site) -> Iterator[Observation]:
     status: Verdict = "FAIL" if age > STALE_BACKUP else "WARN" if age > OLD_BACKUP else "PASS"
     hours = max(0, int(age.total_seconds() // 3600))
     old = f"{age.days} days" if age.days > 1 else f"{hours} h"
-    extent = "all groups" if last.height is None else f"height {last.height:,}"
-    yield Observation(status, f"{old} old, {extent}: {last.file}", way_out)
+    yield Observation(status, f"{old} old, height {last.height:,}: {last.file}", way_out)
 
 
 def application(node: LocalNode) -> Iterator[Observation]:

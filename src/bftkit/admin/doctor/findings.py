@@ -1,6 +1,5 @@
 """Check result types, and the thresholds shared by local and remote checks."""
 
-from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from bftkit.client.status.machine_report import DiskUse
@@ -27,8 +26,6 @@ class Observation(NamedTuple):
     """The suggested remedy for a WARN or FAIL."""
     subject: str = ""
     """The affected member or directory, or an empty string for findings about the machine or the cluster."""
-    group: int | None = None
-    """The affected group, in a sharded cluster."""
 
 
 class CannotCheck(Exception):
@@ -51,14 +48,12 @@ def judge_expiry(days: int, way_out: str) -> Observation:
     return Observation(status, f"{days:,} days left", way_out)
 
 
-def judge_space(groups: Sequence[DiskUse], max_log_bytes: int | None) -> Observation:
-    """Rate a disk's free space against the maximum log and snapshot sizes of all groups stored on it."""
-    states, free = [each.state_bytes for each in groups], min(each.free_bytes for each in groups)
-    needed = sum(needed_bytes(wanted_log_bytes(max_log_bytes, state), state) for state in states)
-    space = free + sum(each.used_bytes for each in groups)
-    kept = "log and snapshots" if len(groups) == 1 else f"logs and snapshots of {len(groups)} groups"
-    evidence = f"{size(free)} free; {kept} can take {size(needed)}"
-    if free < MIN_LOG_BYTES or space < sum(needed_bytes(MIN_LOG_BYTES, state) for state in states):
+def judge_space(disk: DiskUse, max_log_bytes: int | None) -> Observation:
+    """Rate a disk's free space against the maximum size of the log and the snapshots."""
+    state, free = disk.state_bytes, disk.free_bytes
+    needed, space = needed_bytes(wanted_log_bytes(max_log_bytes, state), state), free + disk.used_bytes
+    evidence = f"{size(free)} free; log and snapshots can take {size(needed)}"
+    if free < MIN_LOG_BYTES or space < needed_bytes(MIN_LOG_BYTES, state):
         return Observation(
             "FAIL", evidence, "Free space or enlarge the disk now: a member with a full disk cannot vote."
         )

@@ -12,7 +12,6 @@ from bftkit.host.config.addresses import address_hints
 from bftkit.host.config.hosts import address_key, is_loopback
 from bftkit.host.config.loader import split_address
 from bftkit.host.platform import clock_state, open_file_limits, try_lock
-from bftkit.node.from_files import own_chain
 from bftkit.node.safety.data_dir import TARGET_OPEN_FILES
 
 MIN_OPEN_FILES = 256
@@ -75,17 +74,14 @@ def address(node: LocalNode) -> Iterator[Observation]:
 def listen(node: LocalNode) -> Iterator[Observation]:
     """Check that the node can bind its listen addresses, or is already listening on them."""
     node.require_here()
-    parts = node.groups.values()
-    users = {each: [part] for part in parts for each in (part.addresses.listen, part.addresses.client_listen)}
-    users[node.config.metrics.address] = list(parts)
-    for each in filter(None, users):
+    for each in filter(None, (node.addresses.listen, node.addresses.client_listen, node.config.metrics.address)):
         try:
             _bind(each)
         except (OSError, UnicodeError) as error:
             if getattr(error, "errno", None) != errno.EADDRINUSE:
                 way_out = 'Behind NAT or in a container, set listen = "0.0.0.0:PORT" in [node].'
                 yield Observation("FAIL", f"it cannot listen at {each}: {error}", way_out)
-            elif any(_is_locked(part.data) for part in users[each]):
+            elif _is_locked(node.data):
                 yield Observation("PASS", "it runs, and its ports are in use")
             else:
                 yield Observation(
@@ -128,15 +124,9 @@ def peers(node: LocalNode) -> Iterator[Observation]:
     if node.is_for_tests and not node.is_named:
         raise CannotCheck("all members are on this machine; see the members check")
     known = _peer_addresses(node)
-    if node.of_group is not None:  # other machines do not serve this group
-        links = own_chain(node.config).links if node.config.node.chain else ()
-        names = [each.name for each in (links[-1].config.members if links else node.config.genesis.members)]
-        known = {name: place for name, place in known.items() if name in names}
     with ThreadPoolExecutor(16) as pool:
         problems = dict(zip(known, pool.map(_connect, known.values()), strict=True))
     way_out = "Start those members, open the firewall, or set their current addresses in [peers]."
-    if node.of_group is not None:
-        way_out += " Ignore a machine that the group has left."
     for name, problem in problems.items():
         if problem:
             yield Observation("WARN", f"{name} at {known[name]}: {problem}", way_out)

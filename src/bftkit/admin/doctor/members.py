@@ -156,8 +156,8 @@ def states(site: Site) -> Iterator[Observation]:
 
 def versions(site: Site) -> Iterator[Observation]:
     """Check that all members and this tool run the same release."""
-    found = [(status.id, status.versions) for part in _running(site) for status in part.answers.answering]
-    groups = grouped([*dict.fromkeys(found), ("this tool", own_versions())])
+    found = [(status.id, status.versions) for status in site.running().answering]
+    groups = grouped([*found, ("this tool", own_versions())])
     if len(groups) == 1:
         yield Observation("PASS", str(own_versions()))
         return
@@ -185,9 +185,9 @@ def settings(site: Site) -> Iterator[Observation]:
             if problem.key == SKIP_SETTING:  # the minority may be right: operators change one file after another
                 way_out = "Give all members the same value: such members refuse each other."
             yield Observation("FAIL", problem.message, way_out)
-    for part in site.groups() if site.cluster is not None else ():
-        limits |= {name: machine.max_log_bytes for name, machine in part.answers.machines.items()}
-        for line in refused_connections(part.answers.statuses):
+    if site.cluster is not None:
+        limits |= {name: machine.max_log_bytes for name, machine in site.answers.machines.items()}
+        for line in refused_connections(site.answers.statuses):
             if "settings" in line:
                 yield Observation("FAIL", line, _after_refusal(line))
     groups = grouped(limits.items())
@@ -250,10 +250,10 @@ def organizations(site: Site) -> Iterator[Observation]:
 
 def member_disks(site: Site) -> Iterator[Observation]:
     """Check that every running member has enough disk space."""
-    for name, reports in _reports(site).items():
-        if disks := [each.disk for each in reports if each.disk is not None]:
-            yield judge_space(disks, reports[0].max_log_bytes)._replace(subject=name)
-    for status in (status for part in site.groups() for status in part.answers.answering):
+    for name, report in _machines(site).items():
+        if report.disk is not None:
+            yield judge_space(report.disk, report.max_log_bytes)._replace(subject=name)
+    for status in site.answers.answering:
         if status.disk_full:
             yield Observation("FAIL", "its disk is full", "Free some space: the node continues by itself.", status.id)
         if status.damage:
@@ -262,7 +262,7 @@ def member_disks(site: Site) -> Iterator[Observation]:
 
 def member_tls(site: Site) -> Iterator[Observation]:
     """Check that every running member has a certificate that is not about to expire."""
-    for name, machine in ((name, each) for name, reports in _reports(site).items() for each in reports):
+    for name, machine in _machines(site).items():
         if machine.certificate_days is None:
             yield Observation("WARN", "it runs without TLS", "Set insecure = false in [runtime].", name)
         else:
@@ -279,28 +279,6 @@ def member_signers(site: Site) -> Iterator[Observation]:
             way_out = "The signer's log shows whether a second node uses it."
             yield Observation("WARN", f"its signer has refused {status.signer_refusals:,} votes", way_out, status.id)
     yield Observation("PASS", f"{len(statuses)} members have a signer")
-
-
-def _running(site: Site) -> list[Site]:
-    """Return the groups in which at least one member responded.
-
-    Raises:
-        CannotCheck: No member of any group responded.
-    """
-    if not (running := [part for part in site.groups() if part.answers.answering]):
-        raise CannotCheck("no member responded")
-    return running
-
-
-def _reports(site: Site) -> dict[str, list[MachineReport]]:
-    """Return each machine's reports, one per hosted group."""
-    reports: dict[str, list[MachineReport]] = {}
-    for part in _running(site):
-        for name, report in part.answers.machines.items():
-            reports.setdefault(name, []).append(report)
-    if not reports:
-        raise CannotCheck("no member returned a machine report")
-    return dict(sorted(reports.items()))
 
 
 def _machines(site: Site) -> dict[str, MachineReport]:

@@ -1,29 +1,25 @@
 """The inputs of the checks: local directories and the responses of running members."""
 
 import time
-from contextlib import suppress
-from copy import copy
-from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 import anyio
 
 from bftkit.admin.doctor.findings import CannotCheck
-from bftkit.admin.each_group import groups_in, hosted_groups, through_machine
 from bftkit.client.admin import read_answer
 from bftkit.client.admin_messages import (
     GetMachine,
 )
 from bftkit.client.client import Client
-from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, ClientFile, cluster_of, find_client_file, read_client_file
+from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, ClientFile, find_client_file, read_client_file
 from bftkit.client.internals import ClientInternals
 from bftkit.client.status.machine_report import MachineReport
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.epoch import EpochConfig
-from bftkit.errors import BftkitError, ConfigurationError, NotReady
+from bftkit.errors import BftkitError, ConfigurationError
 from bftkit.host.config.addresses import OwnAddresses, own_addresses
-from bftkit.host.config.groups import group_genesis
 from bftkit.host.config.hosts import is_loopback
 from bftkit.host.config.loader import NODE_FILE, NodeConfig, load_node_config, refuse_unjoined, split_address
 from bftkit.host.config.observer_file import refuse_observer
@@ -45,8 +41,6 @@ class LocalNode:
     directory: Path
     is_named: bool
     """Whether the operator specified this directory itself, rather than the enclosing cluster directory."""
-    of_group: NodeConfig | None = None
-    """The group-specific configuration, if this object represents one group on a sharded machine."""
 
     def load(self) -> NodeConfig:
         """Load the node's configuration without checking the key files.
@@ -60,17 +54,9 @@ class LocalNode:
     def config(self) -> NodeConfig:
         """The node's configuration."""
         try:
-            return self.of_group or self.load()
+            return self.load()
         except ConfigurationError as error:
             raise CannotCheck("the node's configuration has errors; see the config check") from error
-
-    @cached_property
-    def groups(self) -> "dict[int | None, LocalNode]":
-        """One `LocalNode` per hosted group, or `{None: self}` if the node is unsharded or misconfigured."""
-        with suppress(CannotCheck):
-            if self.config.genesis.groups:
-                return {group: replace(self, of_group=each) for group, each in hosted_groups(self.config).items()}
-        return {None: self}
 
     @property
     def name(self) -> str:
@@ -93,7 +79,7 @@ class LocalNode:
     @property
     def has_started(self) -> bool:
         """Whether the node has ever run in its data directory."""
-        return not all(FirstStart(Path(each.config.node.data)).is_allowed() for each in self.groups.values())
+        return not FirstStart(Path(self.config.node.data)).is_allowed()
 
     def require_here(self) -> None:
         """Raise CannotCheck if this directory is only the operator's copy of a remote node."""
@@ -114,7 +100,7 @@ class LocalNode:
 
 @dataclass
 class Answers:
-    """The responses collected from the members of one group."""
+    """The responses collected from the members."""
 
     statuses: list[NodeStatus | SilentNode] = field(default_factory=list)
     later: dict[str, NodeStatus] = field(default_factory=dict)
@@ -137,9 +123,7 @@ class Site:
     """The target of a `doctor` run: a node directory, a cluster directory, or both."""
 
     @reading_files()
-    def __init__(
-        self, directory: Path | None, cluster: Path | None, timeout: float, address: str = "", group: int | None = None
-    ) -> None:
+    def __init__(self, directory: Path | None, cluster: Path | None, timeout: float, address: str = "") -> None:
         """Find the nodes to examine.
 
         Args:
@@ -147,14 +131,10 @@ class Site:
             cluster: The cluster directory. Defaults to the node directory's parent, if that holds a cluster.
             timeout: Seconds to wait for each response.
             address: See `Client.open`.
-            group: Examine only this group of a sharded cluster.
 
         Raises:
             ConfigurationError: A path is neither a node directory nor a cluster directory.
         """
-        self.group = group
-        self._answers: dict[int | None, Answers] = {}
-        """Cached responses by group, shared with the copies that `groups` returns."""
         self._timeout = timeout
         self._address = address
         self.nodes: list[LocalNode] = []
@@ -179,19 +159,6 @@ class Site:
         """The nodes in the cluster's directory."""
         self.nodes = self.nodes or self.directories
         """The nodes to examine."""
-        self._numbers: list[int] = [] if group is None else [group]
-        if group is not None:
-            group_genesis(cluster_of(cluster) if cluster else self.nodes[0].load().genesis, group)
-        elif cluster is not None:
-            with suppress(BftkitError):  # the check `client` reports it
-                self._numbers = list(groups_in(cluster))
-
-    def groups(self) -> "list[Site]":
-        """Return one `Site` per group to examine, or `[self]` if the cluster is not sharded."""
-        sites = [copy(self) for _ in self._numbers]
-        for site, group in zip(sites, self._numbers, strict=True):
-            site.group = group
-        return sites or [self]
 
     def require_cluster(self) -> Path:
         """Return the cluster directory.
@@ -217,21 +184,12 @@ class Site:
 
     @cached_property
     def answers(self) -> Answers:
-        """The members' responses, fetched once for all groups.
+        """The members' responses, fetched once.
 
         Raises:
             CannotCheck: No cluster directory was given or found.
         """
-        ask = partial(self._ask, self.require_cluster())
-        if not self._answers and not self._numbers:
-            try:
-                self._answers[None] = anyio.run(ask, None, self._address)
-            except NotReady as error:
-                self._answers[None] = Answers(problem=str(error))
-        elif not self._answers:
-            for group, result in anyio.run(through_machine, self._address, self._numbers, ask).items():
-                self._answers[group] = result if isinstance(result, Answers) else Answers(problem=str(result))
-        return self._answers[self.group]
+        return anyio.run(self._ask, self.require_cluster())
 
     def running(self) -> Answers:
         """Return the members' responses.
@@ -243,16 +201,12 @@ class Site:
             raise CannotCheck("no member responded")
         return self.answers
 
-    async def _ask(self, cluster: Path, group: int | None, address: str) -> Answers:
-        """Collect status and machine reports from one group.
-
-        Raises:
-            NotReady: The group is unreachable.
-        """
+    async def _ask(self, cluster: Path) -> Answers:
+        """Collect the members' status and machine reports."""
         answers, timeout = Answers(), self._timeout
         try:
             async with Client.open(
-                cluster, address=address, group=group, as_operator=True, sessions=0, open_timeout_s=timeout
+                cluster, address=self._address, as_operator=True, sessions=0, open_timeout_s=timeout
             ) as client:
                 answers.statuses = await client.admin.status(timeout=timeout)
                 answers.config = ClientInternals(client).config
@@ -270,8 +224,6 @@ class Site:
                     later = await client.admin.status(timeout=timeout)
                     answers.later = {status.id: status for status in later if isinstance(status, NodeStatus)}
         except BftkitError as error:
-            if isinstance(error, NotReady) and not answers.statuses:
-                raise
             answers.problem = str(error)
         return answers
 

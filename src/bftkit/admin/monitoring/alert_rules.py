@@ -16,7 +16,7 @@ The value equals the longest rate window.
 """
 
 _TARGET = {"job": "bftkit", "instance": "db1:27102"}
-_GROUP = {"cluster_id": "prod", "group": "0"}
+_CLUSTER = {"cluster_id": "prod"}
 
 
 def rules() -> dict[str, Any]:
@@ -30,13 +30,13 @@ def _rule(signal: Signal, alert: AlertRule) -> dict[str, Any]:
         "expr": f"{signal.query} {alert.condition}",
         "for": duration(alert.for_s),
         "labels": {"severity": alert.severity},
-        "annotations": _annotations(alert, {name: f"{{{{ $labels.{name} }}}}" for name in (*_GROUP, *signal.by)}),
+        "annotations": _annotations(alert, {name: f"{{{{ $labels.{name} }}}}" for name in (*_CLUSTER, *signal.by)}),
     }
 
 
 def _annotations(alert: AlertRule, labels: Mapping[str, str]) -> dict[str, str]:
     summary = f"{labels['cluster_id']}: {alert.summary.format_map(labels)}"
-    return {"summary": summary, "description": f"In group {labels['group']}. {alert.remedy}"}
+    return {"summary": summary, "description": alert.remedy}
 
 
 def duration(seconds: int) -> str:
@@ -58,14 +58,14 @@ def _test(signal: Signal, alert: AlertRule, *, is_bad: bool) -> dict[str, Any]:
     minutes, series, own = SETTLING_MINUTES + alert.for_s // 60, [], {"member": "n0"}
     for selector, samples in alert.example.items():
         name, extra = selector.partition("{")[0], dict(re.findall(r'(\w+)="(.*?)"', selector))
-        labels = _TARGET if name == "up" else _TARGET | _GROUP | {"member": "n0"} | extra
+        labels = _TARGET if name == "up" else _TARGET | _CLUSTER | {"member": "n0"} | extra
         pairs = ",".join(f'{label}="{value}"' for label, value in labels.items())
         series.append({"series": f"{name}{{{pairs}}}", "values": f"{samples[is_bad]}x{minutes}"})
-        if "up" not in alert.example:  # a healthy group on the same machine must neither fire, nor hide the alert
-            neighbour = pairs.replace('group="0"', 'group="1"')
+        if "up" not in alert.example:  # another, healthy cluster must neither fire, nor hide the alert
+            neighbour = pairs.replace('"prod"', '"test"').replace("db1:", "db2:")
             series.append({"series": f"{name}{{{neighbour}}}", "values": f"{samples[0]}x{minutes}"})
         own |= extra
-    labels = _GROUP | {label: own[label] for label in signal.by} | (_TARGET if signal.by else {})
+    labels = _CLUSTER | {label: own[label] for label in signal.by} | (_TARGET if signal.by else {})
     firing = {"exp_labels": labels | {"severity": alert.severity}, "exp_annotations": _annotations(alert, labels)}
     return {
         "name": f"{alert.name} {'fires' if is_bad else 'stays silent'}",

@@ -4,7 +4,7 @@ import re
 from typing import Any
 
 from bftkit.admin.monitoring.alert_rules import duration
-from bftkit.admin.monitoring.signals import ALL_GROUPS, GROUP, SECTIONS, WINDOW, Signal
+from bftkit.admin.monitoring.signals import CLUSTER, SECTIONS, WINDOW, Signal
 
 COLUMNS, WIDTH, HEIGHT = 4, 6, 7
 """Number of panels per row, and the panel size in Grafana grid units."""
@@ -13,9 +13,9 @@ _SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 _NODE_METRIC = re.compile(r"\b(?:bftkit|consensus)_\w+")
 
 _ENGINE_CHANGES = (
-    f"group by ({GROUP}, engine) (bftkit_engine_info)"
-    f" unless group by ({GROUP}, engine) (bftkit_engine_info offset $__interval)"
-    f" and on ({GROUP}) bftkit_engine_info offset $__interval"
+    f"group by ({CLUSTER}, engine) (bftkit_engine_info)"
+    f" unless group by ({CLUSTER}, engine) (bftkit_engine_info offset $__interval)"
+    f" and on ({CLUSTER}) bftkit_engine_info offset $__interval"
 )
 """The PromQL query that detects hot swaps.
 
@@ -27,7 +27,7 @@ def dashboard() -> dict[str, Any]:
     """Return the dashboard's JSON model, for import or provisioning in Grafana."""
     panels: list[dict[str, Any]] = []
     top = 0
-    for title, signals in (SECTIONS | {"All groups": ALL_GROUPS}).items():
+    for title, signals in SECTIONS.items():
         panels.append({"type": "row", "title": title, "gridPos": {"x": 0, "y": top, "w": COLUMNS * WIDTH, "h": 1}})
         for number, signal in enumerate(signals):
             line, column = divmod(number, COLUMNS)
@@ -39,14 +39,20 @@ def dashboard() -> dict[str, Any]:
         "datasource": _SOURCE,
         "enable": True,
         "iconColor": "purple",
-        "expr": _of_chosen_group(_ENGINE_CHANGES),
+        "expr": _of_chosen_cluster(_ENGINE_CHANGES),
         "step": "15s",
         "titleFormat": "Engine changed to {{engine}}",
     }
     variables = [
         {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus"},
-        _choice("cluster_id", "Cluster", "bftkit_live"),
-        _choice("group", "Group", 'bftkit_live{cluster_id="$cluster_id"}'),
+        {
+            "name": "cluster_id",
+            "label": "Cluster",
+            "type": "query",
+            "datasource": _SOURCE,
+            "query": "label_values(bftkit_live, cluster_id)",
+            "refresh": 2,
+        },
     ]
     return {
         "uid": "bftkit",
@@ -61,20 +67,12 @@ def dashboard() -> dict[str, Any]:
     }
 
 
-def _choice(label: str, title: str, series: str) -> dict[str, Any]:
-    query = f"label_values({series}, {label})"
-    return {"name": label, "label": title, "type": "query", "datasource": _SOURCE, "query": query, "refresh": 2}
-
-
-def _of_chosen_group(query: str) -> str:
-    return _NODE_METRIC.sub(r'\g<0>{cluster_id="$cluster_id", group="$group"}', query)
+def _of_chosen_cluster(query: str) -> str:
+    return _NODE_METRIC.sub(r'\g<0>{cluster_id="$cluster_id"}', query)
 
 
 def _panel(signal: Signal) -> dict[str, Any]:
-    of_cluster = _NODE_METRIC.sub(r'\g<0>{cluster_id="$cluster_id"}', signal.query)
-    query = (of_cluster if signal in ALL_GROUPS else _of_chosen_group(signal.query)).replace(
-        WINDOW, "[$__rate_interval]"
-    )
+    query = _of_chosen_cluster(signal.query).replace(WINDOW, "[$__rate_interval]")
     legend = " ".join(f"{{{{{label}}}}}" for label in signal.by or ("cluster_id",))
     alerts = (
         f"{alert.name}: `{alert.condition}` for {duration(alert.for_s)}. {alert.remedy}" for alert in signal.alerts

@@ -12,8 +12,8 @@ WINDOW = "[5m]"
 The dashboard substitutes its own interval.
 """
 
-GROUP = "cluster_id, group"
-"""The Prometheus labels that identify a consensus group."""
+CLUSTER = "cluster_id"
+"""The Prometheus label that identifies a cluster."""
 
 _DAY_S = 86_400
 
@@ -42,7 +42,7 @@ class Signal(NamedTuple):
     unit: str = "none"
     """The Grafana unit identifier."""
     by: tuple[str, ...] = ("member",)
-    """The labels that distinguish the query's series within a group."""
+    """The labels that distinguish the query's series within a cluster."""
     alerts: tuple[AlertRule, ...] = ()
 
 
@@ -61,8 +61,8 @@ def _slow(histogram: str, good_s: float, bad_s: float) -> dict[str, tuple[str, s
 
 
 def _of_process(query: str) -> str:
-    """Sum a process metric over all workers, and attach the labels of the nodes at the same scrape target."""
-    return f"sum by (job, instance) ({query}) * on (job, instance) group_right () (bftkit_live >= bool 0)"
+    """Attach the labels of the node at the same scrape target to a process metric."""
+    return f"{query} * on (job, instance) group_right () (bftkit_live >= bool 0)"
 
 
 _EXPLAIN = "`bftkit cluster explain` shows what the members are waiting for."
@@ -70,7 +70,7 @@ _EXPLAIN = "`bftkit cluster explain` shows what the members are waiting for."
 _HEALTH = (
     Signal(
         "Additional failures tolerated",
-        f"max by ({GROUP}) (bftkit_tolerated_failures)",
+        f"max by ({CLUSTER}) (bftkit_tolerated_failures)",
         by=(),
         alerts=(
             AlertRule(
@@ -84,7 +84,7 @@ _HEALTH = (
             ),
             AlertRule(
                 "BftkitNoFailureTolerated",
-                f"== 0 and on ({GROUP}) bftkit_members > bftkit_quorum",
+                f"== 0 and on ({CLUSTER}) bftkit_members > bftkit_quorum",
                 300,
                 "warning",
                 "One more failure stops the group.",
@@ -121,7 +121,7 @@ _HEALTH = (
                 "== 0",
                 60,
                 "critical",
-                "{member} is frozen, its event loop is blocked, or its worker does not run this group.",
+                "{member} is frozen, or its event loop is blocked.",
                 "`bftkit cluster explain` shows the cause. Do not delete the data of a frozen node.",
                 {"bftkit_live": ("1+0", "0+0")},
             ),
@@ -245,8 +245,10 @@ _CONSENSUS = (
     ),
     Signal("Term, view or round", "consensus_current_round"),
     Signal("Epoch", "bftkit_epoch"),
-    Signal("Members by engine", f"count by ({GROUP}, engine, version) (bftkit_engine_info)", by=("engine", "version")),
-    Signal("Members by release", f"count by ({GROUP}, version) (bftkit_build_info)", by=("version",)),
+    Signal(
+        "Members by engine", f"count by ({CLUSTER}, engine, version) (bftkit_engine_info)", by=("engine", "version")
+    ),
+    Signal("Members by release", f"count by ({CLUSTER}, version) (bftkit_build_info)", by=("version",)),
 )
 
 _PEERS = (
@@ -358,7 +360,7 @@ _DISK = (
     Signal("Age of the snapshot", "time() - (max_over_time(bftkit_snapshot_timestamp_seconds[1d]) > 0)", "s"),
     Signal(
         "Age of the backup, up to two days",
-        f"clamp_max(time() - max by ({GROUP}) (max_over_time(bftkit_backup_timestamp_seconds[2d])), 2 * {_DAY_S})",
+        f"clamp_max(time() - max by ({CLUSTER}) (max_over_time(bftkit_backup_timestamp_seconds[2d])), 2 * {_DAY_S})",
         "s",
         by=(),
         alerts=(
@@ -397,14 +399,6 @@ _PROCESS = (
     Signal("Open files", _of_process("process_open_fds")),
 )
 
-ALL_GROUPS: tuple[Signal, ...] = (
-    Signal("Additional failures tolerated, by group", "max by (group) (bftkit_tolerated_failures)", by=("group",)),
-    Signal("Commands executed, by group", f"max by (group) ({_rate('bftkit_commands_total')})", "ops", ("group",)),
-    Signal("Groups that are ready, by machine", "sum by (member) (bftkit_ready or 0 * bftkit_live)"),
-    Signal("Groups led, by machine", "sum by (member) (bftkit_leads)"),
-)
-"""The signals in the dashboard row that covers the whole cluster instead of the selected group."""
-
 SECTIONS: dict[str, tuple[Signal, ...]] = {
     "Health": _HEALTH,
     "Consensus": _CONSENSUS,
@@ -412,7 +406,7 @@ SECTIONS: dict[str, tuple[Signal, ...]] = {
     "Disk": _DISK,
     "Process": _PROCESS,
 }
-"""The per-group signals, by dashboard row."""
+"""The signals, by dashboard row."""
 
 ALERTS: tuple[tuple[Signal, AlertRule], ...] = tuple(
     (signal, alert) for signals in SECTIONS.values() for signal in signals for alert in signal.alerts

@@ -13,14 +13,13 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.organizations.next_key import NEXT_KEY_FILE
 from bftkit.admin.organizations.public_file import Organization
 from bftkit.admin.organizations.risks import default_threshold
-from bftkit.admin.testnet import OPERATOR_DIR, OPERATOR_KEY_FILE, size_problem
-from bftkit.client.reconfigure import AlreadyDone, NextConfig
+from bftkit.admin.testnet import OPERATOR_DIR, OPERATOR_KEY_FILE
+from bftkit.client.reconfigure import NextConfig
 from bftkit.core.authority import Authority
 from bftkit.core.epoch import EpochConfig, Operators
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.host.network.credentials import AUTHORITY_FILE, read_signing_key, write_signing_key
-from bftkit.plugins import load_engine
 from bftkit.protocol.wire.auth import SigningKey
 
 RELOAD_S = 5.0
@@ -48,28 +47,6 @@ def with_organization(config: EpochConfig, organization: Organization, threshold
     if authority.operators and not promoted:
         raise Rejected(f"nothing to add: {organization.name} and its listed members are already in the group")
     return _with_operator(next_epoch(config, config.members + promoted), organization, threshold)
-
-
-def admitting_to_groups(configs: Sequence[EpochConfig], organization: Organization, threshold: int = 0) -> NextConfig:
-    """Return the next step of admitting an organization to a sharded cluster, given every group's configuration.
-
-    The first step adds the authority. The organization then requests ordinary group moves to its machines. The second
-    step adds the operator, once a machine votes. Neither step changes a group that has already taken it.
-
-    Raises:
-        Rejected: The public file conflicts with a configuration, or no step can be taken now.
-    """
-    name = organization.name
-    for config in configs:
-        if problem := _admission_problem(config, organization):
-            raise Rejected(problem)
-    if not all(has_organization(config, name) for config in configs):
-        return lambda config: _with_authority(next_epoch(config, config.members), _authority_of(config, organization))
-    if all(authority_named(config, name).operators for config in configs):
-        raise Rejected(f"nothing to add: every group lists {name}, which adds its machines with `bftkit cluster add`")
-    if organization.members and not any(each.authority == name for config in configs for each in config.members):
-        raise Rejected(f"no machine of {name} votes yet: {name} must first request moves with `bftkit cluster add`")
-    return lambda config: _with_operator(next_epoch(config, config.members), organization, threshold)
 
 
 def _authority_of(config: EpochConfig, organization: Organization) -> Authority:
@@ -154,31 +131,6 @@ def without_organization(config: EpochConfig, name: str, threshold: int = 0, min
         operators=Operators(keys, threshold or needed),
         authorities=tuple(each for each in config.authorities if each != authority),
     )
-
-
-def expelling_from_groups(
-    configs: Sequence[EpochConfig], name: str, threshold: int = 0, min_faults: int = 0
-) -> NextConfig:
-    """Return a reconfiguration that expels an organization from the groups that still list it.
-
-    Raises:
-        Rejected: No group lists the organization, or a group cannot continue without it.
-    """
-
-    def next_config(config: EpochConfig) -> EpochConfig:
-        if not has_organization(config, name):
-            raise AlreadyDone(f"nothing to change: the group does not list {name}")
-        return without_organization(config, name, threshold, min_faults)
-
-    for config in [each for each in configs if has_organization(each, name)] or configs:
-        own = [each.name for each in config.members if each.authority == name]
-        if own and (problem := size_problem(load_engine(config.engine), len(config.members) - len(own))):
-            raise Rejected(
-                f"cannot remove {name} from group {config.group}: {problem}; first move its groups to other machines "
-                f"with `bftkit cluster remove {own[0]}`"
-            )
-        without_organization(config, name, threshold, min_faults)  # only for its exception
-    return next_config
 
 
 def adding_next_key(cluster: ClusterDirectory, authority: Path, *, is_dry_run: bool = False) -> NextConfig:

@@ -12,8 +12,8 @@ from tempfile import TemporaryDirectory
 import msgspec
 from msgspec.structs import replace
 
-from bftkit.admin.backup.initial_state import move_start_files, repeat_import
-from bftkit.admin.certificates import newest_configs
+from bftkit.admin.backup.initial_state import move_start_file, repeat_import
+from bftkit.admin.certificates import newest_config
 from bftkit.admin.node_dir import consensus_key, has_run
 from bftkit.admin.organizations.public_file import (
     Organization,
@@ -41,7 +41,6 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.config.addresses import address_hints, next_port
 from bftkit.host.config.chain_file import GENESIS_FILE, read_proved_chain
 from bftkit.host.config.genesis_schema import StartSection
-from bftkit.host.config.groups import group_genesis
 from bftkit.host.config.loader import NODE_FILE, PUBLIC_FILE, GenesisConfig, epoch_config, load_genesis
 from bftkit.host.network.credentials import AUTHORITY_FILE, create_authority, read_authority, read_private_key
 from bftkit.host.storage.plain_file import create_file, replace_file
@@ -55,8 +54,8 @@ class Founded(msgspec.Struct, frozen=True):
     """A cluster that was assembled or joined."""
 
     fingerprint: str
-    configs: list[EpochConfig]
-    """The newest known configuration of each group."""
+    config: EpochConfig
+    """The newest known configuration."""
 
 
 def fingerprint_of(genesis: bytes) -> str:
@@ -101,7 +100,8 @@ def _joined_members(directory: Path) -> set[str]:
     if not (directory / GENESIS_FILE).is_file():
         return set()
     founders = {each.name for each in load_genesis(directory / GENESIS_FILE, load_engines()).members}
-    return founders | {each.name for config in newest_configs(directory, ()) for each in config.members}
+    newest = newest_config(directory, ())
+    return founders | {each.name for each in (newest.members if newest else ())}
 
 
 def assemble_genesis(
@@ -121,13 +121,11 @@ def assemble_genesis(
         cluster,
         threshold=cluster.threshold or default_threshold(len(organizations)),
         genesis_arguments=dict(sorted(cluster.genesis_arguments.items())),
-        # An organization fails as a whole, so each group is spread over as many of them as possible.
-        failure_domains={member.name: each.name for each in organizations for member in each.members},
     )
     with TemporaryDirectory(dir=out.parent) as scratch:
         text, genesis = write_genesis(Path(scratch), cluster, organizations, show)
     create_file(out, text.encode(), 0o644)
-    return Founded(fingerprint_of(text.encode()), _first_configs(genesis))
+    return Founded(fingerprint_of(text.encode()), _first_config(genesis))
 
 
 def join_cluster(
@@ -135,7 +133,7 @@ def join_cluster(
     genesis_file: Path,
     fingerprint: str,
     *,
-    chains: Sequence[Path] = (),
+    chain: Path | None = None,
     initial_state: Path | None = None,
     show: ShowProgress = log_progress,
 ) -> Founded:
@@ -147,7 +145,7 @@ def join_cluster(
         directory: The result of `create_organization`.
         genesis_file: The cluster's genesis, from any source.
         fingerprint: The fingerprint that the other organizations have confirmed.
-        chains: Each group's epoch chain in a running cluster that has admitted the organization, from any source.
+        chain: The epoch chain of a running cluster that has admitted the organization, from any source.
         initial_state: The export with which the genesis was assembled.
         show: Receives the progress of the import.
 
@@ -176,31 +174,23 @@ def join_cluster(
         (copy := Path(name) / GENESIS_FILE).write_bytes(content)
         try:
             genesis = load_genesis(copy, load_engines())
-            epochs = [read_proved_chain(chain, copy) for chain in chains]
+            epochs = None if chain is None else read_proved_chain(chain, copy)
         except ConfigurationError as error:
             lines = str(error).replace(str(copy), str(genesis_file)).split("\n")
             raise ConfigurationError("\n".join(map(printable, lines))) from None
-        epochs = epochs if any(each.links for each in epochs) else []
-        configs = [each.links[-1].config if each.links else each.genesis.config for each in epochs]
-        configs = configs or _first_configs(genesis)
-        if epochs and genesis.groups:
-            # Groups move to the machines only after these have started.
-            problem = _listing_problem(replace(own, members=()), configs, is_complete=not has_joined)
-            problem = _latecomer_problem(own, genesis, configs) or problem
-        elif len(epochs) > 1:
-            problem = "the cluster is not sharded; pass only one --chain"
-        else:
-            problem = _listing_problem(own, configs, is_complete=not has_joined)
+        epochs = epochs if epochs and epochs.links else None
+        config = epochs.links[-1].config if epochs else _first_config(genesis)
+        problem = _listing_problem(own, config, is_complete=not has_joined)
         if problem := problem or (None if epochs else _founder_problem(own, genesis, initial_state)):
             raise ConfigurationError(f"cannot join as {own.name}: {problem}")
         if initial_state is not None:
             repeat_import(initial_state, genesis, copy.parent, show)
-            move_start_files(copy.parent, genesis, {each.name: directory / each.name for each in own.members})
+            move_start_file(copy.parent, [directory / each.name for each in own.members])
     domains = {each.name: own.name for each in own.members}
     write_configuration(directory, own, content.decode(), genesis, domains, epochs)
     if not has_joined:
         replace_file(directory / GENESIS_FILE, content)
-    return Founded(fingerprint_of(content), configs)
+    return Founded(fingerprint_of(content), config)
 
 
 def _own_entry(directory: Path) -> Organization:
@@ -212,25 +202,22 @@ def _own_entry(directory: Path) -> Organization:
     return own
 
 
-def _first_configs(genesis: GenesisConfig) -> list[EpochConfig]:
-    groups = [group_genesis(genesis, group) for group in range(len(genesis.groups))] or [genesis]
-    return [epoch_config(group, load_engine(genesis.cluster.engine), 0) for group in groups]
+def _first_config(genesis: GenesisConfig) -> EpochConfig:
+    return epoch_config(genesis, load_engine(genesis.cluster.engine), 0)
 
 
-def _listing_problem(own: Organization, configs: Sequence[EpochConfig], *, is_complete: bool) -> str | None:
+def _listing_problem(own: Organization, config: EpochConfig, *, is_complete: bool) -> str | None:
     """Return how the configuration misrepresents an organization, or None.
 
     `is_complete` means that the organization has no keys besides those in `own`.
     """
-    config = configs[0]
     if config.cluster != own.cluster:
         return f"its keys are for the cluster {own.cluster}, not for {config.cluster}"
-    entries = [each for group in configs for each in group.authorities if each.name == own.name]
-    if len(entries) < len(configs):
+    if (entry := next((each for each in config.authorities if each.name == own.name), None)) is None:
         return "the cluster does not list it; after `bftkit org add`, pass a current --chain"
-    replicas = [each for group in configs for each in group.members + group.learners if each.authority == own.name]
-    listed = {("the authority", key.hex()) for each in entries for key in each.keys}
-    listed |= {("the operator", key.hex()) for each in entries for key in each.operators}
+    replicas = [each for each in config.members + config.learners if each.authority == own.name]
+    listed = {("the authority", key.hex()) for key in entry.keys}
+    listed |= {("the operator", key.hex()) for key in entry.operators}
     listed |= {(each.name, each.public_key.hex()) for each in replicas}
     operator = {("the operator", key) for key in own.operator_keys}
     published = {("the authority", own.authority_key), *((each.name, each.public_key) for each in own.members)}
@@ -242,20 +229,11 @@ def _listing_problem(own: Organization, configs: Sequence[EpochConfig], *, is_co
     return None
 
 
-def _latecomer_problem(own: Organization, genesis: GenesisConfig, configs: Sequence[EpochConfig]) -> str | None:
-    """Return why an organization cannot join a running sharded cluster with these configurations, or None."""
-    if sorted(each.group for each in configs) != list(range(len(genesis.groups))):
-        return f"the cluster has {len(genesis.groups)} groups; pass one --chain for each"
-    if founders := {each.name for each in own.members} & {each.name for each in genesis.members}:
-        return f"the genesis lists {min(founders)}; a founder joins without --chain, and a new machine needs a new name"
-    return None
-
-
 def _founder_problem(own: Organization, genesis: GenesisConfig, initial_state: Path | None) -> str | None:
     addresses = address_hints(genesis)
     for member in own.members:
         if addresses.get(member.name) != (member.peer_address, next_port(member.peer_address)):
             return f"the genesis lists another address for {member.name}"
-    if initial_state is None and {genesis.start, *(each.start for each in genesis.groups)} != {StartSection()}:
+    if initial_state is None and genesis.start != StartSection():
         return "the cluster starts with existing data; pass the same --initial-state as to `bftkit org assemble`"
     return None

@@ -32,6 +32,6 @@ def trust_risks(config: EpochConfig) -> list[str]:
     return risks
 
 
-def trust_warnings(*configs: EpochConfig) -> list[str]:
-    """Return the distinct risks of one or more groups as lines for the terminal."""
-    return list(dict.fromkeys(f"warning: {risk}" for config in configs for risk in trust_risks(config)))
+def trust_warnings(config: EpochConfig) -> list[str]:
+    """Return the risks of a configuration as lines for the terminal."""
+    return [f"warning: {risk}" for risk in trust_risks(config)]

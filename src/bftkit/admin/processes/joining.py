@@ -1,22 +1,18 @@
 """Wait for node processes to join their cluster, and diagnose the nodes that fail to join."""
 
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from pathlib import Path
 
 import anyio
 import msgspec
 
 from bftkit.admin.cluster_dir import ClusterDirectory
-from bftkit.admin.each_group import all_results, by_groups, groups_in, hosted_groups, in_each_group
 from bftkit.admin.operator import Operator
 from bftkit.admin.processes.cluster import NodeProcess
 from bftkit.admin.retirement import removed_dirs
 from bftkit.client.status.causes import Survey, not_joined
 from bftkit.client.status.node_status import NodeStatus
-from bftkit.errors import ActivityCode, ConfigurationError, NotReady
-from bftkit.host.config.loader import load_node_config
-from bftkit.plugins import load_engines
+from bftkit.errors import ActivityCode, NotReady
 
 START_TIMEOUT_S = 20.0
 """The overall startup timeout, which is reset whenever a node makes progress with its log or a snapshot."""
@@ -45,44 +41,17 @@ class Joining(msgspec.Struct, kw_only=True):
     """The nodes that the cluster has removed."""
     problems: list[str] = []
     """Errors from updating the cluster directory."""
-    engines: set[str] = set()
-    """The engines that the responding groups run."""
+    engine: str = ""
+    """The engine that the cluster runs, or an empty string if it did not respond."""
 
 
 async def wait_until_joined(cluster: Path, nodes: Sequence[NodeProcess]) -> Joining:
     """Wait until all running nodes are ready or the timeout expires.
 
     `cluster` must contain client files. If the membership was changed from elsewhere, this saves the new epochs in
-    `cluster` and retires the directories of removed members. A machine in a sharded cluster counts as joined once it
-    has joined all of its groups.
+    `cluster` and retires the directories of removed members.
     """
-    groups = groups_in(cluster)
-    if not groups:
-        return await _wait_in(None, cluster, nodes, [node.name for node in nodes])
-    expected: dict[int, list[str]] = {group: [] for group in groups}
-    for node in nodes:
-        with suppress(ConfigurationError):  # the node ends with this error, which is then reported
-            for group in hosted_groups(load_node_config(node.directory, load_engines())):
-                expected.setdefault(group, []).append(node.name)
-    results = await in_each_group(groups, lambda group: _wait_in(group, cluster, nodes, expected[group]))
-    outcomes = all_results(results)
-    whole = Joining(problems=[problem for each in outcomes.values() for problem in each.problems])
-    whole.engines = {name for each in outcomes.values() for name in each.engines}
-    whole.answering = {name for each in outcomes.values() for name in each.answering}
-    for name in (node.name for node in nodes):
-        if reasons := [(group, each.not_joined[name]) for group, each in outcomes.items() if name in each.not_joined]:
-            whole.not_joined[name] = "; ".join(by_groups(reasons))
-    return whole
-
-
-async def _wait_in(
-    group: int | None, cluster: Path, nodes: Sequence[NodeProcess], expected: Collection[str]
-) -> Joining:
-    """Wait for the nodes of one group to join.
-
-    Until the group responds, its members are assumed to be `expected`.
-    """
-    outcome = Joining(not_joined=dict.fromkeys(expected, "it does not answer"))
+    outcome = Joining(not_joined={node.name: "it does not answer" for node in nodes})
     newest: Operator | None = None
     heard_since: dict[str, float] = {}
     with anyio.move_on_after(START_TIMEOUT_S) as scope:
@@ -90,7 +59,7 @@ async def _wait_in(
             answering: set[str] = set()
             progress = outcome.progress
             try:
-                async with Operator.open(cluster, timeout=2.0, group=group) as operator:
+                async with Operator.open(cluster, timeout=2.0) as operator:
                     await operator.refresh()
                     newest, (outcome, heard) = operator, await _ask(cluster, operator, nodes)
                 answering, now = outcome.answering, anyio.current_time()
@@ -112,7 +81,7 @@ async def _wait_in(
     for node in nodes:
         if not node.is_running and node.name not in outcome.removed:
             outcome.not_joined[node.name] = node.exit_summary().removeprefix(f"{node.name} ").partition("\n")[0]
-    outcome.engines = set() if newest is None else {newest.genesis.config.engine}
+    outcome.engine = "" if newest is None else newest.genesis.config.engine
     if newest is not None and newest.links:
         directory = ClusterDirectory(cluster)
         directory.update_if_possible(newest)
@@ -123,10 +92,7 @@ async def _wait_in(
 async def _ask(cluster: Path, operator: Operator, nodes: Sequence[NodeProcess]) -> tuple[Joining, set[str]]:
     """Return the nodes' join status, and the nodes that only other members can reach."""
     statuses, names = await operator.status(), [node.name for node in nodes]
-    if operator.first.groups:  # a machine that is not in this group may be in others
-        names, removed = [each.name for each in operator.genesis.config.membership().replicas if each.name in names], []
-    else:
-        removed = [directory.name for directory in removed_dirs(cluster, operator.configs) if directory.name in names]
+    removed = [directory.name for directory in removed_dirs(cluster, operator.configs) if directory.name in names]
     answering = {status.id for status in statuses if isinstance(status, NodeStatus)}.intersection(names)
     reasons, members = not_joined(statuses), {status.id for status in statuses}
     config, running = operator.genesis.config, [status for status in statuses if isinstance(status, NodeStatus)]

@@ -216,7 +216,7 @@ def generation() -> int:
     """Return the generation of the cluster, which increases with each restore from a backup.
 
     Returns:
-        0 in a cluster that was not restored. All groups of a sharded cluster have the same generation.
+        0 in a cluster that was not restored.
 
     Raises:
         RuntimeError: The calling code is not being run by a node.

@@ -54,7 +54,6 @@ from bftkit.app.execution.requests import (
     request_claims,
 )
 from bftkit.app.execution.sessions import TAG_BYTES, Session, SessionTable
-from bftkit.app.execution.shard import Shard, in_shard
 from bftkit.app.execution.snapshot_codec import SnapshotHeader, SnapshotStream, checked_parts, open_snapshot_stream
 from bftkit.app.execution.state_machine import (
     READY_QUERY,
@@ -160,17 +159,16 @@ class Executor:
         self._first_names = (first or genesis).config.names()
         self._limits = genesis.config.limits
         """The limits that applied to the last executed batch, which the session table also uses."""
-        self.shard: Shard = Shard.of(first or genesis)
-        cluster_id, version = (first or genesis).cluster_id(), lambda: self.application_version
+        cluster_id, version = (first or genesis).cluster_digest(), lambda: self.application_version
         self.runner: CommandRunner = CommandRunner(
-            application, skip, report, self._governed_config, self.shard, cluster_id=cluster_id, version=version
+            application, skip, report, self._governed_config, cluster_id=cluster_id, version=version
         )
         """The runner that passes commands to the state machine."""
         self._reads = OrderedQueries(self.runner)
         self._observer = observer
         self._history = history
         self.domain: bytes = client_domain(first or genesis)
-        """Domain separator that binds client signatures to this cluster and group."""
+        """Domain separator that binds client signatures to this cluster."""
         self._verify = verify
         self.invalid_height: int = 0
         """Height of the last batch that was malformed or had an invalid signature.
@@ -300,8 +298,7 @@ class Executor:
             if self.authorities != (before.authorities or self._first_config.authorities):
                 self.sessions.use_authorities(self.authorities, height)
             if pending.change.schema and (schema := schema_of(self.application)) is not None:
-                with in_shard(self.shard):
-                    schema.upgrade(unpack_schema(pending.change.schema))
+                schema.upgrade(unpack_schema(pending.change.schema))
         if governed is not None:
             self.changes.restart(governed.finish(self.changes.state, self.runner.group_calls))
         if self.rows is not None:
@@ -584,8 +581,7 @@ class Executor:
         nodes = self._typed_rows().nodes
         library = LibraryRows.read(nodes, trees)
         if (schema := schema_of(self.application)) is not None:
-            with in_shard(self.shard):
-                schema.check(Tree(nodes, trees.application).get)
+            schema.check(Tree(nodes, trees.application).get)
         self.sessions.load_each(library.sessions.values())
         self.sessions.watch()  # the tree has them already
         self.last_block = library.last_block

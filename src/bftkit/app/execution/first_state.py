@@ -2,7 +2,6 @@
 
 from bftkit.app.execution.context import CommandContext
 from bftkit.app.execution.governing import in_group
-from bftkit.app.execution.shard import Shard, in_shard
 from bftkit.app.execution.state_machine import StateMachine, application_name, schema_of
 from bftkit.app.execution.user_code import call_in, shown
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
@@ -19,8 +18,7 @@ def begin(machine: StateMachine, genesis: Genesis) -> None:
     if genesis.start == EMPTY_CHECKPOINT:
         config = genesis.config
         governed = config if config.is_governed else None
-        with in_shard(Shard.of(genesis)):
-            run_genesis(machine, genesis.arguments, config.application_version, config.limits, governed)
+        run_genesis(machine, genesis.arguments, config.application_version, config.limits, governed)
 
 
 def run_genesis(

@@ -390,7 +390,7 @@ def decode_result(data: bytes) -> Result:
 
 
 def client_domain(first: Genesis) -> bytes:
-    """Return the prefix that binds client signatures to the cluster and group whose first genesis is `first`.
+    """Return the prefix that binds client signatures to the cluster whose first genesis is `first`.
 
     The prefix is the same in all epochs, so a signed request remains valid across a reconfiguration. It covers the
     initial members' keys, so even two clusters with the same name have different prefixes.

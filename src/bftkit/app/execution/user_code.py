@@ -23,7 +23,6 @@ from bftkit.app.execution.governing import GroupCalls, GroupView, in_group
 from bftkit.app.execution.hooks import BlockHooks, BytesHooks, Hook, group_hooks
 from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.app.execution.sessions import RESULT_OVERHEAD_BYTES
-from bftkit.app.execution.shard import Shard, current_shard, in_shard
 from bftkit.app.execution.state_machine import CHECK_METHODS, SCHEMA_QUERY, schema_of
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.bounds import clipped
@@ -118,7 +117,6 @@ class CommandRunner:
         skip: frozenset[tuple[int, int]] = frozenset(),
         report: ReportFailure = lambda failed: None,
         config: Callable[[], EpochConfig | None] = lambda: None,
-        shard: Shard | None = None,
         *,
         cluster_id: bytes = b"",
         version: Callable[[], int] = lambda: 1,
@@ -144,7 +142,6 @@ class CommandRunner:
         """The height of the batch being executed, and the results collected so far."""
         self._hooks: BlockHooks = getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
         self._config = config
-        self._shard = shard
         self.cluster_id = cluster_id
         self.takes_evidence: bool = bool(self._hooks.on_evidence)
         self.group_calls: GroupCalls | None = None
@@ -236,8 +233,6 @@ class CommandRunner:
         current_block.set((header, hooks.timers, limits))
         current_events.set(self.emitted)
         set_context(CommandContext(b"", version))
-        if self._shard is not None and self._shard.groups > 1:
-            current_shard.set(self._shard)
         if self.group_calls is not None:
             for hook in group_hooks(hooks, self.group_calls.view):
                 self._run_hook(hook, height, version, limits)
@@ -362,7 +357,7 @@ class CommandRunner:
         Only database errors propagate.
         """
         config = self._config()
-        with _NO_GROUP if config is None else in_group(config), in_shard(self._shard):
+        with _NO_GROUP if config is None else in_group(config):
             return at_fixed_depth(partial(self._query, height), request)
 
     def _query(self, height: int, request: bytes) -> Result:

@@ -19,8 +19,8 @@ from bftkit.errors import ConfigurationError
 _decode_timer, _split_call = decoder_for(Timer), decoder_for(list[msgspec.Raw])
 
 
-def exported_lines(rows: Iterable[tuple[bytes, bytes]], schema: Schema, group: int | None) -> Iterator[DataLine]:
-    """Yield the lines for one group's rows, omitting the rows that an import derives, such as lengths and indexes.
+def exported_lines(rows: Iterable[tuple[bytes, bytes]], schema: Schema) -> Iterator[DataLine]:
+    """Yield the lines for a state's rows, omitting the rows that an import derives, such as lengths and indexes.
 
     Raises:
         ConfigurationError: The schema does not describe a row.
@@ -34,20 +34,20 @@ def exported_lines(rows: Iterable[tuple[bytes, bytes]], schema: Schema, group: i
         if (field := schema.fields.get(name)) is not None:
             if field.keys is None:
                 defaults.pop(name, None)
-                yield FieldLine(name, encoded_to_json(data, field.values), group=group)
+                yield FieldLine(name, encoded_to_json(data, field.values))
             elif key is not None:
-                yield RowLine(name, to_json(key, field.keys), encoded_to_json(data, field.values), group=group)
+                yield RowLine(name, to_json(key, field.keys), encoded_to_json(data, field.values))
         elif name == TIMERS_TABLE and key is not None:
-            yield _timer_line(key, _decode_timer(data), schema, group)
+            yield _timer_line(key, _decode_timer(data), schema)
         elif name.startswith(RECORDS):
-            yield IdempotencyLine(name_in(key), data, group=group)
+            yield IdempotencyLine(name_in(key), data)
         elif not name.startswith(LIBRARY_FIELDS):
             raise ConfigurationError(f"cannot export {name}: the schema in the backup has no such field")
     for name, default in defaults.items():
-        yield FieldLine(name, encoded_to_json(default, schema.fields[name].values), group=group)
+        yield FieldLine(name, encoded_to_json(default, schema.fields[name].values))
 
 
-def _timer_line(number: int, timer: Timer, schema: Schema, group: int | None) -> TimerLine:
+def _timer_line(number: int, timer: Timer, schema: Schema) -> TimerLine:
     name, *given = map(bytes, _split_call(timer.call))
     command = decode_plain(name)
     parameters = schema.methods[command].arguments.attributes
@@ -56,4 +56,4 @@ def _timer_line(number: int, timer: Timer, schema: Schema, group: int | None) ->
         each.name: encoded_to_json(data, each.shape) for each, data in zip(parameters, values, strict=True) if data
     }
     due = UNIX_EPOCH + timedelta(milliseconds=timer.due_ms)
-    return TimerLine(number, due, command, arguments, timer.client, group=group)
+    return TimerLine(number, due, command, arguments, timer.client)

@@ -1,9 +1,8 @@
-"""Store the lines of an export in one group's state.
+"""Store the lines of an export in a new state.
 
 Rows are written through `Table`, as a command writes them, so limits apply and indexes are built.
 """
 
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, get_args
@@ -12,45 +11,42 @@ import msgspec
 
 from bftkit.app.execution.blocks import BlockHeader, current_block, milliseconds_of
 from bftkit.app.execution.context import CommandContext, executing, set_context
-from bftkit.app.execution.shard import Shard, in_shard
 from bftkit.app.export.exact_json import from_json
-from bftkit.app.export.lines import DataLine, FieldLine, IdempotencyLine, RowLine, TimerLine
-from bftkit.app.export.placement import ALL, LinePlacement
+from bftkit.app.export.lines import DataLine, FieldLine, IdempotencyLine, RowLine, TimerLine, name_of
 from bftkit.app.typed.encoding import dump
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.replicated import StateField
 from bftkit.app.typed.shapes import ANY
 from bftkit.app.typed.table import Table
 from bftkit.app.typed.timers import Timer
+from bftkit.app.typed.values import with_defaults
 from bftkit.core.ids import DECODE_ERRORS
 
 
 class RowImporter:
     """Writes lines into a state machine that has no rows."""
 
-    def __init__(self, machine: TypedMachine, placement: LinePlacement) -> None:
+    def __init__(self, machine: TypedMachine) -> None:
         self._machine = machine
         self._state = machine.timers.state
-        self._placement = placement
+        self._commands = {
+            each.name: each for each in machine.interface.commands.procedures if not each.schema.is_retired
+        }
         self._tables: dict[str, Table[Any, Any]] = {
             field.name: getattr(part.of(machine.application), attribute)
             for part in machine.interface.parts
             for attribute, field in part.fields.items()
             if field.keys is not None
         }
-        self._fields: dict[str, bytes] = {}
-        """The encoded value of each plain field that was set."""
-        self._last_renumbered: dict[tuple[str, int | None], Any] = {}
-        self.renumbered: Counter[str] = Counter()
-        """The number of rows in each table that a battery has stored under a new key."""
+        self._stored_fields: set[str] = set()
 
     @contextmanager
-    def importing(self, header: BlockHeader, context: CommandContext, own: Shard) -> Iterator[None]:
+    def importing(self, header: BlockHeader, context: CommandContext) -> Iterator[None]:
         """Write the schema, and provide the context that `add` needs, which is that of a hook."""
         self._state.limits, self._state.initial = context.limits, {}  # without the rows from `__init__`
         token = current_block.set((header, self._machine.timers, context.limits))
         try:
-            with in_shard(own), executing(b""):
+            with executing(b""):
                 set_context(context)
                 self._machine.schema.begin()
                 self._machine.schema.binding()
@@ -70,16 +66,17 @@ class RowImporter:
     def _add(self, line: DataLine) -> None:
         match line:
             case RowLine():
-                self._add_row(line, self._placement.field_of(line))
+                self._add_row(line, self._field_of(line))
             case FieldLine():
-                field = self._placement.field_of(line)
+                field = self._field_of(line)
                 value = _value_of(line, field)
-                self._require_new(field, self._fields.get(field.name), value, f"value for the field {field.name}")
-                self._fields[field.name] = field.values.encode(value)
+                if field.name in self._stored_fields:
+                    raise ValueError(f"duplicate value for the field {field.name}")
+                self._stored_fields.add(field.name)
                 self._state.store(field.row, field.values, value, field.default)
             case TimerLine():
-                _, call = self._placement.call_of(line)
-                self._machine.timers.insert(line.timer, Timer(milliseconds_of(line.due), line.caller, call))
+                timer = Timer(milliseconds_of(line.due), line.caller, self._call_of(line))
+                self._machine.timers.insert(line.timer, timer)
             case IdempotencyLine():
                 self._machine.records.insert(line.idempotency_key, line.outcome)
 
@@ -89,36 +86,26 @@ class RowImporter:
             key = msgspec.convert(plain, get_args(field.annotation)[0], builtin_types=(bytes,))
         except (TypeError, *DECODE_ERRORS) as error:
             raise ValueError(f"invalid key for {field.name}: {error}") from None
-        value, present = _value_of(line, field), self._state.read(field.row_of(key))
-        if field.name not in self._placement.movers:
-            self._tables[field.name][key] = value
-        elif self._move(line, key, value) != key:
-            return
-        self._require_new(field, present, value, f"key {key!r} in {field.name}")
+        value = _value_of(line, field)
+        if self._state.read(field.row_of(key)) is not None:
+            raise ValueError(f"duplicate key {key!r} in {field.name}")
+        self._tables[field.name][key] = value
 
-    def _move(self, line: RowLine, key: Any, value: Any) -> Any:
-        """Let a battery store a row, and return the row's new key."""
-        part, move = self._placement.movers[line.table]
-        if (new := move(part.of(self._machine.application), key, value)) != key:
-            # New numbers follow the order of the lines, and would hide a duplicate.
-            source = line.table, line.group
-            if source in self._last_renumbered and key <= self._last_renumbered[source]:
-                raise ValueError(f"duplicate or unsorted key {key!r} in {line.table}: keep this table in key order")
-            self._last_renumbered[source] = key
-            self.renumbered[line.table] += 1
-        return new
+    def _field_of(self, line: RowLine | FieldLine) -> StateField:
+        """Return the table or plain field that a line names."""
+        interface, name, is_row = self._machine.interface, name_of(line), isinstance(line, RowLine)
+        if name not in interface.fields or (name in self._tables) != is_row:
+            known = ", ".join(each for each in interface.fields if (each in self._tables) == is_row) or "none"
+            kind = "table" if is_row else "plain field"
+            raise ValueError(f"unknown {kind} {name!r} in {interface.name}; available: {known}")
+        return interface.fields[name]
 
-    def _require_new(self, field: StateField, present: bytes | None, value: Any, what: str) -> None:
-        """Reject a second line for a row or field, unless both lines are equal copies from merged groups."""
-        if present is None:
-            return
-        if not self._placement.merges:
-            raise ValueError(f"duplicate {what}")
-        if self._placement.rules.get(field.name) != ALL or present != field.values.encode(value):
-            raise ValueError(
-                f'duplicate {what}: groups are merged; combine the lines, or use the placement rule "{ALL}" if they '
-                "are equal copies"
-            )
+    def _call_of(self, line: TimerLine) -> bytes:
+        """Return the encoded call that a timer runs."""
+        if (procedure := self._commands.get(line.command)) is None:
+            raise ValueError(f"unknown or retired command {line.command!r} in {self._machine.interface.name}")
+        arguments = procedure.by_name.decode(dump(from_json(line.arguments, procedure.by_name.shape)))
+        return procedure.encode_fields(msgspec.structs.astuple(with_defaults(arguments)))
 
 
 def _value_of(line: RowLine | FieldLine, field: StateField) -> Any:

@@ -21,7 +21,6 @@ from bftkit.app.typed.json_values import parse_json
 from bftkit.core.bounds import Digest, PublicKey
 from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
 from bftkit.core.epoch import Limits
-from bftkit.core.ids import MAX_GROUPS
 from bftkit.core.limits import limits_problems
 
 EXPORT_FORMAT: Final = "bftkit export 1"
@@ -42,16 +41,10 @@ class ExportHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     generation: Annotated[int, Meta(ge=0, le=LAST_GENERATION)] = 0
     """The generation of the new cluster."""
     blocks: Annotated[int, Meta(ge=0, le=GENERATION_SPAN // 2)] = 0
-    """The highest block count of the exported groups, from which the new cluster continues."""
+    """The block count of the exported cluster, from which the new cluster continues."""
     time: _Moment = UNIX_EPOCH
-    """The latest agreed time of the exported groups."""
+    """The agreed time of the exported cluster."""
     application_version: Annotated[int, Meta(ge=1, lt=1 << 31)] = 1
-    groups: Annotated[int, Meta(ge=1, le=MAX_GROUPS)] = 1
-    """The number of groups in the exported cluster."""
-    shard_keys: dict[str, str] = {}
-    """The name and type of each command's shard key, if the exported cluster was sharded."""
-    placement: dict[str, str] = {}
-    """The placement rule for each field or scheduled command (see `placement.py`)."""
     limits: dict[str, int] = {}
     """The lowest acceptable value of each limit in `SIZE_LIMITS` whose default may be too low for the data."""
 
@@ -73,12 +66,7 @@ class ExportHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return limits
 
 
-class _FromGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    group: Annotated[int, Meta(ge=0)] | None = None
-    """The group that stored the data, if the exported cluster was sharded."""
-
-
-class RowLine(_FromGroup, frozen=True):
+class RowLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A row of a table."""
 
     table: str
@@ -86,14 +74,14 @@ class RowLine(_FromGroup, frozen=True):
     value: Any
 
 
-class FieldLine(_FromGroup, frozen=True):
+class FieldLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The value of a plain field."""
 
     field: str
     value: Any
 
 
-class TimerLine(_FromGroup, frozen=True):
+class TimerLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A scheduled command."""
 
     timer: Annotated[int, Meta(ge=1, lt=(LAST_GENERATION + 1) * GENERATION_SPAN)]
@@ -106,7 +94,7 @@ class TimerLine(_FromGroup, frozen=True):
         _require_in_range(self.due)
 
 
-class IdempotencyLine(_FromGroup, frozen=True):
+class IdempotencyLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The digest of an idempotency key or of a transaction's nonce, and the outcome of its call."""
 
     idempotency_key: Digest
@@ -132,6 +120,18 @@ _BY_MEMBER: dict[str, type[ExportLine]] = {
     "format": ExportHeader,
     "end": EndLine,
 }
+
+
+def name_of(line: DataLine) -> str:
+    """Return the name under which reports count a line."""
+    match line:
+        case RowLine():
+            return line.table
+        case FieldLine():
+            return line.field
+        case TimerLine():
+            return f"{line.command}()"
+    return "idempotency keys"
 
 
 def parse_line(text: bytes) -> ExportLine:

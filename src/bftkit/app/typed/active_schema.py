@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from bftkit.app.execution.shard import shard
 from bftkit.app.execution.user_code import is_local
 from bftkit.app.typed.encoding import decoder_for, dump, require_bounded
 from bftkit.app.typed.indexes.assignments import report_assignments, stop_reporting
@@ -162,9 +161,9 @@ class Program:
         if found := method_conflicts(name, own, other):
             raise Rejected(f"{procedure.method.__qualname__} does not match the node's program: {'; '.join(found)}")
 
-    def require_extends(self, schema: Schema, *, is_sharded: bool) -> None:
+    def require_extends(self, schema: Schema) -> None:
         """Raise ConfigurationError, listing the differences, unless this program extends `schema`."""
-        if found := list(differences(schema, self.schema, is_sharded=is_sharded)):
+        if found := list(differences(schema, self.schema)):
             raise ConfigurationError(
                 f"incompatible program: {self.name} does not match the schema of its state: {'; '.join(found)}. Run "
                 "the cluster's current program, or keep these definitions and add new ones. To migrate the data to a "
@@ -279,7 +278,7 @@ class ActiveSchema:
 
     def _require(self, schema: Schema) -> None:
         try:
-            self.program.require_extends(schema, is_sharded=shard().groups > 1)
+            self.program.require_extends(schema)
         except ConfigurationError as error:
             raise self._state.rows.fail(error) from None  # the embedding program must not read the rows either
 

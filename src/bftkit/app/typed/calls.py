@@ -1,17 +1,17 @@
 """Mixins that let nodes and clients call the commands and queries of a typed class."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+from collections.abc import Callable
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
+from bftkit.app.typed.active_schema import Program
 from bftkit.app.typed.procedures import Procedure, procedure_of
 from bftkit.app.typed.relay import HasResult, Relay
-from bftkit.app.typed.routing import Routed, in_all
 from bftkit.app.typed.row_proof import RowEvidence, RowProof, table_field
-from bftkit.app.typed.signed import first_result, require_authentic, shard_key_of, transaction_call
+from bftkit.app.typed.signed import first_result, require_authentic, transaction_call
 from bftkit.app.typed.table import Table
 from bftkit.core.ids import DECODE_ERRORS
-from bftkit.errors import ApplicationError, ConfigurationError
+from bftkit.errors import ApplicationError
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
 P = ParamSpec("P")
@@ -19,8 +19,23 @@ R = TypeVar("R")
 K = TypeVar("K")
 
 
-class TypedCalls(Routed, ABC):
-    """Mixin that provides `call`, `relay`, `query_all` and `within` for nodes and clients."""
+class SchemaChecked:
+    """Base class for the objects that check a typed call against the cluster's schema before they send it."""
+
+    _program: Program | None = None
+    """The typed program that a node runs."""
+
+    async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
+        """Check a call against the cluster's schema.
+
+        A node can check against its own program instead, because the program extends the schema.
+        """
+        if self._program is not None:
+            self._program.require_compatible(procedure)
+
+
+class TypedCalls(SchemaChecked, ABC):
+    """Mixin that provides `call`, `relay` and `within` for nodes and clients."""
 
     _seconds: float = 10.0
     """The timeout for relaying a transaction."""
@@ -68,8 +83,6 @@ class TypedCalls(Routed, ABC):
     async def call(self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a command or query of a `Replicated` class.
 
-        In a sharded cluster, the call goes to the group that owns its `shard_by` argument.
-
         Args:
             method: The command or query, such as `Bank.deposit`.
             *args: Positional arguments of the method.
@@ -79,7 +92,6 @@ class TypedCalls(Routed, ABC):
             The method's return value.
 
         Raises:
-            ConfigurationError: The cluster is sharded but the method has no `shard_by`. Nothing was sent.
             TypeError: The arguments do not match the method's signature. Nothing was sent.
             Rejected: The method rejected the call, or does not match the cluster's schema.
             CommandFailed: The method raised an exception other than `Rejected`.
@@ -87,9 +99,8 @@ class TypedCalls(Routed, ABC):
         """
         procedure = procedure_of(method)
         data = procedure.encode(args, kwargs)
-        group = self._for_call(procedure, data)
-        await group._require_schema(procedure, data, 5.0 if procedure.is_query else 10.0)
-        result = await group.query(data) if procedure.is_query else (await group.submit(data)).result
+        await self._require_schema(procedure, data, 5.0 if procedure.is_query else 10.0)
+        result = await self.query(data) if procedure.is_query else (await self.submit(data)).result
         return cast(R, value_in(procedure, result))
 
     async def relay(self, method: Callable[..., R], transaction: SignedTransaction, /) -> R:
@@ -114,46 +125,15 @@ class TypedCalls(Routed, ABC):
             OutcomeUnknown: No result arrived in time. Relay the transaction again.
         """
         procedure = procedure_of(method)
-        call = transaction_call(transaction, procedure)
-        group = self._for_key(shard_key_of(transaction, procedure, call))
-        await group._require_schema(procedure, b"", 10.0)
+        transaction_call(transaction, procedure)  # only for its exception
+        await self._require_schema(procedure, b"", 10.0)
         require_authentic(transaction, transaction.cluster_id)  # the members compare the cluster ID
         data = transaction.encode()
-        outcome = await group._relay.send(transaction, lambda left: group.submit(data, timeout=left), self._seconds)
+        outcome = await self._relay.send(transaction, lambda left: self.submit(data, timeout=left), self._seconds)
         return cast(R, value_in(procedure, first_result(outcome)))
 
-    async def query_all(
-        self, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
-    ) -> list[R]:
-        """Query all groups concurrently: ``sum(await client.query_all(Dict.size))``.
 
-        Each answer is linearizable, but together they are not a consistent snapshot. If any group fails, this raises
-        the same errors as `call` and returns no partial result.
-
-        Args:
-            method: A query without `shard_by`.
-            *args: Positional arguments of the method.
-            **kwargs: Keyword arguments of the method.
-
-        Returns:
-            The answers, indexed by group number.
-
-        Raises:
-            TypeError: `method` is a command or has `shard_by`.
-            ConfigurationError: This object represents only one group of a sharded cluster.
-        """
-        procedure = procedure_of(method)
-        if not procedure.is_query or procedure.shard_by:
-            raise TypeError(f"`query_all` requires a query without shard_by: use `call` for {procedure.name}")
-        if self._count > 1 and not self._groups:
-            raise ConfigurationError(
-                f"cannot query all groups: this object represents only one of {self._count} groups; use `call`"
-            )
-        groups: Sequence[TypedCalls] = self._groups or (self,)
-        return await in_all(groups, lambda group: group.call(method, *args, **kwargs))
-
-
-class RowProofs(Routed, ABC):
+class RowProofs(ABC):
     """Mixin that provides `prove` for nodes and clients."""
 
     @abstractmethod
@@ -164,8 +144,7 @@ class RowProofs(Routed, ABC):
         """Fetch a proof of a row's value or absence: ``await client.prove(Bank.accounts, "eve")``.
 
         The proof reflects every command acknowledged before the call. A quorum signs the state on request, about
-        four times per second at most, and concurrent proofs share the signatures. In a sharded cluster, the group that
-        owns the key answers.
+        four times per second at most, and concurrent proofs share the signatures.
 
         Args:
             table: The table, accessed on the class. For a table in a part, write `App.bank.accounts`.
@@ -182,17 +161,15 @@ class RowProofs(Routed, ABC):
         """
         field = table_field(table)
         row = field.row_of(key)
-        return RowProof(await self._for_key(key)._prove_row(row, timeout), field)
+        return RowProof(await self._prove_row(row, timeout), field)
 
 
 class _Within(TypedCalls):
     """A view of a node or client that overrides its default timeout."""
 
-    def __init__(self: Self, target: TypedCalls, seconds: float) -> None:
+    def __init__(self, target: TypedCalls, seconds: float) -> None:
         self._target = target
         self._seconds = seconds
-        self._count = target._count
-        self._groups = [type(self)(group, seconds) for group in target._groups]
 
     async def _require_schema(self, procedure: Procedure, call: bytes, timeout: float) -> None:
         await self._target._require_schema(procedure, call, self._seconds)

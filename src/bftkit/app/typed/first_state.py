@@ -22,8 +22,7 @@ def genesis(method: F) -> F:
     method raises, nodes fail to start with ConfigurationError.
 
     Multiple genesis methods run in name order, each with the arguments that it declares. A part's methods run before
-    the application's. In a sharded cluster, every group receives the same arguments, so store only the keys for which
-    `shard().owns` is true.
+    the application's.
 
     Args:
         method: The method to decorate.

@@ -29,7 +29,6 @@ from bftkit.app.typed.signed import verified_call
 from bftkit.app.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.app.typed.transaction import STATE, ObjectState, ReportLargeField
 from bftkit.app.typed.values import ValueCodec
-from bftkit.core.shard_router import group_of
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.protocol.state.rows import Rows, StateFailure
 from bftkit.protocol.state.stream import Trees, whole_stream
@@ -419,16 +418,6 @@ def typed_machine_in(machine: StateMachine) -> TypedMachine | None:
     """Return the `TypedMachine` that `machine` is or wraps, or None if the application is not typed."""
     inner = getattr(machine, "__wrapped__", machine)
     return inner if isinstance(inner, TypedMachine) else None
-
-
-def group_of_call(machine: StateMachine, call: bytes, groups: int) -> int | None:
-    """Return the number of the group that owns an encoded call.
-
-    The result is None unless the call invokes a typed method with `shard_by`.
-    """
-    typed = typed_machine_in(machine)
-    procedure = None if typed is None else typed.interface.procedure_in(call)
-    return group_of(procedure.key_in(call), groups) if procedure is not None and procedure.shard_by else None
 
 
 def state_machine_of(application: Application) -> StateMachine:

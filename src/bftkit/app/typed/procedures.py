@@ -14,13 +14,10 @@ from threading import get_ident
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 import msgspec
-from msgspec import inspect as types
 
-from bftkit.app.execution.shard import current_shard
 from bftkit.app.execution.user_code import run_check
 from bftkit.app.typed.checks import active_checks, declare_check
 from bftkit.app.typed.encoding import dump, require_bounded
-from bftkit.app.typed.keys import is_scalar_key
 from bftkit.app.typed.schema import MethodSchema
 from bftkit.app.typed.transaction import STATE, ObjectState
 from bftkit.app.typed.values import (
@@ -56,7 +53,6 @@ class _Mark(msgspec.Struct, frozen=True):
     kind: Literal["command", "query"]
     since: int
     is_internal: bool = False
-    shard_by: str = ""
     former_name: str = ""
     is_retired: bool = False
     is_open: bool = False
@@ -106,7 +102,6 @@ def command(
     since: int = 1,
     internal: bool = False,
     open_to_all: bool = False,
-    shard_by: str = "",
     renamed_from: str = "",
     retired: bool = False,
 ) -> Callable[[Callable[Concatenate[Any, P], R]], CommandMethod[P, R]]: ...
@@ -117,7 +112,6 @@ def command(
     since: int = 1,
     internal: bool = False,
     open_to_all: bool = False,
-    shard_by: str = "",
     renamed_from: str = "",
     retired: bool = False,
 ) -> Any:
@@ -133,8 +127,6 @@ def command(
         internal: Whether the command is available only to `schedule`, and not to clients.
         open_to_all: Whether any Ed25519 key may call the command with a signed transaction. An open command must have a
             check, which should refuse unknown keys.
-        shard_by: The parameter that selects the group in a sharded cluster. Clients send the call to that group, and
-            all other groups reject it. If omitted, the caller must choose a group.
         renamed_from: The command's original name, which encoded calls and HTTP continue to use.
         retired: Whether to disable calling and scheduling the command at the next upgrade. A later program may then
             delete it.
@@ -142,30 +134,26 @@ def command(
     Returns:
         The decorated method, or a decorator if `method` is omitted.
     """
-    mark = _Mark("command", since, internal, shard_by, renamed_from, retired, open_to_all)
+    mark = _Mark("command", since, internal, renamed_from, retired, open_to_all)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
 @overload
 def query(method: F, /) -> F: ...
 @overload
-def query(*, shard_by: str = "", renamed_from: str = "", retired: bool = False) -> Callable[[F], F]: ...
-def query(
-    method: Callable[..., Any] | None = None, /, *, shard_by: str = "", renamed_from: str = "", retired: bool = False
-) -> Any:
+def query(*, renamed_from: str = "", retired: bool = False) -> Callable[[F], F]: ...
+def query(method: Callable[..., Any] | None = None, /, *, renamed_from: str = "", retired: bool = False) -> Any:
     """Mark a method of a `Replicated` class as a query, which is a linearizable read of the state.
 
     Args:
         method: The method, if the decorator is used without arguments.
-        shard_by: The parameter that selects the group in a sharded cluster. If omitted, the caller must choose a group
-            or use `query_all`.
         renamed_from: The query's original name, which encoded calls and HTTP continue to use.
         retired: Whether to disable the query at the next upgrade. A later program may then delete it.
 
     Returns:
         The decorated method, or a decorator if `method` is omitted.
     """
-    mark = _Mark("query", 1, False, shard_by, renamed_from, retired)
+    mark = _Mark("query", 1, False, renamed_from, retired)
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
@@ -188,8 +176,6 @@ def _marked(mark: _Mark, method: F) -> F:
     def call(application: Any, /, *arguments: Any, **options: Any) -> Any:
         state: ObjectState = application.__dict__[STATE]
         if state.thread == get_ident():
-            if mark.shard_by and (own := current_shard.get()) is not None:
-                own.require(procedure_of(call).key_among(arguments, options))
             if is_command:
                 run_checks(application, arguments, options)
             return method(application, *arguments, **options)
@@ -268,10 +254,6 @@ class Procedure:
         self.signature: inspect.Signature = inspect.signature(method)
         parameters = list(self.signature.parameters.values())[1:]
         hints = type_hints(method, self._title)
-        self.shard_by: str = mark.shard_by
-        """Name of the parameter that selects the group, or an empty string if the method has no shard key."""
-        if self.shard_by and self.shard_by not in [parameter.name for parameter in parameters]:
-            raise ConfigurationError(f"invalid shard_by: {self._title} has no parameter {self.shard_by!r}")
         self._has_keywords = any(parameter.kind is parameter.KEYWORD_ONLY for parameter in parameters)
         fields: list[Any] = []
         for parameter in parameters:
@@ -286,10 +268,6 @@ class Procedure:
         for name, annotation, *_ in fields:
             require_encodable(annotation, f"{self._title}: {name}")
             require_bounded_flags(annotation, f"{self._title}: {name}")
-        if self.shard_by and not _is_key(types.type_info(hints.get(self.shard_by, Any))):
-            raise ConfigurationError(
-                f"{self._title}: shard key {self.shard_by} must be str, bytes, int, or another key type of a Table"
-            )
         self.results: ValueCodec = ValueCodec(self.result, f"{self._title}: its result", is_stored=False)
         # Required fields come first, as only a keyword-only parameter may follow an optional one.
         fields.sort(key=len)
@@ -312,14 +290,12 @@ class Procedure:
         self._needs_wire_form = bool(
             self._defaults or self.layout.has_objects or any(each.max_keys for each in shape.walk())
         )
-        key = shape.attributes[self.arguments.__struct_fields__.index(self.shard_by)].name if self.shard_by else ""
         self._use(
             MethodSchema(
                 mark.kind,
                 shape,
                 self.results.layout.shape,
                 mark.since,
-                key,
                 mark.is_internal,
                 mark.is_retired,
                 mark.is_open,
@@ -354,32 +330,12 @@ class Procedure:
         procedure.results = self.results.restricted(schema.result)
         return procedure
 
-    def key_in(self, call: bytes) -> Any:
-        """Return the `shard_by` argument of a valid encoded call."""
-        return getattr(self.decode(call), self.shard_by)
-
-    def key_among(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Return the `shard_by` argument of a direct call.
-
-        Raises:
-            TypeError: The call does not match the signature.
-        """
-        given = self.signature.bind(None, *arguments, **options).arguments
-        return given.get(self.shard_by, self.signature.parameters[self.shard_by].default)
-
-    def require_own(self, arguments: msgspec.Struct) -> None:
-        """Raise Rejected if the call's shard key belongs to another group."""
-        if self.shard_by and (own := current_shard.get()) is not None:
-            own.require(getattr(arguments, self.shard_by))
-
     def execute(self, machine: Any, arguments: msgspec.Struct, limits: Limits) -> bytes:
         """Call the method and return its encoded result.
 
         Raises:
             Rejected: A command's result is too large.
         """
-        if self.shard_by:
-            self.require_own(arguments)
         if self._has_keywords:
             value = self.method(machine, **msgspec.structs.asdict(arguments))
         else:
@@ -454,17 +410,6 @@ def without_defaults(name: str, wire: msgspec.Struct, defaults: list[bytes]) -> 
             break
         arguments.pop()
     return dump((name, *arguments))
-
-
-def _is_key(kind: types.Type) -> bool:
-    match kind:
-        case types.Metadata():
-            return _is_key(kind.type)
-        case types.TupleType():
-            return all(map(_is_key, kind.item_types))
-        case types.VarTupleType():
-            return _is_key(kind.item_type)
-    return isinstance(kind, types.StrType | types.BytesType | types.IntType) or is_scalar_key(kind)
 
 
 def encode_call(method: Callable[Concatenate[Any, P], Any], /, *args: P.args, **kwargs: P.kwargs) -> bytes:

@@ -318,8 +318,6 @@ class ReplayRecords:
     def insert(self, name: bytes, record: bytes) -> None:
         """Store an imported record, without charging it to any holder of the new cluster.
 
-        If merged groups have used the same name, either record prevents a second execution of both calls.
-
         Raises:
             DECODE_ERRORS: The record is malformed.
         """

@@ -46,7 +46,6 @@ class MethodSchema(msgspec.Struct, frozen=True, omit_defaults=True):
     arguments: Shape
     result: Shape
     since: int = 1
-    shard_by: str = ""
     is_internal: bool = False
     is_retired: bool = False
     """Whether the method is retired.
@@ -116,14 +115,8 @@ class _Subject(msgspec.Struct, frozen=True):
         return f"{self} {verb} {before} in {self.old} but {after} in {self.new}"
 
 
-def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterator[str]:
-    """Yield each reason why the schema `new` does not extend `old`.
-
-    Args:
-        old: The active schema.
-        new: The schema of a program.
-        is_sharded: Whether `shard_by` has an effect.
-    """
+def differences(old: Schema, new: Schema) -> Iterator[str]:
+    """Yield each reason why a program's schema `new` does not extend the active schema `old`."""
     for name, field in old.fields.items():
         if name in new.fields:
             yield from field_differences(name, field, new.fields[name])
@@ -147,8 +140,6 @@ def differences(old: Schema, new: Schema, *, is_sharded: bool = False) -> Iterat
             yield subject.differs("has", f"since={method.since}", f"since={present.since}")
         if method.is_open and not present.is_open:  # the program might lack the check that the active schema runs
             yield subject.differs("has", "open_to_all=True", "open_to_all=False") + " (retire the command instead)"
-        if is_sharded and present.shard_by != method.shard_by:
-            yield subject.differs("has", f"shard_by={method.shard_by!r}", f"shard_by={present.shard_by!r}")
     for name, shape in old.events.items():
         if name in new.events:
             yield from event_differences(name, shape, new.events[name])

@@ -12,7 +12,6 @@ import msgspec
 from bftkit.app.execution.blocks import milliseconds_of
 from bftkit.app.execution.context import CommandContext
 from bftkit.app.execution.requests import CommandFailure
-from bftkit.app.execution.shard import shard
 from bftkit.app.typed.active_schema import Calls
 from bftkit.app.typed.json_values import call_for_shape, json_form, parse_json
 from bftkit.app.typed.procedures import Procedure, procedure_of
@@ -58,7 +57,7 @@ def sign_transaction(
         method: A command with ``open_to_all=True``, such as `Chain.pay`.
         arguments: The arguments by name.
         nonce: 1 to 64 visible ASCII characters; random by default. Of a signer's concurrent transactions with the same
-            nonce, a group executes at most one.
+            nonce, the cluster executes at most one.
         expires: When the transaction becomes invalid, at most `Limits.replay_s` (usually one hour) from now. The
             default is in ten minutes.
 
@@ -137,25 +136,13 @@ def _invalid_arguments(procedure: Procedure) -> Rejected:
     return Rejected(f"invalid arguments: the transaction does not match {procedure.name}({names})")
 
 
-def shard_key_of(transaction: SignedTransaction, procedure: Procedure, call: bytes) -> Any:
-    """Return the key that selects a transaction's only group: its `shard_by` argument, or else its signer.
-
-    Raises:
-        Rejected: The arguments are invalid.
-    """
-    try:
-        return procedure.key_in(call) if procedure.shard_by else transaction.signer
-    except DECODE_ERRORS as error:
-        raise _invalid_arguments(procedure) from error
-
-
 def verified_call(
     command: bytes, commands: Calls, context: CommandContext
 ) -> tuple[ReplayClaim, Procedure, bytes, msgspec.Struct]:
     """Verify an encoded transaction, and return its claim, its command, the encoded call and the arguments.
 
     Raises:
-        Rejected: The transaction is malformed or forged, or is not a call to an open command of this group.
+        Rejected: The transaction is malformed or forged, or is not a call to an open command.
     """
     transaction = SignedTransaction.decode(command)
     require_authentic(transaction, context.cluster_id)
@@ -165,8 +152,6 @@ def verified_call(
     call = transaction_call(transaction, procedure)
     if (arguments := commands.decode(call)[1]) is None:
         raise _invalid_arguments(procedure)
-    if shard().groups > 1:
-        shard().require(getattr(arguments, procedure.shard_by) if procedure.shard_by else transaction.signer)
     return claim_of(transaction, context.limits), procedure, call, arguments
 
 

@@ -107,10 +107,9 @@ class Timers:
         if self.schema.awaits_upgrade(procedure.name):
             return NO_TIMER  # the members with the old program store nothing either
         call = (commands := self.schema.binding().commands).restrict(procedure, call)
-        context, (known, arguments) = command_context(), commands.decode(call)
+        context, known = command_context(), commands.decode(call)[0]
         if procedure.is_query or known is None or known.schema.is_retired or known.since > context.application_version:
             raise TypeError(f"{procedure.name} is not a command in the active version of the application")
-        known.require_own(arguments)
         require_time(context.limits)
         number: int = next_number(self.state.load(field_key(_COUNT), _NUMBER, _ZERO))
         self._store(number, Timer(due_ms, context.client, call), number)
@@ -175,7 +174,7 @@ def schedule(when: datetime, method: Callable[Concatenate[Any, P], Any], /, *arg
 
     Raises:
         TypeError: `when` has no time zone, `method` is not a command of the application, or the arguments are invalid.
-        Rejected: The limit `clock_ms` is 0, or the call belongs to another group of a sharded cluster.
+        Rejected: The limit `clock_ms` is 0.
         RuntimeError: No command or hook of a typed class is running.
     """
     procedure = procedure_of(method)

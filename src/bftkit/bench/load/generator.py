@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from importlib.util import find_spec
-from itertools import cycle
 from math import ceil, inf
 from pathlib import Path
 from typing import Any, Literal
@@ -29,7 +28,7 @@ from bftkit.bench.experiment.traffic import read_counts
 from bftkit.bench.load.arrivals import DueTimes, sleep_until
 from bftkit.bench.load.own_commands import TIMEOUT_S, OwnCommands
 from bftkit.bench.load.retries import until_answered
-from bftkit.bench.load.verdict import compare_states, joint_verdict, judge, settled_states
+from bftkit.bench.load.verdict import compare_states, judge, settled_states
 from bftkit.bench.load.window import Batching, Timeline, Window
 from bftkit.bench.load.workload import SHORTEST_PAYLOAD, Stream, make_streams
 from bftkit.bench.load.ycsb import YcsbLoad
@@ -63,18 +62,13 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The path of a client directory or testnet directory."""
     address: str = ""
     """The `address` argument for `Client.open`."""
-    groups: tuple[int | None, ...] = (None,)
-    """The groups of a sharded cluster to send commands to.
-
-    Each group gets an equal share of the in-flight commands.
-    """
     commands_file: str = ""
     """The path of a file with custom commands (see `own_commands`).
 
     If set, `payload_bytes` is the mean size of those commands.
     """
     workload: str | None = None
-    """The name of a YCSB workload (see `ycsb`), which requires one group and `submit="single"`."""
+    """The name of a YCSB workload (see `ycsb`), which requires `submit="single"`."""
     records: int = 0
     """The number of records that the YCSB workload inserts before the warm-up."""
     payload_bytes: int = 128
@@ -99,7 +93,7 @@ class LoadConfig(msgspec.Struct, frozen=True, kw_only=True):
     status_s: float = 10.0
     """The timeout for the status requests made before and after the measurement."""
     sessions: int = 4
-    """Number of client sessions per group."""
+    """Number of client sessions."""
     policy: SessionPolicy = SessionPolicy()
     callers: int | None = None
     """Number of independent clients that share the streams, or None for a single client with `sessions` sessions."""
@@ -140,27 +134,21 @@ class LoadGenerator:
 
     def __init__(self, config: LoadConfig) -> None:
         self.config = config
-        groups = self._groups = len(config.groups)
-        share = max(1, config.outstanding // groups)
         self._batching = batching_of(
             config.submit,
             config.envelope_commands,
             config.payload_bytes,
-            share,
+            config.outstanding,
             are_independent=bool(config.callers or config.rate),
         )
         self.envelope: int = self._batching.commands_per_call
         self._senders = max(1, config.outstanding // self.envelope)
-        """The number of sender tasks, each of which has one envelope in flight.
-
-        If there are fewer senders than groups, a sender alternates between streams.
-        """
+        """The number of sender tasks, each of which has one envelope of its stream in flight."""
         file, outages = config.commands_file, bool(config.looks_s)
         self._own = OwnCommands(Path(file), expects_outages=outages) if file else None
         self._ycsb = YcsbLoad(config.workload, config.records, expects_outages=outages) if config.workload else None
         payload_bytes = config.payload_bytes if self._own is None else SHORTEST_PAYLOAD  # generated commands are unused
-        self.streams: list[Stream] = make_streams(max(groups, self._senders), payload_bytes, self.envelope)
-        """The command streams, assigned to the groups round-robin."""
+        self.streams: list[Stream] = make_streams(self._senders, payload_bytes, self.envelope)
         self.unknown: set[int] = set()
         self.acknowledged: int = 0
         self.replies_ms: list[int] = []
@@ -191,31 +179,27 @@ class LoadGenerator:
         if config.awaits_links:
             await _await_start(config.client, config.status_s)
         async with AsyncExitStack() as stack:
-            callers = [
-                [await stack.enter_async_context(self._client(group)) for group in config.groups]
-                for _ in range(config.callers or 1)
-            ]
-            clients = callers[0]
-            self.report("open", status=await _status(clients, config.status_s) if self._own else None)
+            callers = [await stack.enter_async_context(self._client()) for _ in range(config.callers or 1)]
+            client = callers[0]
+            self.report("open", status=await _status(client, config.status_s) if self._own else None)
             if self._ycsb is not None:
-                await self._load_records(self._ycsb, clients[0])
+                await self._load_records(self._ycsb, client)
             # Otherwise the garbage collector would walk through all streams during the measurement.
             gc.collect()
             gc.freeze()
-            # Members may still be connecting and electing a leader. The load starts after each group's first reply.
-            for stream in self.streams[: self._groups]:
-                await self._submit(clients, stream, time.monotonic())
+            # Members may still be connecting and electing a leader. The load starts after the first reply.
+            await self._submit(client, self.streams[0], time.monotonic())
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._drive, clients, 0)
+                tasks.start_soon(self._drive, client, 0)
                 if config.alone_s:
                     await self._measure_alone()
                 for sender in range(1, self._senders):
                     tasks.start_soon(self._drive, callers[sender % len(callers)], sender)
                 if config.watch:
-                    tasks.start_soon(self._watch, clients)
+                    tasks.start_soon(self._watch, client)
                 enough = await tasks.start(self._wait_for_signal) if config.hold_s else None
                 await self._warm_up()
-                await self._measure(clients)
+                await self._measure(client)
                 if enough is not None:
                     await self._hold(enough)
                 self._ending = True
@@ -228,12 +212,10 @@ class LoadGenerator:
             self.unknown = set(self._in_flight)
             self._window.close(time.monotonic(), self._in_flight.values())
             if config.looks_s:
-                await _await_links(clients, config.status_s)  # the verdict covers the members that were down
-            verdicts = [await self._verdict(each, self.streams[at :: self._groups]) for at, each in enumerate(clients)]
+                await _await_links(client, config.status_s)  # the verdict covers the members that were down
             self.report(
                 "done",
-                verdict=joint_verdict(verdicts),
-                verdicts=[{"group": group, **each} for group, each in zip(config.groups, verdicts, strict=True)],
+                verdict=await self._verdict(client),
                 acknowledged=self.acknowledged,
                 latency_ms=self._window.latency,
                 operations=self._window.operations,
@@ -241,7 +223,7 @@ class LoadGenerator:
                 timeline=timeline,
                 replies_ms=self.replies_ms,
                 acknowledged_by=self.acknowledged_by,
-                status=await _status(clients, config.status_s),
+                status=await _status(client, config.status_s),
             )
 
     async def _load_records(self, ycsb: YcsbLoad, client: Client) -> None:
@@ -257,19 +239,19 @@ class LoadGenerator:
         await ycsb.load(client, on_progress)
         await settled_states(client, OPEN_S)
 
-    async def _verdict(self, client: Client, streams: Sequence[Stream]) -> dict[str, Any]:
-        settle_s, unknown = self.config.settle_s, self.unknown & {stream.number for stream in streams}
+    async def _verdict(self, client: Client) -> dict[str, Any]:
+        settle_s, unknown = self.config.settle_s, self.unknown
         if self._ycsb is not None:
             return {**await self._ycsb.verdict(client), "equal_state": await compare_states(client, settle_s)}
         if self._own is None:
-            return msgspec.structs.asdict(await judge(client, streams, unknown, settle_s))
+            return msgspec.structs.asdict(await judge(client, self.streams, unknown, settle_s))
         # The state of a user's application does not show how often each command was executed.
         equal = await compare_states(client, settle_s)
         return {"lost": None, "duplicated": None, "equal_state": equal, "unknown": len(unknown) * self.envelope}
 
-    def _client(self, group: int | None) -> Client:
+    def _client(self) -> Client:
         config = self.config
-        open_client = partial(Client.open, config.client, address=config.address, group=group, open_timeout_s=OPEN_S)
+        open_client = partial(Client.open, config.client, address=config.address, open_timeout_s=OPEN_S)
         if config.callers:
             return open_client(policy=config.policy)
         policy = msgspec.structs.replace(config.policy, run_commands=config.envelope_commands)
@@ -308,8 +290,8 @@ class LoadGenerator:
         await anyio.sleep(self.config.alone_s)
         self.report("alone", latency_ms=self._window.latency)
 
-    async def _measure(self, clients: Sequence[Client]) -> None:
-        status = await _status(clients, self.config.status_s)
+    async def _measure(self, client: Client) -> None:
+        status = await _status(client, self.config.status_s)
         cpu, own, sent = self._cpu(), time.process_time(), read_counts(Path(self.config.client))
         total = self._window = Window(time.monotonic(), self.config.seconds, self._batching, self._due_times)
         self._timeline = Timeline(total.began, self._batching)
@@ -331,7 +313,7 @@ class LoadGenerator:
             nonlocal costs
             for at_s in self.config.looks_s:
                 await sleep_until(total.began + at_s)
-                found = await _status(clients, LOOK_S if costs else self.config.status_s)
+                found = await _status(client, LOOK_S if costs else self.config.status_s)
                 costs = costs or {**costs_so_far(), "after": found}
                 self.report("look", status=found)
 
@@ -350,7 +332,7 @@ class LoadGenerator:
             refusal=max(reasons, key=reasons.__getitem__, default=None),
             generator_cpu_share=own_share,
             before=status,
-            **(costs or {**of_all, "after": await _status(clients, self.config.status_s)}),
+            **(costs or {**of_all, "after": await _status(client, self.config.status_s)}),
         )
 
     def _next_second(self) -> None:
@@ -366,11 +348,11 @@ class LoadGenerator:
             **msgspec.structs.asdict(percentiles(replies, self._batching.calls_per_sample)),
         )
 
-    async def _watch(self, clients: Sequence[Client]) -> None:
+    async def _watch(self, client: Client) -> None:
         while True:
             self._check_status = anyio.Event()
             asked_at = time.monotonic()
-            status = await _status(clients, WATCH_S)
+            status = await _status(client, WATCH_S)
             self.report("replicas", status=status, asked_at=asked_at, acknowledged=self.acknowledged)
             with anyio.move_on_after(WATCH_S):
                 await self._check_status.wait()
@@ -380,9 +362,10 @@ class LoadGenerator:
 
     # -- streams ------------------------------------------------------------------------------------
 
-    async def _drive(self, clients: Sequence[Client], sender: int) -> None:
+    async def _drive(self, client: Client, sender: int) -> None:
         """Submit envelopes one at a time, on schedule, until the load ends."""
-        for stream in cycle(self.streams[sender :: self._senders]):
+        stream = self.streams[sender]
+        while True:
             due = time.monotonic()
             # Send times that remain at the end stay in the schedule, where the window finds them.
             if self._due_times is not None and not self._ending:
@@ -391,18 +374,13 @@ class LoadGenerator:
             if self._ending:
                 return
             self._in_flight[stream.number] = due
-            await self._submit(clients, stream, due)
+            await self._submit(client, stream, due)
             del self._in_flight[stream.number]
 
-    async def _submit(self, clients: Sequence[Client], stream: Stream, due: float) -> None:
-        """Submit the stream's next envelope, retrying until a reply arrives.
-
-        `clients` must contain one client per group.
-        """
-        index = stream.number % self._groups
-        client = clients[index]
+    async def _submit(self, client: Client, stream: Stream, due: float) -> None:
+        """Submit the stream's next envelope, retrying until a reply arrives."""
         if self._own is not None:
-            refused = await self._own.execute(partial(client.submit_many, timeout=TIMEOUT_S), self.envelope, index)
+            refused = await self._own.execute(partial(client.submit_many, timeout=TIMEOUT_S), self.envelope)
             self._on_reply(stream, due, refused)
             return
         if self._ycsb is not None:
@@ -444,7 +422,7 @@ async def _await_start(net: str, status_s: float) -> None:
     while True:
         try:
             async with Client.open(net, sessions=0, open_timeout_s=OPEN_S) as idle:
-                await _await_links([idle], status_s)
+                await _await_links(idle, status_s)
         except NotReady:  # a client without sessions does not wait for a member to start listening
             if time.monotonic() > deadline:
                 raise
@@ -453,10 +431,10 @@ async def _await_start(net: str, status_s: float) -> None:
             return
 
 
-async def _await_links(clients: Sequence[Client], status_s: float) -> None:
+async def _await_links(client: Client, status_s: float) -> None:
     """Wait until all members respond and are connected to each other, or raise NotReady after `OPEN_S`."""
     with anyio.move_on_after(OPEN_S):
-        while any(status.get("unconnected", True) for status in await _status(clients, status_s)):
+        while any(status.get("unconnected", True) for status in await _status(client, status_s)):
             await anyio.sleep(WATCH_S)
         return
     raise NotReady(
@@ -464,23 +442,16 @@ async def _await_links(clients: Sequence[Client], status_s: float) -> None:
     )
 
 
-async def _status(clients: Sequence[Client], timeout: float) -> list[dict[str, Any]]:
-    """Return the status of every member in every group.
+async def _status(client: Client, timeout: float) -> list[dict[str, Any]]:
+    """Return the status of every member.
 
-    Each status has an extra `client` key, which holds the index of the group's client, and an `equivocations` key,
-    which holds the part of the member's evidence that the client has verified.
+    The `equivocations` key holds the part of the member's evidence that the client has verified.
     """
-    found: list[list[dict[str, Any]]] = [[] for _ in clients]
-
-    async def ask(index: int) -> None:
-        for status in await clients[index].admin.status(timeout=timeout):
-            verified = ClientInternals(clients[index]).equivocations([status])
-            found[index].append(msgspec.to_builtins(status) | {"equivocations": msgspec.to_builtins(verified)})
-
-    async with anyio.create_task_group() as tasks:
-        for index in range(len(clients)):
-            tasks.start_soon(ask, index)
-    return [status | {"client": index} for index, members in enumerate(found) for status in members]
+    verified = ClientInternals(client).equivocations
+    return [
+        msgspec.to_builtins(status) | {"equivocations": msgspec.to_builtins(verified([status]))}
+        for status in await client.admin.status(timeout=timeout)
+    ]
 
 
 def main(arguments: Sequence[str]) -> int:

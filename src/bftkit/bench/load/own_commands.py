@@ -23,8 +23,8 @@ A limit is needed because the reasons may include command arguments.
 SubmitMany = Callable[[Sequence[bytes]], Awaitable[object]]
 
 
-def write_commands(file: Path, commands: Sequence[Sequence[bytes]]) -> None:
-    """Write each group's commands to a file for `OwnCommands` to read in the load generator process."""
+def write_commands(file: Path, commands: Sequence[bytes]) -> None:
+    """Write commands to a file for `OwnCommands` to read in the load generator process."""
     file.write_bytes(msgspec.msgpack.encode(commands))
 
 
@@ -33,19 +33,17 @@ class OwnCommands:
 
     def __init__(self, file: Path, *, expects_outages: bool = False) -> None:
         self._expects_outages = expects_outages
-        self._commands = [*map(cycle, msgspec.msgpack.decode(file.read_bytes(), type=list[list[bytes]]))]
+        self._commands = cycle(msgspec.msgpack.decode(file.read_bytes(), type=list[bytes]))
         self.reasons: Counter[str] = Counter()
         """The number of refused commands, by reason."""
 
-    async def execute(self, submit_many: SubmitMany, count: int, share: int) -> int:
-        """Submit the next `count` commands of a group, and return how many were refused or raised an exception.
-
-        `share` is the index of the group in the command file.
+    async def execute(self, submit_many: SubmitMany, count: int) -> int:
+        """Submit the next `count` commands, and return how many were refused or raised an exception.
 
         Raises:
             NotReady: The outcome of a command is unknown.
         """
-        commands, refused = list(islice(self._commands[share], count)), 0
+        commands, refused = list(islice(self._commands, count)), 0
         while commands:
             try:
                 await submit_many(commands)

@@ -52,7 +52,7 @@ async def judge(client: Client, streams: Sequence[Stream], unknown: set[int], se
 
 
 def joint_verdict(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Combine the verdicts from several groups or benchmark runs, preserving every violation.
+    """Combine the verdicts from several benchmark runs, preserving every violation.
 
     A value of None in the result means that the property could not be checked.
     """

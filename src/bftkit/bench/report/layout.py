@@ -215,7 +215,7 @@ def _by_run(runs: Sequence[Run], columns: dict[str, list[str]]) -> ReportTable:
     """Return a table with one row per benchmark run, showing the settings that vary, any offered rate and `columns`."""
     keys = {
         "engine": [run.engine for run in runs],
-        "n": [f"{run.groups}x{run.replicas}" if run.groups > 1 else str(run.replicas) for run in runs],
+        "n": [str(run.replicas) for run in runs],
     }
     if any(run.workload for run in runs):
         keys["load"] = [run.workload or "-" for run in runs]
@@ -284,9 +284,6 @@ def _notes(runs: Sequence[Run]) -> list[str]:
         if run.workload and run.equal_state is None:
             notes.append(f"{name}: the members' states could not all be compared")
         notes += [f"{name}: {note}" if len(runs) > 1 else note for note in own_load_notes(run)]
-        if verdicts := run.verdicts:
-            notes.append(f"{name}: {len(verdicts)} of {run.groups} groups shared the load")
-            notes += [f"{name}: group {each.group} is NOT SAFE" for each in verdicts if not each.is_safe]
         if run.unknown:
             notes.append(f"{name}: {run.unknown:,} commands of unknown outcome")
         if run.network and run.rate and run.rate * (run.latency_ms.p50 or 0) / 1000 > run.outstanding:

@@ -19,7 +19,6 @@ WORDS = {
     "commands_digest": "commands {}",
     "engine": "{}",
     "replicas": "{} replicas",
-    "groups": "{} groups",
     "payload_bytes": "{:,} bytes",
     "submit": "{} submission",
     "outstanding": "{:,} outstanding",
@@ -50,7 +49,7 @@ def common_settings(runs: Sequence[Run]) -> dict[str, Any]:
 def describe_settings(run: Run | Mapping[str, Any], without: Collection[str] = ()) -> str:
     """Describe a run's settings, omitting defaults, unset values and the settings in `without`."""
     settings = settings_of(run) if isinstance(run, Run) else run
-    defaults = {"mode": "clients", "groups": 1, "envelope_commands": ENVELOPE_COMMANDS}
+    defaults = {"mode": "clients", "envelope_commands": ENVELOPE_COMMANDS}
     implied = defaults | {"processes": settings.get("replicas"), "outstanding": settings.get("callers")}
     words = []
     for name, value in settings.items():

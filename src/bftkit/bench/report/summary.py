@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from bftkit.bench.load.verdict import joint_verdict
 from bftkit.bench.percentiles import Latency
 from bftkit.bench.report.statistics import spread_of
-from bftkit.bench.results import Caveat, CheckedResult, GroupVerdict, Run, Sample
+from bftkit.bench.results import Caveat, CheckedResult, Run, Sample
 
 MILLISECONDS = 1000
 BUSY_SHARE = 0.1
@@ -46,7 +46,6 @@ def run_figures(plan: dict[str, Any], events: dict[str, dict[str, Any]], *, tls:
         **plan | observed(events) | _per_block(measured["before"], measured["after"]),
         latency_ms=msgspec.convert(events["done"]["latency_ms"], Latency),
         low_load_latency_ms=msgspec.convert(events["alone"]["latency_ms"], Latency) if "alone" in events else None,
-        verdicts=msgspec.convert(events["done"]["verdicts"], list[GroupVerdict]) if plan.get("groups", 1) > 1 else [],
         operations=msgspec.convert(events["done"].get("operations", {}), dict[str, Latency]),
         wrong_answers=events["done"]["verdict"].get("wrong_answers"),
         cpu_s_per_1000_tx=cpu_s / commands * 1000 if cpu_s is not None and commands else None,
@@ -70,14 +69,7 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
         known = [late - early for early, late in pairs if early is not None and late is not None]
         return known if len(known) == len(pairs) and known else None
 
-    def of_groups(counts: list[int]) -> int:
-        """Return a counter's cluster-wide total by summing its highest value in each group.
-
-        The highest count is used because slow replicas may have committed less in the same time.
-        """
-        return sum(dict(sorted(zip((each.get("client", 0) for each in after), counts, strict=False))).values())
-
-    blocks = of_groups(growth("blocks") or [])
+    blocks = max(growth("blocks") or [0])  # slow replicas may have committed less in the same time
 
     def per_block(name: str, combine: Any) -> float | None:
         counts = growth(name)
@@ -88,7 +80,7 @@ def _per_block(before: Sequence[dict[str, Any]], after: Sequence[dict[str, Any]]
         "signatures_per_block": per_block("signatures", sum),
         "fsyncs_per_block": per_block("fsyncs", sum),
         # Every replica executes the same commands.
-        "commands_per_block": per_block("commands", of_groups),
+        "commands_per_block": per_block("commands", max),
     }
 
 
@@ -109,11 +101,9 @@ def median_run(repeats: Sequence[Run], of: Callable[[Run], float] = attrgetter("
             median = interval and interval.median
             middle = replace(middle, **{name: replace(getattr(middle, name), **{part: median}) if part else median})
     throughputs = [run.throughput_tx_s for run in repeats]
-    by_group = zip(*(run.verdicts for run in repeats), strict=True)
     return replace(
         middle,
         **joint_verdict([*map(asdict, repeats)]),
-        verdicts=[replace(each[0], **joint_verdict([*map(asdict, each)])) for each in by_group],
         latency_ms=replace(middle.latency_ms, samples=min(run.latency_ms.samples for run in repeats)),
         warnings=[each for each in Caveat if any(each in run.warnings for run in repeats)],
         other_cpu_share=max((run.other_cpu_share for run in repeats if run.other_cpu_share is not None), default=None),

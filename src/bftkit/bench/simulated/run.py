@@ -32,14 +32,13 @@ class SimulatedPlan(RunPlan, frozen=True, kw_only=True):
     """Settings for a simulated benchmark run.
 
     Raises:
-        ConfigurationError: The plan has several groups, a custom application or an invalid fault.
+        ConfigurationError: The plan has a custom application or an invalid fault.
     """
 
     def __post_init__(self) -> None:
-        if self.groups > 1 or self.load is not None:
+        if self.load is not None:
             raise ConfigurationError(
-                "simulated benchmarks support only a single group with the built-in application; use `bftkit bench "
-                "run` instead"
+                "simulated benchmarks support only the built-in application; use `bftkit bench run` instead"
             )
         check_faults(self.faults, self.replicas, self.network, self.seconds)
 

@@ -20,13 +20,6 @@ def positive_numbers(context: click.Context, parameter: click.Parameter, value: 
     return _from_one_to(MAX_OUTSTANDING, whole_numbers(context, parameter, value))
 
 
-def groups_of(context: click.Context, parameter: click.Parameter, value: str) -> list[int]:
-    """Parse comma-separated group counts (a click callback)."""
-    from bftkit.core.ids import MAX_GROUPS
-
-    return _from_one_to(MAX_GROUPS, whole_numbers(context, parameter, value))
-
-
 def _from_one_to(most: int, found: list[int]) -> list[int]:
     if not all(1 <= each <= most for each in found):
         raise click.BadParameter(f"each number must be at least 1 and at most {most:,}, got {found}")

@@ -11,7 +11,6 @@ from bftkit.cli.bench.experiment import EXPERIMENT_OPTIONS, experiment_options
 from bftkit.cli.bench.options import (
     callers_of,
     directory_option,
-    groups_of,
     payloads_of,
     positive_numbers,
     possible_groups,
@@ -40,7 +39,6 @@ if TYPE_CHECKING:
 FOR_NEW_CLUSTERS = (
     "--engine",
     "--replicas",
-    "--groups",
     "--processes",
     "--dir",
     "--dask",
@@ -56,13 +54,6 @@ YCSB_CALLERS = 16
 @click.command("run")
 @click.option("--engine", "engines", default="pbft", show_default=True, help="Engines, separated by commas.")
 @click.option("--replicas", default="4", show_default=True, callback=whole_numbers, help="Comma-separated node counts.")
-@click.option(
-    "--groups",
-    default="1",
-    show_default=True,
-    callback=groups_of,
-    help="Comma-separated group counts. Each node runs every group, and the groups share the commands in flight.",
-)
 @click.option(
     "--workload",
     "workloads",
@@ -143,7 +134,6 @@ def run(
     *,
     engines: str,
     replicas: list[int],
-    groups: list[int],
     workloads: list[str],
     records: int,
     payloads: list[int],
@@ -177,22 +167,18 @@ def run(
     ycsb = _ycsb_contents(workloads, records)
     shapes = load_shapes(loads, callers or ([YCSB_CALLERS] if ycsb else []), rates)
     if cluster is None:
-        refuse_options(("--group",), "needs --cluster; use --groups to shard a new cluster")
-        if max(groups) > 1 and settings["processes"]:
-            raise click.UsageError("--processes cannot be combined with --groups: each node starts its own workers")
         (kinds, left_out), own = possible_groups(engines.split(","), replicas), choice.for_new_cluster()
     else:
         refuse_options(FOR_NEW_CLUSTERS, "describes a new cluster, and does not apply with --cluster")
-        running = RunningCluster(cluster.directory, cluster.address, cluster.group)
+        running = RunningCluster(cluster.directory, cluster.address)
         status, members = running.look()
-        kinds, groups, left_out = [(printable(status.engine), members)], [running.groups], []
+        kinds, left_out = [(printable(status.engine), members)], []
         own = choice.for_running_cluster(cluster.directory, status.application)
-        running.require_keys(own[0])
     contents = ycsb or [{"payload_bytes": each.payload_bytes, "load": each} for each in own]
     contents = contents or [{"payload_bytes": each} for each in payloads]
     plans = [
-        RunPlan(engine=engine, replicas=count, groups=shards, **settings | content | shape)
-        for (engine, count), shards, content, shape in itertools.product(kinds, groups, contents, shapes)
+        RunPlan(engine=engine, replicas=count, **settings | content | shape)
+        for (engine, count), content, shape in itertools.product(kinds, contents, shapes)
     ]
     if own:
         print_progress("\n".join(wrapped(_announcement(own[0], choice, cluster))))
@@ -216,7 +202,6 @@ def _ycsb_contents(workloads: list[str], records: int) -> list[dict[str, Any]]:
         return []
     refuse_options(FOR_OTHER_WORKLOADS, "does not apply with --workload: YCSB defines the records and operations")
     refuse_options(FOR_ONE_CLIENT, "does not apply with --workload: use --callers for YCSB's client threads")
-    refuse_options(("--groups",), "does not apply with --workload: the table is in one group")
     return [{"workload": name, "records": records, "payload_bytes": RECORD_BYTES} for name in workloads]
 
 
@@ -280,7 +265,6 @@ def _measure(
         print_progress(
             f"{plan.engine}, {plan.replicas} replicas, {content}, "
             f"{plan.outstanding} {'callers' if plan.callers else 'outstanding'}"
-            + (f", {plan.groups} groups" if plan.groups > 1 else "")
             + (f", {plan.rate:,g} commands/s" if plan.rate else "")
         )
         if on_workers is None:

@@ -31,7 +31,7 @@ def blocks(
 ) -> None:
     """Print the cluster's blocks after verifying them.
 
-    The client needs a reader certificate. Each group of a sharded cluster has its own blocks: select one with --group.
+    The client needs a reader certificate.
     """
     from bftkit.client.internals import ClientInternals
 
@@ -40,7 +40,7 @@ def blocks(
     documents: list[dict[str, Any]] = []
 
     async def read() -> None:
-        async with cluster.group_client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
+        async with cluster.client(sessions=0, wait_for_replica=True, open_timeout_s=timeout) as client:
             newest = None if follow and member is None else await client.newest_height(timeout=timeout)
             if member is not None:  # the client now knows the current members
                 ClientInternals(client).feed().use_only(member)

@@ -50,8 +50,6 @@ def add(
     from bftkit.admin.clients import add_client
     from bftkit.host.network.credentials import CERTIFICATE_DAYS, read_signing_key
 
-    if cluster.group is not None:
-        raise click.UsageError("--group is not supported: a certificate is valid in all groups")
     added = add_client(
         cluster.directory,
         name,
@@ -94,7 +92,7 @@ def list_all(*, cluster: ClusterLocation, authority: Path | None, timeout: float
     """List the certificates of clients and operators, and ask the cluster which are revoked."""
     from bftkit.admin.clients import list_clients
 
-    ask = partial(list_clients, authority=authority, address=cluster.address, group=cluster.group, timeout=timeout)
+    ask = partial(list_clients, authority=authority, address=cluster.address, timeout=timeout)
     known = anyio.run(ask, cluster.directory)
     text = "\n".join(map(_line, known)) or "no issued or revoked certificates found"
     emit({"clients": msgspec.to_builtins(known)}, text, as_json=as_json)
@@ -102,12 +100,10 @@ def list_all(*, cluster: ClusterLocation, authority: Path | None, timeout: float
 
 
 def _line(each: "IssuedCertificate") -> str:
-    from bftkit.admin.each_group import named_groups
-
     if each.expires_at <= datetime.now(UTC):
         state = f"expired on {each.expires_at:%Y-%m-%d}"
-    elif each.accepted_by:
-        state = f"partly revoked, and still accepted by {named_groups(each.accepted_by)}"
+    elif each.is_revocation_pending:
+        state = "still accepted: repeat `bftkit clients revoke`"
     elif each.is_revoked:
         state = "revoked"
     else:
@@ -141,15 +137,13 @@ def revoke(
 ) -> int:
     """Revoke all certificates of the client, observer or operator NAME, and close its connections and sessions.
 
-    The authority signs the revocation, and each group commits it to its log. This works with up to f members down.
+    The authority signs the revocation, and the cluster commits it to its log. This works with up to f members down.
     """
     from bftkit.admin.clients import revoke_client
 
-    ask = partial(
-        revoke_client, files=files, authority=authority, address=cluster.address, group=cluster.group, timeout=timeout
-    )
+    ask = partial(revoke_client, files=files, authority=authority, address=cluster.address, timeout=timeout)
     with cluster.with_explain_hint():
         revoked = anyio.run(ask, cluster.directory, name)
-    report = {"name": name, "certificates": [each.certificate for each in revoked], **cluster.in_json()}
+    report = {"name": name, "certificates": [each.certificate for each in revoked]}
     emit(report, "\n".join(map(_line, revoked)), as_json=as_json)
     return FINE

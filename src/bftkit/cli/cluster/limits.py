@@ -7,7 +7,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.options import json_option, timeout_option
-from bftkit.cli.reconfiguration import Printed, for_each_group
+from bftkit.cli.reconfiguration import Printed, run_as_operator
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -22,7 +22,7 @@ def show_limits(cluster: ClusterLocation, timeout: float, as_json: bool) -> None
 
     They differ from those in genesis.toml after `raise-limits`.
     """
-    for_each_group(cluster, _limits, as_json=as_json, open_timeout=timeout, keep_going=True)
+    run_as_operator(cluster, _limits, as_json=as_json, open_timeout=timeout)
 
 
 async def _limits(operator: "Operator") -> Printed:

@@ -2,18 +2,17 @@
 
 import os
 import shlex
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, replace
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import click
-from click import get_current_context
 from click.core import ParameterSource
 
-from bftkit.cli.options import DEFAULT_CLUSTER, F, Integer
+from bftkit.cli.options import DEFAULT_CLUSTER, F
 from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, OutcomeUnknown
 
 if TYPE_CHECKING:
@@ -24,8 +23,8 @@ if TYPE_CHECKING:
     from bftkit.host.config.chain_file import ChainFile
 
 CLUSTER_VARIABLE = "BFTKIT_CLUSTER"
-_CLIENT, _GROUP = "bftkit.client", "bftkit.group"
-"""Keys under which `--client` and `--group` are stored in the click context."""
+_CLIENT = "bftkit.client"
+"""Key under which `--client` is stored in the click context."""
 
 
 @dataclass(frozen=True)
@@ -39,8 +38,6 @@ class ClusterLocation:
 
     If empty, addresses are read from the directory.
     """
-    group: int | None = None
-    """The selected group of a sharded cluster, or None for all groups."""
     observer: str = ""
     """The observer to connect to instead of the members, if any."""
     procedure: "Procedure | None" = None
@@ -60,30 +57,18 @@ class ClusterLocation:
             )
         return self.found
 
-    def each_group(self) -> list["ClusterLocation"]:
-        """Return a location for each selected group, or just this location if the cluster is not sharded."""
-        from bftkit.client.config import cluster_of
-
-        groups = range(len(cluster_of(self.directory).groups)) if self.group is None else ()
-        return [replace(self, group=group) for group in groups] or [self]
-
     def client(self, **options: Any) -> "Client":
         """Return a client for this location, passing `options` to `Client.open`."""
         from bftkit.client.client import Client
 
-        return Client.open(self.directory, address=self.address, group=self.group, observer=self.observer, **options)
+        return Client.open(self.directory, address=self.address, observer=self.observer, **options)
 
     def for_call(self, application: "StateMachine", call: bytes) -> "ClusterLocation":
-        """Return the location of the group that owns a call's key.
+        """Return this location with the typed method that `call` invokes, for `require_schema`."""
+        from bftkit.app.typed.machine import typed_machine_in
 
-        An explicit `--group` takes precedence.
-        """
-        from bftkit.app.typed.machine import group_of_call, typed_machine_in
-
-        groups = self.each_group()
-        number = group_of_call(application, call, len(groups))
-        typed, location = typed_machine_in(application), self if number is None else groups[number]
-        return replace(location, procedure=None if typed is None else typed.interface.procedure_in(call))
+        typed = typed_machine_in(application)
+        return replace(self, procedure=None if typed is None else typed.interface.procedure_in(call))
 
     async def require_schema(self, client: "Client", call: bytes, timeout: float, *, stale_ok: bool = False) -> None:
         """Check that the called method is compatible between the group's schema and the local application's.
@@ -96,51 +81,23 @@ class ClusterLocation:
         if self.procedure is not None:
             await ClientInternals(client).schema_check.require(self.procedure, call, timeout, stale_ok=stale_ok)
 
-    @asynccontextmanager
-    async def group_client(self, **options: Any) -> "AsyncIterator[Client]":
-        """Open a client for a single group.
-
-        Raises:
-            ConfigurationError: Several groups are selected.
-        """
-        if (count := len(self.each_group())) > 1:
-            raise ConfigurationError(
-                f"cannot route the request: it has no shard key, and this cluster has {count} groups; add --group"
-            )
-        if self.group is None or not self.address or self.observer:
-            async with self.client(**options) as client:
-                yield client
-        else:  # the machine at the address need not be in this group
-            async with replace(self, group=None).client(**options) as client:
-                yield client.group(self.group)
-
-    def in_json(self) -> dict[str, int]:
-        """Return the `group` field for JSON output, or an empty dictionary if no group is selected."""
-        return {} if self.group is None else {"group": self.group}
-
     def operator(self, timeout: float = 10.0) -> "AbstractAsyncContextManager[Operator]":
         """Return a context manager that connects an `Operator` to this location."""
         from bftkit.admin.operator import Operator
 
-        return Operator.open(self.directory, address=self.address, timeout=timeout, group=self.group)
+        return Operator.open(self.directory, address=self.address, timeout=timeout)
 
-    async def chains(self) -> "list[ChainFile]":
-        """Fetch the verified epoch chain of each selected group.
+    async def chain(self) -> "ChainFile":
+        """Fetch the verified epoch chain.
 
         Raises:
-            NotReady: A group does not respond.
+            NotReady: The cluster does not respond.
         """
-        from bftkit.admin.each_group import all_results, groups_in, through_machine
         from bftkit.host.config.chain_file import ChainFile
 
-        async def fetch(group: int | None, address: str) -> ChainFile:
-            async with replace(self, group=group, address=address).operator() as operator:
-                await operator.refresh()
-                return ChainFile(operator.first, operator.links)
-
-        if self.group is not None or not (groups := groups_in(self.directory)):
-            return [await fetch(self.group, self.address)]
-        return list(all_results(await through_machine(self.address, groups, fetch)).values())
+        async with self.operator() as operator:
+            await operator.refresh()
+            return ChainFile(operator.first, operator.links)
 
     def application(self) -> "StateMachine":
         """Instantiate the cluster's application.
@@ -175,7 +132,7 @@ class ClusterLocation:
 
 
 def cluster_option(function: F) -> F:
-    """Add the `--cluster`, `--client` and `--group` options to a command.
+    """Add the `--cluster` and `--client` options to a command.
 
     The command receives a `ClusterLocation` as its `cluster` argument.
     """
@@ -217,22 +174,7 @@ def _options(**settings: Any) -> Callable[[F], F]:
         show_default=f"$BFTKIT_CLIENT, else ., ./client or ./{DEFAULT_CLUSTER}",
         help="With an ADDRESS: the client or cluster directory that contains the keys and genesis.",
     )
-    group = click.option(
-        "--group",
-        type=Integer(0),
-        metavar="N",
-        is_eager=True,
-        expose_value=False,
-        callback=lambda context, _, value: context.meta.update({_GROUP: value}),
-        help="Select one group of a sharded cluster.",
-    )
-    return lambda function: cluster(client(group(function)))
-
-
-def chosen_group() -> int | None:
-    """Return the value of `--group`, for a command that also runs without `--cluster`."""
-    group: int | None = get_current_context().meta[_GROUP]
-    return group
+    return lambda function: cluster(client(function))
 
 
 def _keep_client(context: click.Context, _: click.Parameter, value: str | None) -> None:
@@ -240,11 +182,6 @@ def _keep_client(context: click.Context, _: click.Parameter, value: str | None) 
 
 
 def _locate(context: click.Context, _: click.Parameter, value: str | None) -> ClusterLocation | None:
-    location = _find(context, value)
-    return location and replace(location, group=context.meta[_GROUP])
-
-
-def _find(context: click.Context, value: str | None) -> ClusterLocation | None:
     client: Path | None = context.meta[_CLIENT]
     source = context.get_parameter_source("cluster")
     is_client_typed = context.get_parameter_source("client") is ParameterSource.COMMANDLINE

@@ -7,7 +7,6 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.cluster.moves import move_groups
 from bftkit.cli.main import FINE
 from bftkit.cli.options import Integer, add_options, emit, json_option, print_progress
 from bftkit.cli.reconfiguration import (
@@ -87,8 +86,6 @@ def add(name: str, peer_address: str, client_address: str, public_key: bytes, fa
 
     Once started, the learner fetches the state and then becomes a voting member. If you omit the addresses, it uses
     free ports on this machine.
-
-    In a sharded cluster, start NAME and repeat the command to move its share of the groups to it.
     """
     return _Joining(name, "", peer_address, client_address, public_key, failure_domain)
 
@@ -106,8 +103,6 @@ def prepare(name: str, peer_address: str, cluster: ClusterLocation, as_json: boo
     """
     joining = _Joining(name, "", peer_address, "", b"")
     joining.where = cluster.directory
-    if joining.directory.genesis.groups:
-        raise click.UsageError("`cluster prepare` does not support sharded clusters: use `cluster add`")
 
     async def run() -> dict[str, Any]:
         async with cluster.operator() as operator:
@@ -141,10 +136,7 @@ def replace(
 @click.argument("name")
 @reconfiguration_command
 def remove(name: str) -> EpochChange:
-    """Remove the member NAME, which stops its node.
-
-    In a sharded cluster, the groups hosted by NAME move to other machines.
-    """
+    """Remove the member NAME, which stops its node."""
     return _Leaving(name)
 
 
@@ -159,9 +151,7 @@ def leader_share(name: str, share: int) -> EpochChange:
     """
     from bftkit.admin.member_changes import with_leader_share
 
-    change = EpochChange(f"leader share {share} of {name}", lambda config: with_leader_share(config, name, share))
-    change.member = name
-    return change
+    return EpochChange(f"leader share {share} of {name}", lambda config: with_leader_share(config, name, share))
 
 
 def _operator_keys(
@@ -217,10 +207,6 @@ class _Joining(EpochChange):
         """The new member's peer address, client address and public key, each empty if not given."""
 
     def run(self, options: ChangeOptions) -> int:
-        from bftkit.admin.groups.moves import NewMachine
-
-        if self.directory.genesis.groups:
-            return move_groups(options, add=NewMachine(self.name, *self.place, self.domain), remove=self.old)
         self.directory.domains[self.name] = self.domain
         return super().run(options)
 
@@ -321,13 +307,6 @@ class _Leaving(EpochChange):
     def __init__(self, name: str) -> None:
         super().__init__(f"without {name}", self._without)
         self.name = name
-
-    def run(self, options: ChangeOptions) -> int:
-        if not self.directory.genesis.groups:
-            return super().run(options)
-        if not self.name:
-            raise click.UsageError("NAME is empty: specify the machine to remove")
-        return move_groups(options, remove=self.name)
 
     def _without(self, config: "EpochConfig") -> "EpochConfig":
         from bftkit.admin.member_changes import leaving

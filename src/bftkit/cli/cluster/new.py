@@ -47,20 +47,6 @@ def genesis_options(function: F) -> F:
             help="The state machine, as package.module:Class. If omitted, nodes accept any application, and `up` and "
             "`node run` use a key-value store.",
         ),
-        click.option(
-            "--groups",
-            default=1,
-            show_default=True,
-            type=click.IntRange(1),
-            help="Number of groups to shard the keys across. Changing it later requires `snapshot export`.",
-        ),
-        click.option(
-            "--replication",
-            default=0,
-            show_default="all machines",
-            type=click.IntRange(0),
-            help="Number of members per group.",
-        ),
         genesis_argument_option,
         click.option(
             "--initial-state",
@@ -90,7 +76,7 @@ def new_cluster_options(function: F) -> F:
             multiple=True,
             metavar="NAME=DOMAIN",
             callback=lambda context, parameter, values: dict(named_values(context, parameter, values)),
-            help="A machine's rack or zone. Each group is spread over as many domains as possible.",
+            help="A machine's rack or zone. `doctor` warns if too many members share one.",
         ),
         click.option(
             "--operators",

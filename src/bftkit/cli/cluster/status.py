@@ -1,7 +1,6 @@
 """`bftkit cluster status` and `explain`: show each replica's state and diagnose why commands are not committing."""
 
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from statistics import median_low
 from typing import Any
 
@@ -9,18 +8,14 @@ import anyio
 import msgspec
 import rich_click as click
 
-from bftkit.admin.each_group import by_groups, groups_in, through_machine
 from bftkit.admin.organizations.risks import trust_warnings
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import emit, json_option, print_progress, table, timeout_option, wrapped
-from bftkit.client.config import client_parts
 from bftkit.client.internals import ClientInternals
 from bftkit.client.status.causes import Diagnosis, diagnose, grouped, refused_connections, tolerance_in
-from bftkit.client.status.group_overview import GroupRow, group_row, machine_rows, overall
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.epoch import EpochConfig
-from bftkit.errors import BftkitError, NotReady
 from bftkit.protocol.wire.sanitize import printable
 
 SHOWN = ("id", "engine", "epoch", "view", "leader", "height", "applied", "state_root")
@@ -33,9 +28,6 @@ The `change` key holds the phase of a pending reconfiguration.
 ROOT_DIGITS = 12
 """The number of state root digits shown in the status table."""
 
-_Answers = tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]
-"""The statuses of a group's replicas, paired with each replica's explanation lines by replica name."""
-
 
 @click.command("status")
 @cluster_option
@@ -45,15 +37,9 @@ _Answers = tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]
 def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool) -> int:
     """Show the engine, view, leader, height, state and versions of every replica.
 
-    If the cluster cannot commit, the first line gives the reason and the exit code is 3. For a sharded cluster, the
-    output has a line per group and machine, and the exit code is 3 if any group cannot commit. Use --group to see the
-    replicas of one group.
+    If the cluster cannot commit, the first line gives the reason and the exit code is 3.
     """
-    if cluster.group is None and groups_in(cluster.directory):
-        if stages:
-            raise click.UsageError("in a sharded cluster, --stages needs --group")
-        return _report_groups(cluster, timeout, explains=False, as_json=as_json)
-    replicas, _ = anyio.run(_status, cluster, timeout)
+    replicas = anyio.run(_status, cluster, timeout)
     whole, diagnosis = replica_documents(replicas), diagnose(replicas)
     tolerance = tolerance_in(replicas)
     lines = [
@@ -148,102 +134,33 @@ def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
 def explain(cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
     """Explain why commands are not committing, for the cluster and for each replica.
 
-    The exit code is 3 if any group cannot commit. In a sharded cluster, replicas of healthy, idle groups are omitted.
+    The exit code is 3 if the cluster cannot commit.
     """
-    if cluster.group is None and groups_in(cluster.directory):
-        return _report_groups(cluster, timeout, explains=True, as_json=as_json)
     statuses, explanations = anyio.run(_explain, cluster, timeout)
     diagnosis = diagnose(statuses)
-    whole = _explained((statuses, explanations))
+    whole = [{**replica, "explanation": explanations.get(replica["id"], [])} for replica in replica_documents(statuses)]
     lines = [f"{name}: {' '.join(lines)}" for name, lines in explanations.items()]
     return _report(diagnosis, whole, [diagnosis.summary, *lines, *refused_connections(statuses)], as_json=as_json)
 
 
-def _explained(answers: _Answers) -> list[dict[str, Any]]:
-    return [{**replica, "explanation": answers[1].get(replica["id"], [])} for replica in replica_documents(answers[0])]
-
-
-def _report_groups(cluster: ClusterLocation, timeout: float, *, explains: bool, as_json: bool) -> int:
-    """Print the result of `status` or `explain` for all groups, and return the exit code."""
-    rows, answers = anyio.run(_ask_groups, cluster, _explain if explains else _status, timeout)
-    can_decide, machines = all(row.can_decide for row in rows), machine_rows(rows)
-    notes, groups, every = [], [], []
-    for row, (statuses, explanations) in zip(rows, answers, strict=True):
-        replicas = _explained((statuses, explanations)) if explains else replica_documents(statuses)
-        groups.append({**msgspec.to_builtins(row), "replicas": replicas})
-        every += [replica | {"group": row.group} for replica in replicas]
-        is_notable = row.health != "healthy" or any(replica["change"] for replica in replicas)
-        texts = [row.summary] if is_notable or explains else []
-        if not explains and (silent := [name for name in row.members if name not in row.answering]) and is_notable:
-            texts = [f"{name} does not answer" for name in silent]  # the reasons name ports, and would fill the screen
-        if is_notable or any(replica["waiting_for"] for replica in replicas):
-            texts += [f"{name}: {' '.join(lines)}" for name, lines in explanations.items()]
-        notes += [(row.group, printable(text)) for text in (*texts, *refused_connections(statuses))]
-    lines = [overall(rows), *wrapped(by_groups(notes))]
-    if not explains:
-        lines += ["Run `bftkit cluster explain` for details."] if notes else []
-        trust = [(row.group, printable(line)) for row in rows if row.tolerance for line in row.tolerance.sentences()]
-        lines += wrapped(by_groups(trust))
-        lines += ["", _rows_table(rows, "group", "health", "engine", "epoch", "leader", "height", "members")]
-        counts = [[each.id, *(str(len(part)) for part in (each.groups, each.answers, each.leads))] for each in machines]
-        lines += ["", table(("machine", "groups", "answers in", "leads"), counts)]
-        lines += _generation_lines([each for statuses, _ in answers for each in statuses])
-        lines += wrapped(map(printable, _version_lines([each for statuses, _ in answers for each in statuses])))
-    document = {"summary": overall(rows), "can_decide": can_decide, "groups": groups, "machines": machines}
-    emit(msgspec.to_builtins(document | {"replicas": every}), "\n".join(lines), as_json=as_json)
-    return FINE if can_decide else UNREACHABLE
-
-
-def _rows_table(rows: Sequence[GroupRow], *columns: str) -> str:
-    cells = [
-        msgspec.structs.asdict(row)
-        | {"health": row.health.replace("_", " "), "members": " ".join(row.members)}
-        | ({"leader": "rotates"} if row.leaders_rotate and row.can_decide else {})
-        for row in rows
-    ]
-    return table(columns, [["-" if row[key] is None else printable(str(row[key])) for key in columns] for row in cells])
-
-
-async def _ask_groups(
-    cluster: ClusterLocation, ask: Callable[[ClusterLocation, float], Awaitable[_Answers]], timeout: float
-) -> tuple[list[GroupRow], list[_Answers]]:
-    """Query all groups concurrently.
-
-    For an unreachable group, report its last known members as silent.
-    """
-    results = await through_machine(
-        cluster.address,
-        groups_in(cluster.directory),
-        lambda group, address: ask(replace(cluster, group=group, address=address), timeout),
-    )
-    answers: list[_Answers] = []
-    for group, result in results.items():
-        if isinstance(result, NotReady):
-            settings = client_parts(cluster.directory, group=group)["settings"]
-            members = (settings.links[-1] if settings.links else settings.genesis).config.members
-            answers.append(([SilentNode(member.name, str(result)) for member in members], {}))
-        elif isinstance(result, BftkitError):
-            raise result
-        else:
-            answers.append(result)
-    return [group_row(group, statuses) for group, (statuses, _) in enumerate(answers)], answers
-
-
-async def _status(cluster: ClusterLocation, timeout: float) -> _Answers:
+async def _status(cluster: ClusterLocation, timeout: float) -> list[NodeStatus | SilentNode]:
     async with cluster.client(as_operator=True, sessions=0, open_timeout_s=timeout) as client:
         statuses = await client.admin.status(timeout=timeout)
         if (config := ClientInternals(client).config) is not None:
             print_warnings(config)
-        return statuses, {}
+        return statuses
 
 
 def print_warnings(config: EpochConfig) -> None:
     """Warn on standard error if the organizations of a group depend on one of them."""
     for line in trust_warnings(config):
-        print_progress(printable(line if config.first_turn is msgspec.UNSET else f"group {config.group}: {line}"))
+        print_progress(printable(line))
 
 
-async def _explain(cluster: ClusterLocation, timeout: float) -> _Answers:
+async def _explain(
+    cluster: ClusterLocation, timeout: float
+) -> tuple[list[NodeStatus | SilentNode], dict[str, list[str]]]:
+    """Return the replicas' statuses, and each replica's explanation by name."""
     async with cluster.client(as_operator=True, sessions=0, open_timeout_s=timeout) as client:
         statuses = await client.admin.status(timeout=timeout)
         answering = [status.id for status in statuses if isinstance(status, NodeStatus)]

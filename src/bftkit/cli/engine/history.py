@@ -8,7 +8,7 @@ import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.options import json_option, timeout_option, wrapped
-from bftkit.cli.reconfiguration import Printed, file_of_group, for_each_group
+from bftkit.cli.reconfiguration import Printed, run_as_operator
 
 if TYPE_CHECKING:
     from bftkit.admin.operator import Operator
@@ -24,7 +24,7 @@ def show_history(file: Path | None, cluster: ClusterLocation, timeout: float, as
 
     Every signature is verified. Use `bftkit verify --chain` to check an exported chain offline.
     """
-    for_each_group(cluster, partial(_history, cluster, file), as_json=as_json, open_timeout=timeout, keep_going=True)
+    run_as_operator(cluster, partial(_history, file), as_json=as_json, open_timeout=timeout)
 
 
 def _line(epoch: dict[str, Any]) -> str:
@@ -36,14 +36,14 @@ def _line(epoch: dict[str, Any]) -> str:
     return f"{begins}{application}{pause}{signers}"
 
 
-async def _history(cluster: ClusterLocation, file: Path | None, operator: "Operator") -> Printed:
+async def _history(file: Path | None, operator: "Operator") -> Printed:
     import msgspec
 
     from bftkit.host.config.chain_file import write_chain
 
     await operator.refresh()
     if file is not None:
-        write_chain(file_of_group(file, cluster, operator), operator.first, operator.links, operator.addresses())
+        write_chain(file, operator.first, operator.links, operator.addresses())
     epochs = [msgspec.to_builtins(record) for record in operator.history()]
     newest = {name: epochs[-1][name] for name in ("epoch", "engine", "application_version", "sealed_at", "pause_ms")}
     return {**newest, "epochs": epochs}, "\n".join(wrapped(map(_line, epochs), indent=19))

@@ -1,8 +1,6 @@
 """`bftkit engine sign`, `submit` and `cancel`: handle change requests that need several operators' signatures."""
 
 from collections.abc import Sequence
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -10,16 +8,14 @@ import anyio
 import rich_click as click
 
 from bftkit.cli.cluster.location import ClusterLocation, cluster_option
-from bftkit.cli.cluster.moves import inform_standbys
 from bftkit.cli.main import FINE
 from bftkit.cli.options import EXISTING_FILE, emit, json_option, new_file, print_progress
 from bftkit.cli.reconfiguration import (
     Printed,
     change_timeout_option,
-    for_each_group,
     live_text,
     print_problems,
-    selects_all_groups,
+    run_as_operator,
     swap_text,
     with_tolerance,
     write_draft,
@@ -70,7 +66,7 @@ def sign_change(
     """
     from bftkit.admin.request_file import describe_request, merged, read_request
 
-    request = _request_of_group(file, cluster)
+    request = read_request(file)
     signed = request.signed(operator_keys(cluster, key_files, request.genesis))
     print_progress("\n".join(describe_request(request)))
     if owners := [name for name in signed.unconfirmed_owners() if name not in absent]:
@@ -82,20 +78,6 @@ def sign_change(
         click.confirm("Sign this?", abort=True, err=True)
     # Read the file again: another operator may have signed it meanwhile.
     return write_draft(file, merged([read_request(file), signed]), as_json=as_json)
-
-
-def _request_of_group(file: Path, cluster: ClusterLocation) -> "RequestFile":
-    """Read a change request file for the selected group.
-
-    Raises:
-        UsageError: The request is for a different group than `--group` selects.
-    """
-    from bftkit.admin.request_file import read_request
-
-    request = read_request(file)
-    if cluster.group not in (None, group := request.genesis.config.group):
-        raise click.UsageError(f"{file} is for group {group}, not for group {cluster.group}: omit or correct --group")
-    return request
 
 
 def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Genesis") -> "Sequence[PrivateKey]":
@@ -125,40 +107,18 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
 def submit_change(*, files: tuple[Path, ...], timeout: float, cluster: ClusterLocation, as_json: bool) -> int:
     """Submit a reconfiguration request that enough operators have signed.
 
-    Signatures from copies of the same request in FILES are merged. Requests for different groups of a sharded cluster
-    are submitted one at a time.
+    Signatures from copies of the same request in FILES are merged.
     """
-    from bftkit.admin.each_group import groups_in
     from bftkit.admin.request_file import merged, read_request
 
-    copies: dict[int, list[RequestFile]] = {}
-    for request in map(read_request, files):
-        copies.setdefault(request.genesis.config.group, []).append(request)
-    if cluster.group is not None and list(copies) != [cluster.group]:
-        raise click.UsageError(
-            f"group mismatch: expected requests for group {cluster.group}, got groups {sorted(copies)}; omit --group "
-            "or the other groups' files"
-        )
-    requests, reports = {group: merged(copies[group]) for group in sorted(copies)}, []
-    for group, request in requests.items():
-        if request.cancels:
-            with explain_interruption(CANCEL_INTERRUPTED):
-                report, text = anyio.run(_cancel, request, replace(cluster, group=group))
-        else:
-            with explain_interruption(CHANGE_INTERRUPTED):
-                report, text = anyio.run(_submit, request, replace(cluster, group=group), timeout)
-        if len(requests) == 1:
-            emit(report, text, as_json=as_json)
-        else:
-            click.echo(f"group {group}: {text}", err=as_json)
-            reports.append({"group": group, **report})
-    if reports:
-        emit({"groups": reports}, f"submitted to {len(reports)} groups", as_json=as_json)
-    changes = (each for each in requests.values() if not each.cancels)
-    if groups_in(cluster.directory) and any(
-        each.change.config.authorities != each.genesis.config.authorities for each in changes
-    ):
-        inform_standbys(cluster, timeout)
+    request = merged([*map(read_request, files)])
+    if request.cancels:
+        with explain_interruption(CANCEL_INTERRUPTED):
+            report, text = anyio.run(_cancel, request, cluster)
+    else:
+        with explain_interruption(CHANGE_INTERRUPTED):
+            report, text = anyio.run(_submit, request, cluster, timeout)
+    emit(report, text, as_json=as_json)
     return FINE
 
 
@@ -202,13 +162,15 @@ def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterL
     """
     import msgspec
 
+    from bftkit.admin.request_file import read_request
+
     if (requested is None) != (out is None):
         raise click.UsageError("--of and --out must be used together")
     if requested is None or out is None:
         with explain_interruption(CANCEL_INTERRUPTED):
-            for_each_group(cluster, partial(_cancel_pending, cluster), as_json=as_json, keep_going=True)
+            run_as_operator(cluster, _cancel_pending, as_json=as_json)
         return FINE
-    request = msgspec.structs.replace(_request_of_group(requested, cluster), cancels=True, signatures={})
+    request = msgspec.structs.replace(read_request(requested), cancels=True, signatures={})
     return write_draft(out, request.signed(operator_keys(cluster, (), request.genesis)), as_json=as_json)
 
 
@@ -219,9 +181,7 @@ async def _cancel(request: "RequestFile", cluster: ClusterLocation) -> Printed:
     return CANCELLED
 
 
-async def _cancel_pending(cluster: ClusterLocation, operator: "Operator") -> Printed:
+async def _cancel_pending(operator: "Operator") -> Printed:
     """Cancel the pending reconfiguration with the keys in the cluster directory."""
-    if selects_all_groups(cluster) and not await operator.is_changing(cancellable=True):
-        return {"cancelled": False}, "no reconfiguration is pending"
     await operator.cancel_change()
     return CANCELLED

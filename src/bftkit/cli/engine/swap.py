@@ -52,9 +52,6 @@ def swap_engine(engine: str, options: Pairs, moment: dict[str, Any], allow_downg
 
     State, clients and pending commands are preserved. The request is signed with the operator key in the cluster
     directory. If several operators must sign, use --out to write a request for `engine sign` and `engine submit`.
-
-    A sharded cluster swaps one group at a time and stops at the first failure. Groups that already run ENGINE are
-    skipped.
     """
     from bftkit.admin.operator import next_engine
     from bftkit.client.reconfigure import SwapRequest

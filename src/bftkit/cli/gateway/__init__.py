@@ -72,7 +72,7 @@ def gateway(
     listens on loopback.
     """
     if context.invoked_subcommand is not None:
-        sources = map(context.get_parameter_source, (*context.params, "client", "group"))
+        sources = map(context.get_parameter_source, (*context.params, "client"))
         if ParameterSource.COMMANDLINE in sources:
             raise click.UsageError(
                 "put options after the last subcommand, for example: gateway token list --cluster DIR"

@@ -40,9 +40,6 @@ def new(*, directory: Path, cluster: ClusterLocation, as_json: bool, **options: 
     """
     from bftkit.admin.observers import new_observer
 
-    address, name = (
-        new_observer(directory, cluster.directory, group=cluster.group, **options),
-        directory.absolute().name,
-    )
+    address, name = new_observer(directory, cluster.directory, **options), directory.absolute().name
     text = f"observer {name} will serve at {address}\nnext: bftkit node run {directory}"
     emit({"name": name, "address": address, "directory": str(directory)}, text, as_json=as_json)

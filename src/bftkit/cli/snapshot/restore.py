@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 import msgspec
 import rich_click as click
 
-from bftkit.cli.options import Integer, add_options, emit, json_option, refuse_options
+from bftkit.cli.options import Integer, add_options, emit, json_option
 from bftkit.cli.signals import ends_on_signals
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -17,7 +17,6 @@ def backup_options(function: F) -> F:
     """Add the options shared by `snapshot restore` and `snapshot export`."""
     options = (
         click.option("--allow-uncertified", is_flag=True, help="Accept a backup that was made with --replay."),
-        click.option("--allow-mixed", is_flag=True, help="Accept group files that come from different backups."),
         click.option(
             "--generation",
             type=Integer(1),
@@ -29,7 +28,7 @@ def backup_options(function: F) -> F:
 
 
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path, exists=True))
+@click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
 @backup_options
 @click.option("--reset-time", is_flag=True, help="If the agreed time is ahead, reset it to when the backup was saved.")
@@ -40,40 +39,16 @@ def restore(
     file: Path,
     directory: Path,
     allow_uncertified: bool,
-    allow_mixed: bool,
     generation: int | None,
     reset_time: bool,
     as_json: bool,
 ) -> None:
     """Restore the backup FILE into the new cluster in DIRECTORY.
 
-    First create DIRECTORY with `cluster new`, `testnet new` or `org join`, but do not start any member. The backup of a
-    sharded cluster is a directory, and the new cluster must have the same number of groups.
+    First create DIRECTORY with `cluster new`, `testnet new` or `org join`, but do not start any member.
     """
-    from bftkit.admin.backup.restore import restore_backup, restore_groups
+    from bftkit.admin.backup.restore import restore_backup
 
-    if file.is_dir():
-        groups = restore_groups(
-            file,
-            directory,
-            allow_uncertified=allow_uncertified,
-            allow_mixed=allow_mixed,
-            generation=generation,
-            reset_time=reset_time,
-        )
-        _warn_of_time(max(each.time_ahead_ms for each in groups))
-        _print_fingerprint(directory)
-        lines = [
-            f"group {group} starts from height {each.backup_height} on {', '.join(each.members)}"
-            + ", without the reconfiguration that was pending" * each.has_dropped_change
-            for group, each in enumerate(groups)
-        ]
-        lines.append(f"The new cluster has generation {groups[0].generation}.")
-        lines.append(f"next: copy the directories to their machines, or `bftkit up {directory}`")
-        documents = [{"group": group, **msgspec.to_builtins(each)} for group, each in enumerate(groups)]
-        emit({"groups": documents}, "\n".join(lines), as_json=as_json)
-        return
-    refuse_options(("--allow-mixed",), "applies only to the backup of a sharded cluster, which is a directory")
     restored = restore_backup(
         file, directory, allow_uncertified=allow_uncertified, generation=generation, reset_time=reset_time
     )

@@ -1,7 +1,7 @@
 """Subscribe to a cluster's blocks, events and query results."""
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from datetime import datetime
 from functools import partial
@@ -14,15 +14,14 @@ from bftkit.app.execution.blocks import BlockBody, BlockSummary
 from bftkit.app.execution.command_proof import NotProved
 from bftkit.app.execution.events import BlockEvent, with_shapes
 from bftkit.app.execution.requests import CommandFailure
-from bftkit.app.typed.calls import value_in
+from bftkit.app.typed.calls import SchemaChecked, value_in
 from bftkit.app.typed.events import events_of, require_event_class
 from bftkit.app.typed.procedures import procedure_of
-from bftkit.app.typed.routing import Routed, in_all
 from bftkit.client.following.feed import Feed
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.following.transactions import ExecutedTransaction
 from bftkit.core.ids import DIGEST_BYTES, LARGEST_NUMBER
-from bftkit.errors import BftkitError, NotReady
+from bftkit.errors import NotReady
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -81,14 +80,11 @@ class Block(msgspec.Struct, frozen=True):
         return cls(header.height, header.time, summary.hash, header.parent, header.origin, *contents)
 
 
-class Subscriptions(Routed, ABC):
+class Subscriptions(SchemaChecked, ABC):
     """Mixin that provides `blocks`, `emitted` and `watch` for nodes and clients.
 
     Subscriptions wait indefinitely, even while the cluster is unreachable. Break out of the loop or cancel the task to
     end one. They raise `NotReady` once the client or node is closed.
-
-    In a sharded cluster, `watch` is routed like `call`, and `find_transaction` asks all groups. The other methods raise
-    `ConfigurationError`; call them on `group(number)`.
     """
 
     @abstractmethod
@@ -168,31 +164,14 @@ class Subscriptions(Routed, ABC):
         """
         if type(digest) is not bytes or len(digest) != DIGEST_BYTES:
             raise ValueError(f"a transaction hash must be {DIGEST_BYTES} bytes, not {digest!r}")
-        groups: Sequence[Subscriptions] = self._groups or (self,)
-        found: list[ExecutedTransaction] = []
-
-        async def search(group: Subscriptions) -> None:
+        with anyio.move_on_after(timeout):
             # Only a negative answer needs the newest height, which costs an ordered read.
-            executed = await group._feed().find_transaction(digest, 0)
-            executed = executed or await group._feed().find_transaction(
-                digest, await group.newest_height(timeout=timeout)
-            )
-            if executed is not None:
-                found.append(executed)
-                scope.cancel()  # an unavailable group must not hide another group's transaction
-
-        with anyio.move_on_after(timeout) as scope:
-            try:
-                await in_all(groups, search)
-            except BftkitError:
-                if not found:
-                    raise
-        if not found and scope.cancelled_caught:
-            raise NotReady(
-                f"timed out after {timeout:g} s looking up the transaction: too few members responded, or they are "
-                "still fetching or indexing old blocks"
-            )
-        return found[0] if found else None
+            executed = await self._feed().find_transaction(digest, 0)
+            return executed or await self._feed().find_transaction(digest, await self.newest_height(timeout=timeout))
+        raise NotReady(
+            f"timed out after {timeout:g} s looking up the transaction: too few members responded, or they are still "
+            "fetching or indexing old blocks"
+        )
 
     async def blocks(self, *, after: int = 0) -> AsyncGenerator[Block, None]:
         """Follow the chain, waiting for new blocks as they are committed.
@@ -270,9 +249,8 @@ class Subscriptions(Routed, ABC):
         if not procedure.is_query:
             raise TypeError(f"cannot watch {procedure.name}: it is a command, not a query")
         request = procedure.encode(args, kwargs)
-        group = self._for_call(procedure, request)
-        await ReadTimeout().repeat(partial(group._require_schema, procedure, request), group._feed)
-        async with aclosing(group.watch_query(request)) as answers:
+        await ReadTimeout().repeat(partial(self._require_schema, procedure, request), self._feed)
+        async with aclosing(self.watch_query(request)) as answers:
             async for answer in answers:
                 yield value_in(procedure, answer)
 

@@ -36,8 +36,6 @@ class ExecutedTransaction(msgspec.Struct, frozen=True):
     height: int
     time: datetime
     """The agreed time of the block, in UTC."""
-    group: int
-    """The group that executed the transaction, which is 0 in an unsharded cluster."""
 
     def value(self, method: Callable[..., R]) -> R:
         """Decode the result, as `relay` does.
@@ -83,7 +81,7 @@ def agreed_transaction(responses: Mapping[int, AdminResponse], quorum: Quorum) -
     if count >= quorum.weak:
         found = FOUND_TRANSACTIONS.decode(body)
         transaction, time = SignedTransaction.decode(found.transaction), timedelta(milliseconds=found.time_ms)
-        return ExecutedTransaction(transaction, found.result, found.height, UNIX_EPOCH + time, found.group)
+        return ExecutedTransaction(transaction, found.result, found.height, UNIX_EPOCH + time)
     refusals = [each.refusal.text for each in responses.values() if each.refusal]
     if len(refusals) >= quorum.weak:
         raise Rejected(max(refusals, key=refusals.count))

@@ -7,7 +7,6 @@ import msgspec
 
 from bftkit.core.membership import name_problem
 from bftkit.host.config.genesis_schema import GenesisConfig
-from bftkit.host.config.group_checks import check_ports
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.node_schema import NodeSection
 from bftkit.host.config.schema import address_rule, is_wildcard, reachable_address_rule
@@ -48,14 +47,12 @@ def check_addresses(file: ConfigFile, node: NodeSection, peers: Mapping[str, Any
             file.note(("peers", name), problem)
     own = own_addresses(node, genesis)
     # An unknown name and a malformed address have already been reported.
-    if not own.listen and (node.name in names or genesis.groups) and not file.content["node"].get("address"):
+    if not own.listen and node.name in names and not file.content["node"].get("address"):
         hint = 'add address = "HOST:PORT" to [node]'
         file.note(("node",), f"{node.name} has no address, here or in the genesis file", hint, at_key=True)
     elif own.listen and address_key(own.client_listen) in ("", address_key(own.listen)):
         hint = "set client_listen or client_address to another port"
         file.note(("node",), f"members connect at {own.listen}, so clients need a different port", hint, at_key=True)
-    elif genesis.groups:
-        check_ports(file, {("node",): (own.listen, own.client_listen)}, len(genesis.groups))
 
 
 def peer_problem(name: str, address: object) -> str | None:

@@ -19,7 +19,6 @@ from bftkit.core.membership import sorted_by_name
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.file_format import has_kind, read_json_file, toml_format_problem
 from bftkit.host.config.genesis_schema import GenesisConfig
-from bftkit.host.config.groups import group_genesis
 from bftkit.host.storage.plain_file import decoding_file, locked_directory, write_json
 from bftkit.protocol.reconfig.epoch_chain import (
     MAX_EPOCHS,
@@ -133,21 +132,20 @@ def read_anchor(path: Path, first: Genesis) -> tuple[TrustAnchor, str | None]:
         first: The first genesis that the proof claims.
 
     Returns:
-        The anchor, and why `first` does not belong to the anchor's group, or None.
+        The anchor, and why `first` does not belong to the anchor's cluster, or None.
 
     Raises:
         ConfigurationError: The anchor cannot be read, or is not valid.
     """
     if path.is_dir():
-        name = f"group-{first.config.group}/{CHAIN_FILE}" if first.groups else CHAIN_FILE
-        files = [each for each in (path / name, path / "client" / name) if each.is_file()]
+        files = [each for each in (path / CHAIN_FILE, path / "client" / CHAIN_FILE) if each.is_file()]
         genesis_file = path / GENESIS_FILE if (path / GENESIS_FILE).is_file() or not files else None
     else:
         files, genesis_file = ([path], None) if has_kind(path, CHAIN_FORMAT) else ([], path)
     if not files:
         return TrustAnchor.of(first), first_genesis_problem(first, genesis_file)
     chain = max((read_proved_chain(each, genesis_file) for each in files), key=lambda each: len(each.links))
-    problem = None if chain.genesis.digest() == first.digest() else "the proof belongs to another cluster or group"
+    problem = None if chain.genesis.digest() == first.digest() else "the proof belongs to another cluster"
     return TrustAnchor.of(chain.genesis, chain.links), problem
 
 
@@ -161,30 +159,30 @@ def read_chain(path: Path) -> ChainFile:
         return msgspec.json.decode(read_json_file(path, CHAIN_FORMAT), type=ChainFile)
 
 
-def read_proved_links(path: Path, genesis_file: Path, group: int | None = None) -> tuple[EpochTransition, ...]:
+def read_proved_links(path: Path, genesis_file: Path) -> tuple[EpochTransition, ...]:
     """Return the verified epoch transitions in a chain file, or an empty tuple if the file does not exist."""
-    return read_proved_chain(path, genesis_file, group).links if path.is_file() else ()
+    return read_proved_chain(path, genesis_file).links if path.is_file() else ()
 
 
-def read_proved_chain(path: Path, genesis_file: Path | None, group: int | None = None) -> ChainFile:
+def read_proved_chain(path: Path, genesis_file: Path | None) -> ChainFile:
     """Read and verify an epoch chain.
 
     Raises:
-        ConfigurationError: The chain is invalid, or belongs to another genesis or group.
+        ConfigurationError: The chain is invalid, or belongs to another genesis.
     """
     chain = read_chain(path)
-    verdict = verify_chain_file(chain, genesis_file, group)
+    verdict = verify_chain_file(chain, genesis_file)
     if not verdict.ok:
         raise ConfigurationError(f"{path}: {verdict.problem}")
     return chain
 
 
-def verify_chain_file(chain: ChainFile, genesis_file: Path | None, group: int | None = None) -> ChainVerdict:
+def verify_chain_file(chain: ChainFile, genesis_file: Path | None) -> ChainVerdict:
     """Verify every epoch transition in a chain, including the signatures.
 
     If `genesis_file` is given, the chain must also start from the genesis in that file.
     """
-    reached, valid, problem = chain.genesis, 0, first_genesis_problem(chain.genesis, genesis_file, group)
+    reached, valid, problem = chain.genesis, 0, first_genesis_problem(chain.genesis, genesis_file)
     for link in chain.links if problem is None else ():
         try:
             reached = verify_epoch_chain(reached, (link,), verify)
@@ -205,19 +203,16 @@ def verify_chain_file(chain: ChainFile, genesis_file: Path | None, group: int | 
     )
 
 
-def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None = None) -> str | None:
+def first_genesis_problem(genesis: Genesis, path: Path | None) -> str | None:
     """Return an error message if a genesis does not match a `genesis.toml` file, otherwise None.
 
     Args:
         genesis: The first genesis of a chain.
         path: The genesis file, or None to check only that `genesis` is valid for a first epoch.
-        group: The expected group, or None to accept any group of a sharded cluster.
 
     Raises:
         ConfigurationError: The file cannot be read.
     """
-    if group not in (None, genesis.config.group):
-        return f"the chain belongs to group {genesis.config.group}, not group {group}"
     problem = genesis.first_epoch_problem()
     if problem is not None or path is None:
         return problem
@@ -227,14 +222,10 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
         if unreadable := toml_format_problem(content):
             raise ConfigurationError(f"{path}: {unreadable}")
         file = msgspec.convert(content, GenesisConfig)
-        groups = len(file.groups)
-        if 0 <= genesis.config.group < groups:
-            file = group_genesis(file, genesis.config.group)
         # Ignore the engine, because an operator may have edited the file to request a hot swap. Everything that
         # determines who must sign is compared.
         described = {
             "cluster": file.cluster.id,
-            "group": file.cluster.group,
             "members": sorted_by_name(tuple(member.member() for member in file.members)),
             "limits": file.limits.limits(),
             "operators": file.operators.operators(),
@@ -250,6 +241,4 @@ def first_genesis_problem(genesis: Genesis, path: Path | None, group: int | None
     differing = [name for name, value in first.items() if described[name] != value]
     if (genesis.start, genesis.parent.hex()) != (file.start.checkpoint(), file.start.origin):
         differing.append("start")
-    if groups != len(genesis.groups or ()):
-        differing.append("groups")
     return f"the chain has a genesis that differs from {path}: {', '.join(differing)}" if differing else None

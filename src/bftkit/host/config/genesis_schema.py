@@ -73,7 +73,6 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[cluster]`: the name of the group, its engine and its application."""
 
     id: Annotated[str, key("Name of the cluster. Every signature covers it.", CLUSTER_CHANGE, name_problem)]
-    group: Annotated[int, key("Number of this group within the cluster.", CLUSTER_CHANGE, ge=0, le=65_535)] = 0
     engine: Annotated[str, key("Consensus engine, as listed by `bftkit engine list`.", CLUSTER_CHANGE)] = "pbft"
     first_fault_model: Annotated[
         Literal["byzantine", "crash"],
@@ -386,24 +385,6 @@ class StartSection(msgspec.Struct, frozen=True, kw_only=True):
         return Checkpoint(self.position, self.height, ZERO_DIGEST, *roots)
 
 
-def _group_rule(value: tuple[str, ...]) -> str | None:
-    return None if 0 < len(value) == len(set(value)) else "a group needs at least one member, without duplicates"
-
-
-class GroupSection(msgspec.Struct, frozen=True, kw_only=True):
-    """`[[groups]]`: one group of a sharded cluster.
-
-    Groups are numbered from 0, and the number of groups never changes.
-    """
-
-    members: Annotated[
-        tuple[str, ...],
-        key("Names of the group's initial members; the first is the leader.", CLUSTER_CHANGE, _group_rule),
-    ]
-    start: StartSection = StartSection()
-    """The group's initial state in a restored cluster, in the same format as `[start]`."""
-
-
 class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of `genesis.toml`."""
 
@@ -424,11 +405,6 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     authorities: tuple[AuthoritySection, ...] = ()
     """The organizations that issue certificates; empty in a cluster without TLS."""
     members: tuple[MemberSection, ...]
-    groups: tuple[GroupSection, ...] = ()
-    """The groups of a sharded cluster.
-
-    If empty, all members form one group.
-    """
     start: StartSection = StartSection()
     slots: SlotsSection = SlotsSection()
     epochs: tuple[EpochSection, ...] = ()

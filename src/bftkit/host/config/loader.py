@@ -18,8 +18,8 @@ from bftkit.core.limits import limits_problems
 from bftkit.core.membership import Membership
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.errors import ConfigurationError, UnsupportedFormat
-from bftkit.host.config.addresses import OwnAddresses, check_addresses
-from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE
+from bftkit.host.config.addresses import check_addresses
+from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.comparison import differing_settings
 from bftkit.host.config.engines import (
     DEFAULT_ENGINE,
@@ -37,8 +37,6 @@ from bftkit.host.config.genesis_schema import (
     OperatorsSection,
     SlotsSection,
 )
-from bftkit.host.config.group_checks import check_groups, check_node
-from bftkit.host.config.groups import GroupGenesis, group_address, group_dir, group_genesis
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.node_schema import (
     DATA_DIR,
@@ -84,7 +82,6 @@ __all__ = [
     "engine_options",
     "epoch_config",
     "first_genesis",
-    "group_config",
     "load_genesis",
     "load_node_config",
     "render",
@@ -133,30 +130,6 @@ def load_node_config(path: str | Path, engines: Engines, *, check_keys: bool = T
     if config is None:
         raise ConfigurationError(render(problems), problems)
     return msgspec.structs.replace(config, warnings=tuple(problems))
-
-
-def group_config(config: NodeConfig, group: int | None) -> NodeConfig:
-    """Return a machine's node settings for one group.
-
-    Raises:
-        ConfigurationError: The group does not exist, or the cluster is sharded and `group` is None.
-    """
-    genesis, replace = group_genesis(config.genesis, group), msgspec.structs.replace
-    if genesis is config.genesis:
-        return config
-    number, data = genesis.cluster.group, group_dir(Path(config.node.data), genesis)
-    addresses = {name: group_address(getattr(config.node, name), number) for name in OwnAddresses.__struct_fields__}
-    chain = str(data / CHAIN_FILE) if (data / CHAIN_FILE).is_file() else ""
-    skip = ", ".join(config.node.skipped_by_group().get(number, ()))
-    return replace(
-        config,
-        genesis=genesis,
-        node=replace(config.node, data=str(data), chain=chain, skip=skip, **addresses),
-        peers={name: group_address(address, number) for name, address in config.peers.items()},
-        # Workers and metrics are per machine: the workers run the groups, and one endpoint serves all their metrics.
-        runtime=replace(config.runtime, workers=0),
-        metrics=MetricsSection(),
-    )
 
 
 def load_genesis(path: str | Path, engines: Engines) -> GenesisConfig:
@@ -236,9 +209,8 @@ def engine_options(genesis: GenesisConfig, engine: EngineSpec) -> Any:
 
 def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> EpochConfig:
     """Return the configuration of an epoch with the members and settings of this genesis file."""
-    config = EpochConfig(
+    return EpochConfig(
         cluster=genesis.cluster.id,
-        group=genesis.cluster.group,
         epoch=epoch,
         engine=genesis.cluster.engine,
         engine_version=engine.version,
@@ -252,25 +224,14 @@ def epoch_config(genesis: GenesisConfig, engine: EngineSpec, epoch: int) -> Epoc
         application_version=genesis.start.application_version,
         governed=Governed(genesis.cluster.min_faults or 0) if genesis.cluster.application_governs else msgspec.UNSET,
     )
-    return config.led_by(genesis.whole.groups[config.group].members[0]) if isinstance(genesis, GroupGenesis) else config
 
 
 def first_genesis(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
     """Build the first epoch's `Genesis` from a genesis file.
 
     Raises:
-        ConfigurationError: The cluster is sharded and no group was selected, or the engine options are invalid.
+        ConfigurationError: The engine options are invalid.
     """
-    first = _first_alone(group_genesis(genesis, None), engine)
-    if not isinstance(genesis, GroupGenesis):
-        return first
-    # An operator may have edited the file for the next engine, whose options the first engine would reject.
-    whole = msgspec.structs.replace(genesis.whole, engine_options=genesis.engine_options)
-    groups = (_first_alone(group_genesis(whole, group), engine) for group in range(len(whole.groups)))
-    return msgspec.structs.replace(first, groups=tuple(each.cluster_digest() for each in groups))
-
-
-def _first_alone(genesis: GenesisConfig, engine: EngineSpec) -> Genesis:
     start, arguments = genesis.start, encode_arguments(genesis.genesis_arguments)
     return Genesis(epoch_config(genesis, engine, 0), start.checkpoint(), bytes.fromhex(start.origin), arguments)
 
@@ -319,18 +280,12 @@ def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> Gene
     _check_duplicates(file, members)
     _check_operators(file, values.get("operators", {}))
     engine = engines.get(cluster.get("engine", DEFAULT_ENGINE))
-    groups = [members]
-    if values.get("groups"):
-        check_groups(file, values)
-        groups = [[one for one in members if one.get("name") in each.get("members", ())] for each in values["groups"]]
     if engine is not None and "members" in values:
-        smallest = min(map(len, groups))
-        _check_quorum(file, smallest, engine.fault_model, cluster.get("min_faults"))
-        for group in groups:
-            if _errors(problems) == before:
-                # Only valid members and options can be converted to what the engine expects.
-                _check_membership(file, group, engine, values["engine_options"], limits)
-        check_schedule(file, values, engines, engine, smallest)
+        _check_quorum(file, len(members), engine.fault_model, cluster.get("min_faults"))
+        if _errors(problems) == before:
+            # Only valid members and options can be converted to what the engine expects.
+            _check_membership(file, members, engine, values["engine_options"], limits)
+        check_schedule(file, values, engines, engine, len(members))
     for name, message in limits_problems(limits):
         file.note(("limits", name), message)
     try:
@@ -453,11 +408,10 @@ def _read_node(path: Path, engines: Engines, problems: list[Problem], *, check_k
             "create it with `bftkit engine history --export`",
         )
     # A member that joined later is not in the genesis file, but in the chain of epochs.
-    if genesis and not (chain or genesis.groups) and "name" in node and node["name"] not in names:
+    if genesis and not chain and "name" in node and node["name"] not in names:
         file.note(("node", "name"), f'the genesis has no member "{node["name"]}"', did_you_mean(node["name"], names))
     if genesis and "name" in node:
         check_addresses(file, msgspec.convert(node, NodeSection), values.get("peers", {}), genesis)
-        check_node(file, msgspec.convert(node, NodeSection), len(genesis.groups))
     written = msgspec.structs.asdict(msgspec.convert(values.get("keys", {}), KeysSection))
     keys = {name: str(directory / value) if value else "" for name, value in written.items()}
     signer = msgspec.convert(values.get("signer", {}), SignerSection)

@@ -15,13 +15,10 @@ DATA_DIR: Final = "data"
 UNIX: Final = "unix:"
 """Prefix of a Unix socket address."""
 MAX_WORKERS: Final = 256
-"""Maximum number of worker processes per machine.
-
-The limit allows one process per group. A single group can keep about four processes busy.
-"""
+"""Maximum number of signature workers. A member can keep about four of them busy."""
 MAX_CLIENTS: Final = 2_000
 """Default for `runtime.max_clients`, sized for 1,000 clients and their replacements during a rolling restart."""
-_PLACE = re.compile(r"((0|[1-9][0-9]{0,2}):)?[0-9]{1,18}/(-?[0-9]{1,9}|batch|reads)")
+_PLACE = re.compile(r"[0-9]{1,18}/(-?[0-9]{1,9}|batch|reads)")
 
 
 def _workers_rule(value: int | str) -> str | None:
@@ -110,9 +107,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         str,
         key("Directory that holds `start.backup`, if not the genesis file's directory.", RESTART, _optional_file_rule),
     ] = ""
-    has_run: Annotated[
-        bool, key("Refuse to start with an empty data directory. Not supported in sharded clusters.", RESTART)
-    ] = False
+    has_run: Annotated[bool, key("Refuse to start with an empty data directory.", RESTART)] = False
     failure_domain: Annotated[
         str,
         key(
@@ -130,7 +125,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         key(
             "Comma-separated log entries to skip, as HEIGHT/INDEX, HEIGHT/batch or HEIGHT/reads. "
             "Use this only for an entry that stops every member; the node's last log line names it. All members "
-            "must set and keep the same value. In a sharded cluster, write GROUP:HEIGHT/INDEX.",
+            "must set and keep the same value.",
             RESTART,
             skip_rule,
         ),
@@ -145,19 +140,9 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = False
 
-    def skipped_by_group(self) -> dict[int | None, list[str]]:
-        """Return the entries in `skip` as HEIGHT/INDEX strings, keyed by group.
-
-        Entries without a group prefix have the key None.
-        """
-        found: dict[int | None, list[str]] = {}
-        for group, _, place in (each.strip().rpartition(":") for each in self.skip.split(",") if each.strip()):
-            found.setdefault(int(group) if group else None, []).append(place)
-        return found
-
     def skipped_commands(self) -> frozenset[tuple[int, int]]:
-        """Return the height and index of each entry in `skip` that has no group prefix."""
-        return frozenset(map(parse_entry, self.skipped_by_group().get(None, ())))
+        """Return the height and index of each entry in `skip`."""
+        return frozenset(parse_entry(each.strip()) for each in self.skip.split(",") if each.strip())
 
     def skipped_text(self) -> str:
         """Return `skip` in canonical form, for comparison between members."""
@@ -237,8 +222,7 @@ class RuntimeSection(msgspec.Struct, frozen=True, kw_only=True):
     workers: Annotated[
         int | Literal["auto"],
         key(
-            f"Number of signature verification processes, from 0 to {MAX_WORKERS}; auto scales with the core count. "
-            "In a sharded cluster, the number of processes that run the groups, at least 1; auto is one per core.",
+            f"Number of signature verification processes, from 0 to {MAX_WORKERS}; auto scales with the core count.",
             RESTART,
             _workers_rule,
         ),

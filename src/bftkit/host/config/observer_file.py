@@ -60,7 +60,6 @@ class ObserverSection(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ]
     seeds_only: Annotated[bool, key("Connect only to the seeds.", RESTART)] = False
-    group: Annotated[int | None, key("The group to follow, in a sharded cluster.", RESTART)] = None
     max_observers: Annotated[int, key("Maximum number of downstream observers.", RESTART, ge=1, le=64)] = 8
     max_clients: Annotated[int, key("Maximum number of client connections.", RESTART, ge=1, le=100_000)] = MAX_CLIENTS
     query_timeout_s: QueryTimeout = QUERY_TIMEOUT_S

@@ -16,7 +16,6 @@ from bftkit.core.ids import digest_of
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.file_format import FORMAT_LINES
 from bftkit.host.config.genesis_schema import GenesisConfig, StartSection
-from bftkit.host.config.groups import GroupGenesis
 from bftkit.host.config.schema import CLUSTER_CHANGE, meta_of
 
 WIDTH = 100
@@ -93,7 +92,6 @@ def render_genesis(genesis: GenesisConfig) -> str:
     tables = (
         ("[[authorities]]", genesis.authorities),
         ("[[members]]", genesis.members),
-        ("[[groups]]", genesis.groups),
         ("[slots]", slots),
         ("[[epochs]]", genesis.epochs),
     )
@@ -162,10 +160,6 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
         found.append(("genesis_arguments", msgspec.json.encode(arguments).decode()))
     if genesis.start != StartSection():
         found += [("start." + name, value) for name, value in msgspec.structs.asdict(genesis.start).items()]
-    if (whole := genesis.whole if isinstance(genesis, GroupGenesis) else genesis).groups:
-        keys = sorted((member.name, member.public_key.lower()) for member in whole.members)
-        digest = digest_of("groups", (whole.groups, keys)).hex()[:32]
-        found.append(("groups", f"{len(whole.groups)} groups with the digest {digest}"))
     for member in genesis.members:
         found += [
             (f"members.{member.name}.public_key", member.public_key.lower()),

@@ -22,7 +22,6 @@ class ServiceSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[service]`: the member that this signer signs for, and the signer's listen address."""
 
     member: Annotated[str, key("Name of the member. The guard is bound to it.", RESTART, name_problem)]
-    groups: Annotated[tuple[int, ...], key("The groups to sign for; each has a guard.", RESTART)]
     listen: Annotated[
         str,
         key("unix:PATH, or host:port for mutual TLS; host 0.0.0.0 is all interfaces.", RESTART, signer_address_rule),

@@ -10,7 +10,7 @@ from bftkit.core.statement import PrivateKey
 from bftkit.protocol.wire.handshake import LocalIdentity
 from bftkit.protocol.wire.shared_settings import PROGRAM_SETTING, shown_settings
 
-_EXCLUDED = frozenset({"cluster", "group", "epoch", "members", "governed", "first_turn"})
+_EXCLUDED = frozenset({"cluster", "epoch", "members", "governed"})
 """`EpochConfig` fields that a hello message carries separately or covers through the configuration digest."""
 
 

@@ -168,8 +168,6 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     time: Annotated[datetime, msgspec.Meta(tz=True)]
     """Time of the event according to the node's clock, in UTC (RFC 3339)."""
     cluster: str
-    group: int | msgspec.UnsetType = msgspec.UNSET
-    """The group number, which is set only in a sharded cluster."""
     node: str
     """Name of the node that recorded the entry."""
     action: AuditAction

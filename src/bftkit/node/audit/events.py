@@ -165,8 +165,6 @@ def _facts(config: EpochConfig) -> Iterator[tuple[str, Any]]:
     for authority in config.in_order().authorities:
         keys, operators = list(map(bytes.hex, authority.keys)), list(map(bytes.hex, authority.operators))
         yield f"authority {authority.name}", {"keys": keys, "operators": operators}
-    if config.first_turn is not msgspec.UNSET:
-        yield "first turn of the leader schedule", config.first_turn
     yield "operators", {"keys": [key.hex() for key in config.operators.keys], "threshold": config.operators.threshold}
 
 

@@ -18,8 +18,6 @@ def audit_logs(path: Path) -> list[Path]:
     if path.is_file():
         return [path]
     places = [path, path / DIRECTORY, path / "data" / DIRECTORY, *sorted(path.glob(f"*/data/{DIRECTORY}"))]
-    for data in ("", "data/", "*/data/", "left/", "data/left/", "*/data/left/"):  # also groups that have moved away
-        places += sorted(path.glob(f"{data}group-*/{DIRECTORY}"))
     found = [place for place in places if _files(place)]
     if not found:
         raise ConfigurationError(f"no audit log found in {path}: specify a node's data directory")

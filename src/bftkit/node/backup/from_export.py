@@ -1,30 +1,28 @@
-"""Build the start files of a new cluster from an export (decision 0114).
+"""Build the start file of a new cluster from an export (decision 0114).
 
-The import runs once, when the cluster is created. Its result is a backup for each group, so members start as they do
-after a restore. The genesis records the state's roots, and the SHA-256 of the export as the state's origin.
+The import runs once, when the cluster is created. Its result is a backup, so members start as they do after a restore.
+The genesis records the state's roots, and the SHA-256 of the export as the state's origin.
 """
 
 import json
 from codecs import BOM_UTF8
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from bftkit.app.execution.blocks import BlockHeader, LastBlock, milliseconds_of
 from bftkit.app.execution.context import CommandContext
 from bftkit.app.execution.executor import Executor
-from bftkit.app.execution.shard import Shard
 from bftkit.app.execution.state_machine import StateMachine, application_name
 from bftkit.app.export.importer import RowImporter
-from bftkit.app.export.lines import EXPORT_FORMAT, DataLine, EndLine, ExportHeader, ExportLine, parse_line
-from bftkit.app.export.placement import LinePlacement, name_of
+from bftkit.app.export.lines import EXPORT_FORMAT, DataLine, EndLine, ExportHeader, ExportLine, name_of, parse_line
 from bftkit.app.typed.machine import TypedMachine, typed_machine_in
 from bftkit.client.status.node_status import TIME_AHEAD_MS
 from bftkit.core.checkpoint import GENERATION_SPAN, Checkpoint, CheckpointCertificate
@@ -52,11 +50,8 @@ COMMIT_LINES, BUFFER_BYTES = 2_048, 2 << 20
 """The number of lines, and their total size, after which an import writes its buffered data to disk."""
 LINE_EXPANSION, MIN_LINE_BYTES = 16, 16 << 20
 """The maximum length of a line as a multiple of `max_row_bytes`, and the lowest value of that maximum."""
-
-
-def imported_file(directory: Path, group: int) -> Path:
-    """Return the path of the start file that `import_export` writes for a group."""
-    return directory / f"group-{group}.backup"
+IMPORTED_FILE = "imported.backup"
+"""Name of the start file that `import_export` writes."""
 
 
 class _Line(NamedTuple):
@@ -66,19 +61,19 @@ class _Line(NamedTuple):
 
 
 def import_export(
-    path: Path, application: StateMachine, groups: Sequence[Genesis], directory: Path, show: ShowProgress
-) -> list[Genesis]:
-    """Validate an export and write a start file for each group, with bounded memory.
+    path: Path, application: StateMachine, empty: Genesis, directory: Path, show: ShowProgress
+) -> Genesis:
+    """Validate an export and write the start file, with bounded memory.
 
     Args:
         path: The export.
         application: A new state machine, which is unusable afterwards.
-        groups: The genesis that each group would have without an initial state.
-        directory: An empty directory for the start files and for temporary data.
+        empty: The genesis that the cluster would have without an initial state.
+        directory: An empty directory for the start file and for temporary data.
         show: Receives progress reports, and then a summary.
 
     Returns:
-        Each group's genesis with its start, origin, limits and application version, but without `groups`.
+        The genesis with its start, origin, limits and application version.
 
     Raises:
         ConfigurationError: The application is not typed, or the file is invalid. The message names the line.
@@ -86,14 +81,14 @@ def import_export(
     """
     if (machine := typed_machine_in(application)) is None:
         raise ConfigurationError(f"cannot import {path}: {application_name(application)} is not a `Replicated` class")
-    if isinstance(groups[0].arguments, bytes):
+    if isinstance(empty.arguments, bytes):
         raise ConfigurationError(
             "cannot combine genesis arguments with an initial state: @genesis methods do not run; put the values "
             f"into {path}"
         )
     with closing(_ExportReader(path, show)) as reader:
         try:
-            return _Import(reader, machine, groups, directory, show).run()
+            return _import(reader, machine, empty, directory, show)
         except StateFailure as failure:
             raise failure.error from None
         except OSError as error:
@@ -179,122 +174,67 @@ class _ExportReader:
         self._file.close()
 
 
-class _Import:
-    """Builds the state of one group after another, so that memory use does not depend on the number of groups."""
+def _import(
+    reader: _ExportReader, machine: TypedMachine, empty: Genesis, directory: Path, show: ShowProgress
+) -> Genesis:
+    """Store the lines in a temporary database, write the start file, and show a summary."""
+    header = reader.header()
+    block = BlockHeader(header.generation * GENERATION_SPAN + header.blocks, milliseconds_of(header.time))
+    try:
+        limits = header.raised(empty.config.limits)
+    except ValueError as error:
+        raise reader.error(reader.number, error) from error
+    reader.max_line_bytes = max(MIN_LINE_BYTES, LINE_EXPANSION * limits.max_row_bytes)
+    if machine.interface.genesis or machine.timers.state.initial:
+        show("note: the file is the whole state; @genesis methods and `__init__` add nothing to it")
+    version = max(header.application_version, machine.application_version)
+    empty = replace(empty, config=replace(empty.config, application_version=version, limits=limits))
+    with (
+        TemporaryDirectory(dir=directory) as scratch,
+        closing(SqliteDatabase(str(Path(scratch, "rows.sqlite").absolute()))) as database,
+    ):
+        StateVersions.create(NodeStore(database), Trees(), 0, 0)
+        versions, importer = StateVersions.open(machine.rows, database), RowImporter(machine)
+        with importer.importing(block, CommandContext(None, version, limits)):
+            counts = _store(reader, importer, machine, versions)
+        genesis = _write(directory / IMPORTED_FILE, machine, empty, LastBlock(block, reader.hash.digest()), show)
+    for name, count in sorted(counts.items()):
+        show(f"imported {name}: {count:,}")
+    if block.time_ms > milliseconds_of(SystemClock().wall_time()) + TIME_AHEAD_MS:
+        show('warning: "time" in the header is ahead of this machine\'s clock, so timers will stall')
+    return genesis
 
-    def __init__(
-        self,
-        reader: _ExportReader,
-        machine: TypedMachine,
-        groups: Sequence[Genesis],
-        directory: Path,
-        show: ShowProgress,
-    ) -> None:
-        self._reader, self._machine, self._groups = reader, machine, groups
-        self._directory, self._show = directory, show
-        self._header = header = reader.header()
-        self._block = BlockHeader(header.generation * GENERATION_SPAN + header.blocks, milliseconds_of(header.time))
+
+def _store(
+    reader: _ExportReader, importer: RowImporter, machine: TypedMachine, versions: StateVersions
+) -> Counter[str]:
+    """Store all data lines, and return their number by name."""
+    size, counts = 0, Counter[str]()
+    for count, line in enumerate(reader.lines(), 1):
         try:
-            self._placement = LinePlacement(machine.interface, header, len(groups))
-            self._limits = header.raised(groups[0].config.limits)
-        except ValueError as error:
-            raise reader.error(reader.number, error) from error
-        reader.max_line_bytes = max(MIN_LINE_BYTES, LINE_EXPANSION * self._limits.max_row_bytes)
-        self._counts, self._renumbered = Counter[str](), Counter[str]()
+            importer.add(line.data)
+        except StorageError:
+            raise
+        except Exception as error:  # the application's `__post_init__` may raise anything
+            raise reader.error(line.number, error) from error
+        counts[name_of(line.data)] += 1
+        size += len(line.text)
+        if count % COMMIT_LINES == 0 or size >= BUFFER_BYTES:
+            machine.rows.flush()
+            versions.commit(0, ())
+            size = 0
+    return counts
 
-    def run(self) -> list[Genesis]:
-        """Import all groups, and show a summary."""
-        if self._machine.interface.genesis or self._machine.timers.state.initial:
-            self._show("note: the file is the whole state; @genesis methods and `__init__` add nothing to it")
-        if len(self._groups) == 1:
-            imported = [self._build(0, (line for line, groups in self._placed() if groups))]
-        else:
-            imported = [self._build(group, self._read_back(group, file)) for group, file in enumerate(self._split())]
-        for name, count in sorted(self._counts.items()):
-            renumbered = f" ({self._renumbered[name]:,} renumbered)" if name in self._renumbered else ""
-            self._show(f"imported {name}: {count:,}{renumbered}")
-        if self._block.time_ms > milliseconds_of(SystemClock().wall_time()) + TIME_AHEAD_MS:
-            self._show('warning: "time" in the header is ahead of this machine\'s clock, so timers will stall')
-        return imported
 
-    def _placed(self) -> Iterator[tuple[_Line, Sequence[int]]]:
-        for line in self._reader.lines():
-            try:
-                groups = self._placement.groups_of(line.data)
-            except Exception as error:  # the application's `__post_init__` may raise anything
-                raise self._reader.error(line.number, error) from error
-            if groups:
-                self._counts[name_of(line.data)] += 1
-            yield line, groups
-
-    def _split(self) -> list[Path]:
-        """Write each group's lines, prefixed with their line numbers, to a file of their own."""
-        files = [self._directory / f"group-{group}.lines" for group in range(len(self._groups))]
-        buffers = [bytearray() for _ in files]
-
-        def write(group: int) -> None:
-            with files[group].open("ab") as file:  # there may be more groups than file descriptors
-                file.write(buffers[group])
-            buffers[group].clear()
-
-        for line, groups in self._placed():
-            for group in groups:
-                buffers[group] += b"%d %b" % (line.number, line.text)
-                if len(buffers[group]) * len(files) >= BUFFER_BYTES:
-                    write(group)
-        for group in range(len(files)):
-            write(group)
-        return files
-
-    def _read_back(self, group: int, path: Path) -> Iterator[_Line]:
-        meter = ProgressMeter(self._show, f"building group {group}", path.stat().st_size)
-        with path.open("rb") as file:
-            for record in map(meter.count, file):
-                number, _, text = record.partition(b" ")
-                yield _Line(int(number), text, cast(DataLine, parse_line(text)))
-        path.unlink()
-
-    def _build(self, group: int, lines: Iterable[_Line]) -> Genesis:
-        """Store a group's lines in a temporary database, and write its start file."""
-        version = max(self._header.application_version, self._machine.application_version)
-        config = replace(self._groups[group].config, application_version=version, limits=self._limits)
-        own = Shard(group, tuple(each.cluster_digest() for each in self._groups))
-        with (
-            TemporaryDirectory(dir=self._directory) as scratch,
-            closing(SqliteDatabase(str(Path(scratch, "rows.sqlite").absolute()))) as database,
-        ):
-            StateVersions.create(NodeStore(database), Trees(), 0, 0)
-            versions = StateVersions.open(self._machine.rows, database)
-            importer = RowImporter(self._machine, self._placement)
-            with importer.importing(self._block, CommandContext(None, version, config.limits), own):
-                self._store(lines, importer, versions)
-            self._renumbered += importer.renumbered
-            return self._write(group, replace(self._groups[group], config=config))
-
-    def _store(self, lines: Iterable[_Line], importer: RowImporter, versions: StateVersions) -> None:
-        size = 0
-        for count, line in enumerate(lines, 1):
-            try:
-                importer.add(line.data)
-            except StorageError:
-                raise
-            except Exception as error:
-                raise self._reader.error(line.number, error) from error
-            size += len(line.text)
-            if count % COMMIT_LINES == 0 or size >= BUFFER_BYTES:
-                self._machine.rows.flush()
-                versions.commit(0, ())
-                size = 0
-
-    def _write(self, group: int, empty: Genesis) -> Genesis:
-        origin, executor = self._reader.hash.digest(), Executor(self._machine, empty, verify)
-        executor.height, executor.last_block = self._block.height, LastBlock(self._block, origin)
-        trees = executor.flush()
-        start = Checkpoint(START_POSITION, executor.height, ZERO_DIGEST, *trees.roots)
-        genesis, head = Genesis(empty.config, start, origin), trees.head(MAX_CHUNK_BYTES)
-        certificate, path = CheckpointCertificate(start, None), imported_file(self._directory, group)
-        meter = ProgressMeter(self._show, "writing the start file", head.size)
-        with writing_private_file(path) as file:
-            file.write(BackupManifest(genesis, (), certificate, head, self._block.time, is_certified=False).encode())
-            file.writelines(map(meter.count, self._machine.rows.stream()))
-        return genesis
+def _write(path: Path, machine: TypedMachine, empty: Genesis, last: LastBlock, show: ShowProgress) -> Genesis:
+    """Write the start file. The hash of `last` is that of the export, which becomes the state's origin."""
+    executor = Executor(machine, empty, verify)
+    executor.height, executor.last_block = last.header.height, last
+    trees = executor.flush()
+    start = Checkpoint(START_POSITION, executor.height, ZERO_DIGEST, *trees.roots)
+    genesis, head = Genesis(empty.config, start, last.hash), trees.head(MAX_CHUNK_BYTES)
+    certificate, meter = CheckpointCertificate(start, None), ProgressMeter(show, "writing the start file", head.size)
+    with writing_private_file(path) as file:
+        file.write(BackupManifest(genesis, (), certificate, head, last.header.time, is_certified=False).encode())
+        file.writelines(map(meter.count, machine.rows.stream()))
+    return genesis

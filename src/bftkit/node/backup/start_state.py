@@ -10,7 +10,6 @@ from bftkit.app.execution.state_machine import application_name
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
 from bftkit.errors import ConfigurationError
-from bftkit.host.config.groups import group_dir
 from bftkit.host.config.loader import NodeConfig
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.state.keeper import Restored, StateKeeper
@@ -20,8 +19,8 @@ START_FILE = "start.backup"
 
 
 def start_file_of(config: NodeConfig) -> Path:
-    """Return the path of the backup from which a member of one group starts."""
-    return group_dir(Path(config.node.start_dir or Path(config.node.genesis).parent), config.genesis) / START_FILE
+    """Return the path of the backup from which a member starts."""
+    return Path(config.node.start_dir or Path(config.node.genesis).parent) / START_FILE
 
 
 def install_start(executor: Executor, state: StateKeeper, genesis: Genesis, path: Path) -> Restored:

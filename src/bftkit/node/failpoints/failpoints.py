@@ -2,7 +2,7 @@
 
 A process is configured by an environment variable::
 
-    BFTKIT_FAILPOINT="wal.before_fsync=kill@3; shard.before_send=sleep=20%0.1; seed=7"
+    BFTKIT_FAILPOINT="wal.before_fsync=kill@3; driver.before_send=sleep=20%0.1; seed=7"
 
 Each entry has a name, an action, and optionally a condition: `@3` triggers on the third hit only,
 `@3+` on the third and all later hits, and `%0.1` with probability 0.1, using the seed (0 by default).

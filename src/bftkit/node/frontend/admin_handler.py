@@ -39,7 +39,6 @@ _ALWAYS_SERVED = (
     admin_messages.GetMachine,
     admin_messages.GetExplanation,
     admin_messages.GetEpochs,
-    admin_messages.OfferEpochs,
 )
 """Requests that a node still answers while it is frozen or stopping."""
 
@@ -214,8 +213,6 @@ class AdminHandler:
                 return b""
             case admin_messages.PauseGoverning():
                 return node.changes.pause_governing(operation.duration_ms)
-            case admin_messages.OfferEpochs():
-                return node.changes.take_offer(operation, asker)
             case admin_messages.TryChange():
                 delays = node.driver.finality_delays_ms
                 return msgspec.json.encode(await dry_run(node.changes, node.apply_loop, delays, operation.change))

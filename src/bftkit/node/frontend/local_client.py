@@ -62,12 +62,11 @@ class LocalClient:
         holder: SessionHolder | None,
         edge: ClientFrames,
         limits: Callable[[], Limits],
-        group: int | None,
         slow_code: Callable[[], Activity | None],
         why_not_ready: Callable[[], str] = str,
         session_reads: LocalReads | None = None,
     ) -> None:
-        self._name, self._holder, self._limits, self._group = name, holder, limits, group
+        self._name, self._holder, self._limits = name, holder, limits
         self._edge, self._requests, self._why_not_ready = edge, edge.requests, why_not_ready
         self._slow_code, self._session_reads = slow_code, session_reads
         self._proofs = HeightProofs()
@@ -135,7 +134,6 @@ class LocalClient:
                 limits=limits,
                 holder=holder,
                 policy=SessionPolicy().fitting(limits),
-                group=self._group,
                 open_timeout_s=math.inf,
             ),
         )
@@ -184,11 +182,10 @@ class MemberClient(LocalClient):
         activity: Callable[[], Activity | None],
         slow_code: Callable[[], Activity | None],
         spans: "Spans | None",
-        group: int | None = None,
         holder: SessionHolder | None = None,
     ) -> None:
         name = replica.settings.name
-        super().__init__(name, holder, edge, lambda: replica.settings.limits, group, slow_code, session_reads=reads)
+        super().__init__(name, holder, edge, lambda: replica.settings.limits, slow_code, session_reads=reads)
         self.spans: Spans | None = spans
         """Records tracing spans for local calls, or None if tracing is disabled."""
         self._activity = activity
@@ -210,7 +207,6 @@ class MemberClient(LocalClient):
                 self._activity,
                 self._slow_code,
                 self.spans,
-                self._group,
                 self._holder,
             )
             client._key, client._proofs = key, self._proofs

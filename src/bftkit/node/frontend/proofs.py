@@ -1,6 +1,7 @@
 """Batch inclusion proofs and row proofs for light clients, which store neither the log nor the state."""
 
 from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
 
 import anyio
 
@@ -19,8 +20,10 @@ from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.state.in_database import StateInDatabase
 from bftkit.protocol.reconfig.inclusion_proof import InclusionProof
-from bftkit.replication.observer.chain import ObservedChain
 from bftkit.replication.replica.replica import Replica
+
+if TYPE_CHECKING:  # a member does not load the observer
+    from bftkit.replication.observer.chain import ObservedChain
 
 CERTIFICATE_BYTES = 64 * 1024
 """Space reserved in a reply for the proof's certificate."""
@@ -34,7 +37,7 @@ class Prover:
 
     def __init__(
         self,
-        replica: Replica | ObservedChain,
+        replica: "Replica | ObservedChain",
         payloads: BodyCache,
         apply_loop: ApplyLoop,
         want_root: Callable[[], None],

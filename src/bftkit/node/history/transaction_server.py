@@ -51,7 +51,7 @@ class TransactionServer:
         is_behind, was_fetching = self._executor.height < request.height, self._backfill.may_fetch()
         if found := await self._work(partial(self._index.find, request.hash)):
             (summary, _), body, index = found
-            place = self._executor.shard.group, summary.header.height, summary.header.time_ms
+            place = summary.header.height, summary.header.time_ms
             return FOUND_TRANSACTIONS.encode(FoundTransaction(*place, body.commands[index], body.results[index]))
         if is_behind or was_fetching or self._backfill.may_fetch():
             raise NotReady("the node does not have all blocks yet: try again later")

@@ -64,7 +64,6 @@ class AuditRecorder:
         self._parts = parts
         self._watched = parts.audit.watched
         self._cluster = parts.settings.genesis.config.cluster
-        self._group = parts.first_genesis.config.group if parts.first_genesis.groups else msgspec.UNSET
         self._throttles: dict[tuple[AuditAction, Result, str], Throttle] = {}
         """One throttle for each kind of event and authority, so that a flood cannot hide other events."""
         self._executed = self._recorded = 0
@@ -266,7 +265,6 @@ class AuditRecorder:
             AuditEntry(
                 time=self._parts.clock.wall_time().astimezone(UTC),
                 cluster=self._cluster,
-                group=self._group,
                 node=self._name,
                 action=event.action,
                 object=event.object,

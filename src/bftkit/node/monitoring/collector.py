@@ -14,7 +14,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from bftkit.errors import ConfigurationError
-from bftkit.node.monitoring.exposition import metric_family, page_of_families, page_of_process
+from bftkit.node.monitoring.exposition import metric_family, page_of_process
 from bftkit.node.monitoring.metrics import LIVE, METRICS, NODE_LABELS, NodeMetric
 from bftkit.node.monitoring.metrics_source import MetricsSource, MetricValues
 
@@ -24,7 +24,7 @@ SCRAPE_TIMEOUT_S = 2.0
 A node that times out reports only `bftkit_live 0`.
 """
 
-_Labels = tuple[str, str, str]
+_Labels = tuple[str, str]
 
 
 class NodeCollector(Collector):
@@ -46,10 +46,9 @@ class NodeCollector(Collector):
         with self._lock:
             self._drop_ended()
             if self._sources.setdefault(source.labels, source) is not source:
-                cluster, group, name = source.labels
+                cluster, name = source.labels
                 raise ConfigurationError(
-                    f"duplicate metrics for node {name} of cluster {cluster}, group {group}; "
-                    "use a separate registry for each node"
+                    f"duplicate metrics for node {name} of cluster {cluster}; use a separate registry for each node"
                 )
 
     def _drop_ended(self) -> None:
@@ -124,16 +123,3 @@ def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]
         )
         for name, text, value in values
     )
-
-
-def page_of_groups(nodes: dict[_Labels, MetricValues], workers: dict[int, int]) -> bytes:
-    """Render the metrics of one machine in a sharded cluster.
-
-    `workers` maps worker numbers to process IDs.
-    """
-    families = {metric.name: family for metric in METRICS if (family := _family(metric, nodes)).samples}
-    for number, pid in workers.items():
-        for own in ProcessCollector(pid=partial(int, pid), registry=None).collect():
-            family = families.setdefault(own.name, Metric(own.name, own.documentation, own.type))
-            family.samples += [sample._replace(labels={"worker": str(number)}) for sample in own.samples]
-    return page_of_families(families.values())

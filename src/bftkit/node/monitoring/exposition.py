@@ -33,11 +33,6 @@ class _Collected(Collector):
         return self._families
 
 
-def page_of_families(families: Iterable[Metric]) -> bytes:
-    """Render metrics."""
-    return generate_latest(_Collected(families))
-
-
 def page_of_process(families: Iterable[Metric]) -> bytes:
     """Render metrics together with the `process_*` metrics of this process."""
-    return page_of_families([*ProcessCollector(registry=None).collect(), *families])
+    return generate_latest(_Collected([*ProcessCollector(registry=None).collect(), *families]))

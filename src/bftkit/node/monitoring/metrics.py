@@ -18,7 +18,7 @@ from bftkit.node.view import NodeView
 from bftkit.replication.member.leadership import PingResult
 from bftkit.replication.signer.messages import SignerStatus
 
-NODE_LABELS = ("cluster_id", "group", "member")
+NODE_LABELS = ("cluster_id", "member")
 """The label names that all node metrics share."""
 
 _MS, _US = 1_000, 1_000_000
@@ -259,7 +259,7 @@ _PEERS = (
     _counted("received", "Messages received from peers."),
     _counted("messages_sent", "Messages sent to peers."),
     _counted("rejected", "Invalid messages received from peers."),
-    _counted("foreign", "Messages received for a different group or epoch."),
+    _counted("foreign", "Messages received for a different epoch."),
     _counted("surplus", "Redundant votes from peers, dropped without verification."),
     _counted("throttled", "Times that reading from a member was paused because it exceeded its share of work."),
     _counted("dropped", "Frames dropped because the outbox was full or closed."),

@@ -23,8 +23,7 @@ class MetricsSource:
     """Provides a node's metrics from startup to shutdown."""
 
     def __init__(self, settings: ReplicaSettings) -> None:
-        config = settings.genesis.config
-        self.labels: tuple[str, str, str] = config.cluster, str(config.group), settings.name
+        self.labels: tuple[str, str] = settings.genesis.config.cluster, settings.name
         """This node's values for the labels in `NODE_LABELS`."""
         self.before_start: MetricValues = {}
         """The values to report until `open` is called."""

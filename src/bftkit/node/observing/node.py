@@ -52,8 +52,6 @@ class ObserverNode(EmbeddedNode):
         super().__init__(self._runtime.name, self._runtime.run)
         self.address: str = self._runtime.parts.file.observer.address
         """The "host:port" address at which clients and other observers reach this observer."""
-        if (first := self._runtime.parts.first).groups:
-            self._number, self._count = first.config.group, len(first.groups)
 
     @classmethod
     def open(cls, path: str | Path, machine: Application) -> Self:

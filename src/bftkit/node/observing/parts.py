@@ -9,7 +9,6 @@ from bftkit.errors import ConfigurationError
 from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.addresses import address_hints
 from bftkit.host.config.chain_file import CHAIN_FILE, read_proved_links
-from bftkit.host.config.groups import group_address, group_genesis
 from bftkit.host.config.hosts import address_key
 from bftkit.host.config.loader import first_genesis, load_genesis
 from bftkit.host.config.observer_file import ObserverFile, load_observer_file
@@ -36,17 +35,13 @@ class ObserverParts:
         self.file: ObserverFile = load_observer_file(path)
         self.clock: Clock = SystemClock()
         own, engines = self.file.observer, load_engines()
-        whole = load_genesis(own.genesis, engines)
-        genesis = group_genesis(whole, own.group)
+        genesis = load_genesis(own.genesis, engines)
         self.first: Genesis = first_genesis(genesis, engines[genesis.cluster.engine])
         anchor = (path if path.is_dir() else path.parent) / CHAIN_FILE
-        self.links: tuple[EpochTransition, ...] = read_proved_links(anchor, Path(own.genesis), self.first.config.group)
+        self.links: tuple[EpochTransition, ...] = read_proved_links(anchor, Path(own.genesis))
         """The epoch transitions from the observer's trusted chain file, or an empty tuple if there is no such file."""
-        # Users may give any of a machine's genesis addresses as a seed. Map each to this group's client port.
-        shift = genesis.cluster.group if whole.groups else 0
-        ports = {
-            address_key(each): group_address(pair[1], shift) for pair in address_hints(whole).values() for each in pair
-        }
+        # Users may give either of a member's genesis addresses as a seed. Map both to its client port.
+        ports = {address_key(each): pair[1] for pair in address_hints(genesis).values() for each in pair}
         self.seeds: tuple[str, ...] = tuple(ports.get(address_key(seed)) or seed for seed in own.seeds)
         self.members: tuple[str, ...] = tuple(address for _, address in address_hints(genesis).values() if address)
         key = read_signing_key(Path(own.signing_key))

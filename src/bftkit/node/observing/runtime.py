@@ -38,10 +38,11 @@ from bftkit.node.monitoring.certificate_events import watch_certificate
 from bftkit.node.monitoring.failure_log import FailureLog
 from bftkit.node.monitoring.http import MonitoringServer
 from bftkit.node.observing.parts import ObserverParts
+from bftkit.node.observing.recovery import recover_observer
 from bftkit.node.observing.service import ObserverService
 from bftkit.node.observing.source_links import SourceLinks, environment_of
 from bftkit.node.observing.status import ObserverStatus, metrics_of
-from bftkit.node.recovery import open_state, recover_observer
+from bftkit.node.recovery import open_state
 from bftkit.node.runtime import LOG_DIRECTORY, NodeTasks
 from bftkit.node.safety.data_dir import damage_found
 from bftkit.node.safety.disk_space import free_bytes_in
@@ -136,14 +137,12 @@ class ObserverRuntime(NodeTasks):
             loop, parts.port, parts.file.observer.query_timeout_s, self.service.reads.deliver
         )
         self.clients: ClientFrames = ClientFrames(machine.requests, driver.wake, self.service, self._start_task, None)
-        group = parts.first.config.group if parts.first.groups else None
         holder = None if parts.certificate is None else holder_in(parts.certificate.files, clock)
         self.local: LocalClient = LocalClient(
             self.name,
             holder,
             self.clients,
             lambda: chain.newest.config.limits,
-            group,
             self.slow_code.activity,
             self.why_not_ready,
         )
@@ -191,8 +190,7 @@ class ObserverRuntime(NodeTasks):
             page_of_observer,
         )  # only a node with metrics loads prometheus_client
 
-        config = self.parts.first.config
-        labels = {"cluster_id": config.cluster, "group": str(config.group), "observer": self.name}
+        labels = {"cluster_id": self.parts.first.config.cluster, "observer": self.name}
 
         def page() -> bytes:
             return page_of_observer(labels, metrics_of(self.status()))

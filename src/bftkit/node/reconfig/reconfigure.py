@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import anyio
 import anyio.to_thread
 
-from bftkit.client.admin_messages import ChangePhase, ChangeStep, OfferEpochs, OperatorsCommand
+from bftkit.client.admin_messages import ChangePhase, ChangeStep, OperatorsCommand
 from bftkit.client.reconfigure import (
     PAUSE_KNOWN_S,
     ChangePending,
@@ -194,15 +194,6 @@ class Changes:
         """Stop signing the application's reconfiguration requests for a while, and return an empty response body."""
         self._handle(GoverningPaused(self._parts.clock.now_ms(), duration_ms))
         return b""
-
-    def take_offer(self, offer: OfferEpochs, asker: ClientConnection | None) -> bytes:
-        """Pass an operator's epoch chain to the worker that runs this node.
-
-        Returns:
-            The response body, which names this machine's failure domain.
-        """
-        self._parts.on_offer(offer, self._is_own(asker))
-        return self._parts.failure_domain.encode()
 
     def _is_own(self, asker: ClientConnection | None) -> bool:
         settings = self.replica.settings

@@ -41,7 +41,7 @@ def read_schedule(path: Path, before: Sequence[EpochSection] = ()) -> Sequence[E
         return before
 
 
-@lru_cache(maxsize=8)  # every group reads the file twice a second
+@lru_cache(maxsize=8)  # the file is read twice a second
 def _parse(text: str) -> Sequence[EpochSection]:
     content = tomllib.loads(text)
     slots = msgspec.convert(content.get("slots", {}), SlotsSection)

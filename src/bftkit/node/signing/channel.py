@@ -18,7 +18,7 @@ from anyio.streams.buffered import BufferedByteReceiveStream
 from anyio.streams.tls import TLSStream
 from msgspec import Meta
 
-from bftkit.core.bounds import LongText, Name, Number, clipped
+from bftkit.core.bounds import LongText, Name, clipped
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import HandshakeRefused
 from bftkit.host.config.node_schema import UNIX, SignerSection
@@ -46,7 +46,6 @@ class SignerHello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """
 
     member: Name
-    group: Number
     run_key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     """The node's temporary public key, which the signer is asked to certify.
 

@@ -1,17 +1,17 @@
 """The signer's durable state.
 
-The state consists of a double-signing guard log for each group and a counter for certified node runs.
+The state consists of a double-signing guard log and a counter for certified node runs.
 
 A second log, the *tally*, gets an empty record after each record of the guard is durable. Without the tally, damage to
 the guard's last record would look like a torn write after a crash, and the signer would forget a vote.
 
-Only `create_guards` creates these files. A signer that recreated them automatically could contradict its earlier
+Only `create_guard` creates these files. A signer that recreated them automatically could contradict its earlier
 signatures.
 """
 
 import threading
 import time
-from collections.abc import Container, Mapping
+from collections.abc import Container
 from contextlib import ExitStack
 from hashlib import sha256
 
@@ -32,47 +32,46 @@ _RECORD = 1
 _RUNS = "runs"
 
 
-def _identity(member: str, group: int | None) -> bytes:
-    return sha256(b"bftkit/signer\x00" + canonical((member, group))).digest()
+def _identity(member: str) -> bytes:
+    return sha256(b"bftkit/signer\x00" + canonical(member)).digest()
 
 
-def _open(storage: Storage, name: str, member: str, group: int, *, create: bool) -> Log:
-    return Log.open(storage, f"{name}-{group}", _identity(member, group), segment_bytes=SEGMENT_BYTES, create=create)
+def _open(storage: Storage, name: str, member: str, *, create: bool) -> Log:
+    return Log.open(storage, name, _identity(member), segment_bytes=SEGMENT_BYTES, create=create)
 
 
-def create_guards(storage: Storage, member: str, records: Mapping[int, SignerRecord]) -> None:
-    """Create a new signer's files from each group's initial record.
+def create_guard(storage: Storage, member: str, record: SignerRecord) -> None:
+    """Create a new signer's files from its initial record.
 
     Raises:
         StorageError: The files cannot be written.
     """
-    for group, record in records.items():
-        for name, payload in (("guard", canonical(record)), ("tally", b"")):
-            with _open(storage, name, member, group, create=True) as log:
-                log.append(_RECORD, 0, payload)
-                log.flush_and_sync()
+    for name, payload in (("guard", canonical(record)), ("tally", b"")):
+        with _open(storage, name, member, create=True) as log:
+            log.append(_RECORD, 0, payload)
+            log.flush_and_sync()
     # Start from the current time, because peers may have seen run numbers from this member's previous signer.
-    DurableMark(storage, "", _RUNS, _identity(member, None)).write_both((time.time_ns() // 1_000_000).to_bytes(8))
+    DurableMark(storage, "", _RUNS, _identity(member)).write_both((time.time_ns() // 1_000_000).to_bytes(8))
 
 
 class GuardLog:
-    """The durable double-signing guard for one group.
+    """The durable double-signing guard.
 
     The guard's log stays locked until `close` is called. Any method may raise StorageError.
     """
 
-    def __init__(self, storage: Storage, member: str, group: int, keys: Container[bytes]) -> None:
+    def __init__(self, storage: Storage, member: str, keys: Container[bytes]) -> None:
         self._is_durable = True
         with ExitStack() as opened:
-            self._log = opened.enter_context(_open(storage, "guard", member, group, create=False))
-            self._tally = opened.enter_context(_open(storage, "tally", member, group, create=False))
+            self._log = opened.enter_context(_open(storage, "guard", member, create=False))
+            self._tally = opened.enter_context(_open(storage, "tally", member, create=False))
             if self._log.next_index < self._tally.next_index:
-                raise CorruptLog(f"the double-signing guard for group {group} has lost record {self._log.next_index}")
+                raise CorruptLog(f"the double-signing guard has lost record {self._log.next_index}")
             try:
                 records = [msgspec.msgpack.decode(each.payload, type=SignerRecord) for each in self._log.records()]
                 self.machine: SignerMachine = SignerMachine(member, records, keys, load_engine, verify)
             except DECODE_ERRORS as error:
-                raise CorruptLog(f"cannot read the double-signing guard for group {group}: {error}") from error
+                raise CorruptLog(f"cannot read the double-signing guard: {error}") from error
             self._update_tally()  # a request that a crash has interrupted is signed without a new record
             self._opened = opened.pop_all()
 
@@ -108,13 +107,10 @@ class GuardLog:
 
 
 class RunNumbers:
-    """A durable, thread-safe counter that numbers the certificates for a node's temporary keys.
-
-    All groups share the counter because a certified key is valid in every group.
-    """
+    """A durable, thread-safe counter that numbers the certificates for a node's temporary keys."""
 
     def __init__(self, storage: Storage, member: str) -> None:
-        self._mark, self._lock = DurableMark(storage, "", _RUNS, _identity(member, None)), threading.Lock()
+        self._mark, self._lock = DurableMark(storage, "", _RUNS, _identity(member)), threading.Lock()
         if self._mark.value is None:
             raise CorruptLog("the signer's certificate counter is missing from its data directory")
         self._last = int.from_bytes(self._mark.value)

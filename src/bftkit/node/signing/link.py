@@ -54,7 +54,7 @@ class _PendingKey:
 class SignerLink:
     """Provides access to a member's keys through a remote signer.
 
-    An instance serves one group until the node stops. Call `certify` before `run`. Requests are not queued, because the
+    An instance is used until the node stops. Call `certify` before `run`. Requests are not queued, because the
     member has at most one outstanding request and handles retries itself.
     """
 
@@ -68,7 +68,7 @@ class SignerLink:
         self.awaited: str = "it waits for its signer"
         """The reason why the node's temporary key is still uncertified, or an empty string after certification."""
         self._signer, self._run_key = config.signer, SigningKey.generate()
-        self._hello = SignerHello(config.node.name, config.genesis.cluster.group, self._run_key.public_key)
+        self._hello = SignerHello(config.node.name, self._run_key.public_key)
         self._certified: dict[bytes, RunKey] = {}
         self.first: PrivateKey = _PendingKey(bytes.fromhex(config.signer.public_key), self._certified)
         """The temporary key that signs on behalf of the member's original key."""

@@ -63,7 +63,7 @@ from bftkit.protocol.wire.sanitize import printable
 from bftkit.replication.signer.messages import MAX_STATEMENTS, SignAnswer, SignRequest
 
 MAX_CONNECTIONS = 4
-"""Maximum number of connections to the signer per group.
+"""Maximum number of connections to the signer.
 
 A connection beyond the limit evicts the oldest connection, whose host may be down.
 """
@@ -109,7 +109,7 @@ def run_signer(directory: Path, *, forget_checkpoints: bool = False) -> None:
 class SignerService:
     """Serves signing requests from one member's nodes.
 
-    Requests for the same group are handled one at a time, even if they arrive on different connections.
+    Requests are handled one at a time, even if they arrive on different connections.
     """
 
     def __init__(self, directory: Path, *, forget_checkpoints: bool = False) -> None:
@@ -130,10 +130,9 @@ class SignerService:
         keys = map(read_private_key, self._seen if is_retired else (directory / FIRST_KEY_FILE, *self._seen))
         self._keys: dict[bytes, PrivateKey] = {key.public_key: key for key in keys}
         # A slow token may exceed the node's timeout. Cache signatures so that the retry is faster.
-        self._sign_once = {group: lru_cache(MAX_CONNECTIONS * MAX_STATEMENTS)(self._sign) for group in own.groups}
-        self._guards: dict[int, GuardLog] = {}
-        self._workers = {group: BlockingWorker(may_block=len(own.groups) == 1) for group in own.groups}
-        self._connections = {group: deque[anyio.CancelScope]() for group in own.groups}
+        self._sign_once = lru_cache(MAX_CONNECTIONS * MAX_STATEMENTS)(self._sign)
+        self._worker = BlockingWorker(may_block=True)
+        self._connections = deque[anyio.CancelScope]()
         self._pools, self._refusals = HandshakePools(NetworkTuning(), SystemClock()), Refusals()
         self._known_hosts: dict[str, bytes] = {}
 
@@ -160,8 +159,7 @@ class SignerService:
 
         If a call hangs, only a restart can end it.
         """
-        for worker in self._workers.values():
-            await worker.do_in_thread(lambda: None)
+        await self._worker.do_in_thread(lambda: None)
 
     def _open_disk(self, opened: AsyncExitStack) -> None:
         if not (data := self._directory / DATA_DIR).is_dir():  # creating it would fail in the systemd sandbox
@@ -171,11 +169,9 @@ class SignerService:
             self._log(logging.WARNING, "failpoints", f"failpoints are armed: {os.environ[VARIABLE]}")
             storage = FailpointStorage(storage, self._failpoints.hit)
         try:
-            for group in self._workers:
-                guard = opened.enter_context(closing(GuardLog(storage, self._own.member, group, self._keys)))
-                self._guards[group] = guard
-                if self._forgets:
-                    guard.persist(guard.machine.forget_checkpoints())
+            self._guard = opened.enter_context(closing(GuardLog(storage, self._own.member, self._keys)))
+            if self._forgets:
+                self._guard.persist(self._guard.machine.forget_checkpoints())
             self._runs = RunNumbers(storage, self._own.member)
         except StorageLocked as error:
             raise StorageLocked(f"another signer is running in {self._directory}: stop that signer first") from error
@@ -248,10 +244,9 @@ class SignerService:
                 pool.release(place)
 
     async def _converse(self, channel: SignerChannel, hello: SignerHello, scope: anyio.CancelScope) -> None:
-        if hello.member != self._own.member or hello.group not in self._guards:
-            problem = f"this signer serves member {self._own.member} in groups {list(self._guards)}"
-            return await channel.send(SignerGreeting(problem=problem))
-        worker, connections = self._workers[hello.group], self._connections[hello.group]
+        if hello.member != self._own.member:
+            return await channel.send(SignerGreeting(problem=f"this signer serves member {self._own.member}"))
+        worker, connections = self._worker, self._connections
         if not hello.run_key:
             with anyio.fail_after(TIMEOUT_S):  # or these connections would pile up behind a token that hangs
                 trial = await worker.do_in_thread(self._certify, b"", 0)
@@ -261,7 +256,7 @@ class SignerService:
             if len(connections) > MAX_CONNECTIONS:
                 connections[-MAX_CONNECTIONS - 1].cancel()
             number = await worker.do_in_thread(self._runs.next)
-            text = f"signer certified run {number} of group {hello.group} (run key {hello.run_key.hex()[:16]})"
+            text = f"signer certified run {number} (run key {hello.run_key.hex()[:16]})"
             tried, certified, retry_at, answer = 0, 0, 0.0, None
             while True:
                 self._find_keys()
@@ -278,7 +273,7 @@ class SignerService:
                         return None
                 if answer is not None:
                     await channel.send(answer)
-                answer = await worker.do(self._answer, hello.group, await channel.receive(_REQUESTS))
+                answer = await worker.do(self._answer, await channel.receive(_REQUESTS))
         finally:
             connections.remove(scope)
 
@@ -318,17 +313,17 @@ class SignerService:
     def _sign(self, public_key: bytes, statement: bytes) -> bytes:
         return self._keys[public_key].sign(statement)
 
-    def _answer(self, group: int, request: SignRequest) -> SignAnswer:
-        verdict = self._guards[group].handle(request)
+    def _answer(self, request: SignRequest) -> SignAnswer:
+        verdict = self._guard.handle(request)
         self._failpoints.hit("signer.before_sign")
         try:
-            answer = verdict.answer(self._sign_once[group])
+            answer = verdict.answer(self._sign_once)
         except KeyUnavailable as error:
-            answer = SignAnswer(request.group, request.number, request.epoch, (), str(error))
+            answer = SignAnswer(request.number, request.epoch, (), str(error))
         if problem := answer.problem or next(
             (each.reason for each in answer.results if not isinstance(each, bytes)), ""
         ):
-            self._log(logging.WARNING, "not_signed", f"refused to sign in group {group}: {printable(problem[:300])}")
+            self._log(logging.WARNING, "not_signed", f"refused to sign: {printable(problem[:300])}")
         self._failpoints.hit("signer.before_answer")
         return answer
 

@@ -49,5 +49,5 @@ def admission_problem(
 
 
 def _statement(config: EpochConfig, member: Member, validity: bytes) -> bytes:
-    fields = config.cluster, config.group, member.authority, member.name, member.public_key, validity
+    fields = config.cluster, member.authority, member.name, member.public_key, validity
     return b"bftkit/admission\x00" + canonical(fields)

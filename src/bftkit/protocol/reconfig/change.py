@@ -179,8 +179,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     # Epoch numbers must be consecutive, because `epoch_at` and others use them as indices into the chain.
     if new.epoch != old.epoch + 1:
         return f"the change is for epoch {new.epoch}, but the next epoch is {old.epoch + 1}"
-    if (new.cluster, new.group) != (old.cluster, old.group):
-        return "the change is for another cluster or group"
+    if new.cluster != old.cluster:
+        return "the change is for another cluster"
     if problem := raise_problem(old.limits, new.limits):
         return problem
     # The size comes before the rules whose cost grows with it.

@@ -1,4 +1,4 @@
-"""Envelopes, which allow a message to be routed by group, epoch and shard without being decoded.
+"""Envelopes, which allow a message to be routed by epoch and shard without being decoded.
 
 The message itself stays encoded until a worker has made the cheap checks. Batch bodies have a layout of their own, with
 the blob at the end, so that the blob is never copied between the socket and the disk.
@@ -25,8 +25,6 @@ class Envelope(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_un
     The sender is known from the authenticated connection.
     """
 
-    group: Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
-    """Number of the replicated log that the message belongs to."""
     epoch: Number
     """The epoch that the message belongs to."""
     routing_key: Annotated[bytes, msgspec.Meta(max_length=ROUTING_KEY_BYTES)]
@@ -46,9 +44,9 @@ _decode = msgspec.msgpack.Decoder(Envelope).decode
 _U16 = Layout(">H")
 
 
-def encode_envelope(group: int, epoch: int, routing_key: bytes, kind: int, body: bytes) -> bytes:
+def encode_envelope(epoch: int, routing_key: bytes, kind: int, body: bytes) -> bytes:
     """Wrap an encoded message in an envelope, and return the resulting frame payload."""
-    return _encode(Envelope(group, epoch, routing_key, kind, msgspec.Raw(body)))
+    return _encode(Envelope(epoch, routing_key, kind, msgspec.Raw(body)))
 
 
 def decode_envelope(payload: Buffer) -> Envelope:

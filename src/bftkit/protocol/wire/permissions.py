@@ -86,7 +86,7 @@ PERMISSIONS = (
         ("GetSnapshot",),
         "a signature of the connection's key by an operator of the member's own organization",
     ),
-    Permission("try a reconfiguration or move a group", (SenderRole.OPERATOR,), ("TryChange", "OfferEpochs")),
+    Permission("try a reconfiguration", (SenderRole.OPERATOR,), ("TryChange",)),
     Permission(
         "pause the application's reconfigurations",
         (SenderRole.OPERATOR,),

@@ -32,7 +32,7 @@ _PURPOSES: Final = re.compile(
 
 
 class RunCertificate(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A certificate that authorizes a temporary run key to sign for a member, in all groups and epochs."""
+    """A certificate that authorizes a temporary run key to sign for a member, in all epochs."""
 
     member_key: PublicKey
     """The member's public key, as listed in the configuration."""

@@ -89,7 +89,7 @@ class MessageCodec(Protocol):
     def open(
         self, sender: ReplicaIndex, frame: Frame, verify: VerifySignature, is_redundant: IsRedundant
     ) -> Opened | None:
-        """Decode and verify a frame, or return None if the frame belongs to another group.
+        """Decode and verify a frame, or return None if the frame belongs to another epoch.
 
         Raises:
             WireError: The frame is invalid.
@@ -111,7 +111,6 @@ class PeerCodec:
 
     def __init__(self, settings: ReplicaSettings) -> None:
         self.settings = settings
-        self._group = settings.genesis.config.group
         self.engine: Codec[Any] = _codec_of(settings.spec.messages)
         self.replica: Codec[Any] = _codec_of(AnyReplicaMessage)
 
@@ -138,10 +137,10 @@ class PeerCodec:
         if kind is FrameType.BODY:
             return body_frame(message.header, message.blob)
         if kind in _FRAMES[REPLICA_KIND]:
-            payload = encode_envelope(self._group, settings.epoch, b"", REPLICA_KIND, self.replica.encode(message))
+            payload = encode_envelope(settings.epoch, b"", REPLICA_KIND, self.replica.encode(message))
         else:
             key = settings.spec.routing_key(message)
-            payload = encode_envelope(self._group, settings.epoch, key, ENGINE_KIND, self.engine.encode(message))
+            payload = encode_envelope(settings.epoch, key, ENGINE_KIND, self.engine.encode(message))
             kind = FrameType.PROPOSAL if len(payload) > _LARGE_BYTES else kind
         return Encoded(PRIORITIES[kind], (frame_header(kind, len(payload)) + payload,))
 
@@ -152,7 +151,7 @@ class PeerCodec:
         verify: VerifySignature,
         is_redundant: IsRedundant = nothing_is_redundant,
     ) -> Opened | None:
-        """Decode and verify a frame, or return None if the frame belongs to another group.
+        """Decode and verify a frame, or return None if the frame belongs to another epoch.
 
         Messages from another epoch are returned only if they are `CROSS_EPOCH_MESSAGES`, whose format never changes.
 
@@ -164,8 +163,6 @@ class PeerCodec:
             body = received_body(*decode_body(frame.payload))
             return Opened(validate_body(settings, verify, sender, body, is_redundant), None)
         envelope = decode_envelope(frame.payload)
-        if envelope.group != self._group:
-            return None
         if envelope.kind not in _FRAMES:
             raise MalformedMessage(f"unknown envelope kind: {envelope.kind}; expected one of {sorted(_FRAMES)}")
         if frame.type not in _FRAMES[envelope.kind]:

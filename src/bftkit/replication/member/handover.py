@@ -7,8 +7,6 @@ In both cases the member announces that it is away. The engine then transfers le
 member (`skips_away_members`). A handover is only an optimisation, and is abandoned after `TRANSFER_TIMEOUT_MS`.
 """
 
-import msgspec
-
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.inputs import TransferLeadership
 from bftkit.replication.member.context import MemberContext
@@ -46,7 +44,6 @@ class Handover:
         """Deadline of the current handover, or None if no handover is in progress."""
         self._target: ReplicaIndex | None = None
         self._has_led = False
-        self._checks_as_deputy = 0
 
     def check(self, *, disk_hangs: bool) -> None:
         """Start a handover if this member is the leader and is lagging or has a full or stalled disk."""
@@ -55,24 +52,6 @@ class Handover:
             self._checks_at = now + CHECK_INTERVAL_MS
             if (self._is_disk_stuck or _lags(self._replica)) and _leads(self._replica) and self._can_decide():
                 self._begin()
-            elif self._replica.settings.genesis.config.first_turn is not msgspec.UNSET:
-                self._return_lead()
-
-    def _return_lead(self) -> None:
-        """Transfer leadership back to the epoch's first leader once that member has caught up.
-
-        This keeps the leaders of different groups spread across machines.
-        """
-        replica, first = self._replica, self._replica.settings.context.leaders.leader(0)
-        if not replica.settings.spec.transfers_lead or not replica.peers.connected[first]:
-            self._checks_as_deputy = 0
-        elif _leads(replica) and first in _staying(replica):
-            if _progress(replica, first)[0] < replica.checkpoints.stable.position:
-                return
-            self._checks_as_deputy += 1
-            # Exponential backoff: that member may be too slow to take the lead, or to keep it.
-            if self._checks_as_deputy.bit_count() == 1:
-                self._context.inputs.append(TransferLeadership(self._context.now, first))
 
     def stop(self) -> None:
         """Start or extend a leadership handover because the node is shutting down.

@@ -178,7 +178,7 @@ class Leadership:
         is_trusting = settings.spec.fault_model is FaultModel.CRASH
         is_present = is_fit or (takes_part and is_trusting)
         fit = [peer for peer, one in stances.items() if one.is_fit] + [settings.own] * is_fit
-        wanted = self._preferred(fit) if takes_turns else of_engine
+        wanted = min(fit, default=None) if takes_turns else of_engine
         choice = wanted if wanted in fit and is_present and settings.has_vote else None
         others = [one.backs for one in stances.values() if one.backs is not None] if is_present else []
         leader = _backed_by(quorum.quorum, others + ([] if choice is None else [choice]))
@@ -198,15 +198,6 @@ class Leadership:
             self._own = own
             for peer in self._connected(settings.others):
                 self._send(peer)
-
-    def _preferred(self, fit: list[ReplicaIndex]) -> ReplicaIndex | None:
-        """Pick the first healthy member in name order.
-
-        Each group of a sharded cluster starts at a different offset.
-        """
-        settings = self._replica.settings
-        first = settings.context.leaders.leader(0) if isinstance(settings.genesis.config.first_turn, int) else 0
-        return min(fit, key=lambda member: (member < first, member), default=None)
 
     @property
     def lacks_choice(self) -> bool:

@@ -152,8 +152,7 @@ class SigningQueue:
         self._number += 1
         statements = tuple(islice(self._waiting, MAX_STATEMENTS))
         links = first_links(self._replica.transitions[self._signer_epoch : settings.epoch])
-        group = settings.genesis.config.group
-        self._open = SignRequest(group, self._number, settings.epoch, self._genesis, statements, links)
+        self._open = SignRequest(self._number, settings.epoch, self._genesis, statements, links)
         self._asked_at, self._must_ask = context.now, False
         self._retry()
 

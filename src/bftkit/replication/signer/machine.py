@@ -1,4 +1,4 @@
-"""The remote signer for one member of one group.
+"""The remote signer for one member.
 
 Each request yields a record to persist, followed by a response.
 
@@ -73,7 +73,7 @@ class SignerVerdict(NamedTuple):
 
 
 class SignerMachine:
-    """Decides which statements to sign for one member of one group.
+    """Decides which statements to sign for one member.
 
     Discard the instance if one of its records could not be persisted.
     """
@@ -152,7 +152,7 @@ class SignerMachine:
         elif new:
             step = StepRecord((), False, guard.min_view, guard.low_watermark, guard.slots_of(new))
             record, self._appended = SignerRecord(step), self._appended + len(new)
-        answer = SignAnswer(request.group, request.number, self.genesis.config.epoch, tuple(results), problem)
+        answer = SignAnswer(request.number, self.genesis.config.epoch, tuple(results), problem)
         return SignerVerdict(record, self.public_key or b"", answer)
 
     def snapshot(self) -> SignerRecord:

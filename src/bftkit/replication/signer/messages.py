@@ -24,7 +24,6 @@ class SignRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     connection.
     """
 
-    group: Number
     number: Number
     """Sequence number of the request, counted since the member started."""
     epoch: Number
@@ -45,9 +44,8 @@ class SignRefusal(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class SignAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="signed"):
-    """The signer's response to the `SignRequest` with the same group and number."""
+    """The signer's response to the `SignRequest` with the same number."""
 
-    group: Number
     number: Number
     epoch: Number
     """The signer's current epoch."""

@@ -25,7 +25,7 @@ def first_config() -> EpochConfig:
     """Return an initial configuration with seven members, so that the application can remove up to three."""
     keys = (SigningKey(bytes([index + 1]) * 32).public_key for index in range(7))
     members = tuple(Member(f"n{index}", key) for index, key in enumerate(keys))
-    return EpochConfig("check", 0, 0, "pbft", "", FaultModel.BYZANTINE, b"", members, Limits(), governed=Governed())
+    return EpochConfig("check", 0, "pbft", "", FaultModel.BYZANTINE, b"", members, Limits(), governed=Governed())
 
 
 def next_view(config: EpochConfig, requests: Sequence[RequestedChange], height: int) -> GroupView:

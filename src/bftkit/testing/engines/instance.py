@@ -118,5 +118,5 @@ def genesis_of(spec: EngineSpec, membership: Membership, options: Any, interval:
     """Return the genesis of an epoch with these members and options."""
     limits = Limits(checkpoint_interval=interval)
     members, encoded = membership.members, canonical(options)
-    config = EpochConfig("group", 0, 0, spec.name, spec.version, spec.fault_model, encoded, members, limits)
+    config = EpochConfig("group", 0, spec.name, spec.version, spec.fault_model, encoded, members, limits)
     return Genesis(config, EMPTY_CHECKPOINT)

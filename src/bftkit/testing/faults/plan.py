@@ -17,7 +17,7 @@ from bftkit.testing.faults.random_choices import Stream
 NOT_SIMULATED = (
     "node.before_first_start",
     "node.after_first_start",
-    "shard.before_flush",
+    "driver.before_flush",
     "audit.before_write",
     "audit.after_write",
     "audit.before_fsync",
@@ -35,10 +35,10 @@ application's database is covered by crashes during disk operations instead.
 FAILPOINTS = tuple(point.name for point in registered() if point.name not in NOT_SIMULATED)
 """Failpoints at which a simulated member may crash."""
 
-_OFTEN = re.compile(r"shard\.(before|after)_s|wal\.|application\.\w+_(apply|reply)")
+_OFTEN = re.compile(r"driver\.(before|after)_s|wal\.|application\.\w+_(apply|reply)")
 """Failpoints that every member reaches frequently."""
 
-_SELDOM = re.compile(r"snapshot\.|application\.\w+_(snapshot|install)|shard\.before_trim|segment\.\w+_remove")
+_SELDOM = re.compile(r"snapshot\.|application\.\w+_(snapshot|install)|driver\.before_trim|segment\.\w+_remove")
 """Failpoints that a member reaches a few times per run, if at all."""
 
 _RAREST = re.compile(r"application\.\w+_install|\w+\.\w+_remove")

@@ -66,7 +66,6 @@ def _genesis(
     )
     config = EpochConfig(
         cluster=CLUSTER,
-        group=0,
         epoch=0,
         engine=spec.name,
         engine_version=spec.version,

@@ -576,7 +576,7 @@ class SimulatedNode(SimulatedMemberContext):
         return self._codec.settings
 
     def _transmit(self, effect: effects.TransmitFrame) -> None:
-        self.crash_plan.reached("shard.before_send")
+        self.crash_plan.reached("driver.before_send")
         self.processor.transfer(effect.message, len(effect.peers))
         receivers = map(self._indices.__getitem__, effect.peers)
         if self.behaviour is None:
@@ -656,7 +656,7 @@ class SimulatedNode(SimulatedMemberContext):
         return effects.Synced(index)
 
     def _passed_in_sync(self, failpoint: str) -> None:
-        if failpoint == "shard.after_sync":
+        if failpoint == "driver.after_sync":
             self._promised = self.log.durable_index
             if self.honest:
                 self.context.checkers.durable(self.index, self._promised)

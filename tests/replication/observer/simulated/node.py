@@ -11,7 +11,8 @@ from bftkit.node.body_cache import BodyCache
 from bftkit.node.disk import ReplicaDisk
 from bftkit.node.history.backfill_io import read_page, update_history
 from bftkit.node.history.store import BlockStore
-from bftkit.node.recovery import open_state, recover_observer
+from bftkit.node.observing.recovery import recover_observer
+from bftkit.node.recovery import open_state
 from bftkit.node.runtime import LOG_DIRECTORY
 from bftkit.node.safety.first_start import identity_of, open_log
 from bftkit.node.snapshot_io import keep_chunk, served_chunk

@@ -53,7 +53,7 @@ class ProgressMark(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
     def covered(self, config: EpochConfig) -> bytes:
         """Return the bytes that the signature covers, which are the same for the `config` of any epoch."""
-        fields = (config.cluster, config.group, self.epoch, self.log, self.number, self.run, self.since, self.index)
+        fields = (config.cluster, self.epoch, self.log, self.number, self.run, self.since, self.index)
         return _PREFIX + canonical(fields)
 
     def precedes(self, later: "ProgressMark") -> bool:
