@@ -28,7 +28,7 @@ from bftkit.errors import Rejected
 from bftkit.protocol.wire.auth import SigningKey, verify
 
 BAD = b"bad"
-"""A command that every replica refuses before it is ordered."""
+"""A command that the state machine's check rejects."""
 
 
 class Diary:

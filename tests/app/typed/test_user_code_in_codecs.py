@@ -8,12 +8,13 @@ import msgspec
 import pytest
 
 from bftkit import Cluster, CommandFailed, ConfigurationError, Rejected, Replicated, Table, command, now, query
-from bftkit.app.execution.requests import CommandFailure, Reason
-from bftkit.app.execution.user_code import failure_of
+from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.execution.user_code import CommandRunner, failure_of
 from bftkit.app.typed.encoding import MAX_DEPTH, _map_header, is_nested_too_deep
 from bftkit.app.typed.keys import encode_key
+from bftkit.core.batch import CommittedBatch
 from bftkit.core.ids import canonical
-from bftkit.replication.member.requests import check_problem
+from bftkit.testing.sim.workload import Sum
 from tests.app.typed.hosted import Hosted
 
 RAISED: list[BaseException] = []
@@ -151,11 +152,12 @@ class Unprintable(Exception):
 
 @pytest.mark.parametrize("error", [Rejected("\udcff"), Rejected(7), Unprintable()], ids=["surrogate", "number", "repr"])
 def test_the_refusal_of_any_check_can_be_sent(error):
-    def check(command: bytes) -> None:
-        raise error
+    class Picky(Sum):
+        def check(self, command: bytes) -> None:
+            raise error
 
-    reason = check_problem(check, [b""])
-    assert msgspec.msgpack.decode(canonical(reason), type=Reason) == reason
+    (failure,) = CommandRunner(Picky()).run(CommittedBatch(0, 1, [b"1"]))
+    assert msgspec.msgpack.decode(canonical(failure), type=CommandFailure) == failure
 
 
 def test_no_method_of_a_reason_runs_outside_its_command():
