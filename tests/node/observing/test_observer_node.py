@@ -8,7 +8,19 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from bftkit import Client, Node, ObserverNode, Rejected, Replicated, Table, caller, command, emit, query
+from bftkit import (
+    Client,
+    Node,
+    ObserverNode,
+    Rejected,
+    Replicated,
+    Table,
+    caller,
+    command,
+    emit,
+    query,
+    sign_transaction,
+)
 from bftkit.admin.certificates import renew
 from bftkit.admin.clients import add_client, revoke_client
 from bftkit.admin.config_check import check_cluster_files
@@ -41,6 +53,15 @@ class Notes(Replicated, name="notes"):
         self.rows[key] = value
         emit(key.encode())
         return caller()
+
+    @command(open_to_all=True)
+    def erase(self, key: str) -> None:
+        del self.rows[key]
+
+    @erase.check
+    def exists(self, key: str) -> None:
+        if key not in self.rows:
+            raise Rejected("no such note")
 
     @query
     def get(self, key: str) -> str | None:
@@ -97,6 +118,22 @@ async def first_event(events, kind, words=""):
 
 async def revoke(net, name):
     await revoke_client(net, name, timeout=PATIENCE_S)
+
+
+async def test_an_observer_and_its_clients_check_transactions_before_relaying_them(tmp_path):
+    async with (
+        members(tmp_path) as (member,),
+        observer(tmp_path, "o1") as node,
+        Client.open(tmp_path, observer=f"o1@{node.address}", open_timeout_s=PATIENCE_S) as client,
+    ):
+        for calls in node.within(PATIENCE_S), client.within(PATIENCE_S):
+            transaction = sign_transaction(SigningKey.generate(), client.cluster_id, Notes.erase, {"key": "sky"})
+            with pytest.raises(Rejected, match="no such note"):
+                await calls.relay(Notes.erase, transaction)
+            await calls.call(Notes.put, "sky", "blue")
+            await calls.relay(Notes.erase, transaction)
+        assert await member.call(Notes.get, "sky") is None
+        assert member.runtime.apply_loop.executor.applied == 4
 
 
 @pytest.mark.parametrize(
