@@ -27,7 +27,7 @@ CLUSTERS = [
     four(n1=replica("n1", disk_full=True)),
     [replica(name, disk_full=True) for name in NAMES],
     four(n1=SilentNode("n1", disk_stall(4), Silence.STALLED)),
-    four(n1=SilentNode("n1", loop_stall("f", 4), Silence.STALLED)),
+    four(n1=SilentNode("n1", loop_stall(4), Silence.STALLED)),
     four(n1=SilentNode("n1", command_stall(4, 0, 9), Silence.STALLED, (4, 0))),
     [SilentNode(name, command_stall(6, 2, 9), Silence.STALLED, (6, 2)) for name in NAMES],
     four(n2=FROZEN),

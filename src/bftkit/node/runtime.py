@@ -181,7 +181,8 @@ class NodeTasks(ABC):
                 error = error.exceptions[0]
             self.failure = error
         if self.is_running:
-            self._refuse_work(f"the node has stopped: {self.failure}")
+            # Every client receives this reason, and the error may quote the application.
+            self._refuse_work("the node has stopped after an error; see its log")
         if self._tasks is not None:
             self._tasks.cancel_scope.cancel()
 

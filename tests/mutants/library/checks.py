@@ -4,6 +4,7 @@ import anyio
 
 from tests.app.typed import test_checks, test_relay, test_replay
 from tests.mutants.runner import Mutant, fails, rewriting
+from tests.trust import test_application_text
 
 MUTANTS = (
     Mutant(
@@ -54,5 +55,12 @@ MUTANTS = (
         "bftkit.app.typed.relay:Relay.send",
         rewriting("signer.dependent_left - 1", "signer.dependent_left"),
         fails(anyio.run, test_relay.test_a_valid_transaction_admits_a_bounded_number_of_refused_ones),
+    ),
+    Mutant(
+        "status: a stopped node quotes its error",
+        "Clients without the right to read get no text of the application (decision 0137).",
+        "bftkit.node.runtime:NodeTasks._fail",
+        rewriting('"the node has stopped after an error; see its log"', "str(self.failure)"),
+        fails(anyio.run, test_application_text.test_a_node_that_the_application_stops),
     ),
 )

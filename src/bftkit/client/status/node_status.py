@@ -49,7 +49,7 @@ class Stage(msgspec.Struct, frozen=True, kw_only=True):
 class FirstDifference(msgspec.Struct, frozen=True, kw_only=True):
     """The earliest divergence of a frozen node's state.
 
-    `str()` describes the divergence in one sentence.
+    `str()` describes the divergence in one sentence. Only the node's log names the differing key.
     """
 
     outcome: Outcome | Literal["unknown"]
@@ -57,22 +57,18 @@ class FirstDifference(msgspec.Struct, frozen=True, kw_only=True):
     """Lowest height at which the divergence may have begun."""
     last_height: Integer = 0
     """Highest height at which the divergence may have begun, which is often equal to `first_height`."""
-    key: LongText | None = None
-    """The first differing key, if the state machine has `digests`."""
-    problem: LongText = ""
-    """Why the outcome of the log replay is unknown."""
 
     def __str__(self) -> str:
         match self.outcome:
             case "certified":
                 first, last = self.first_height, self.last_height
                 place = f"at height {first}" if first == last else f"between heights {first} and {last}"
-                return f"Its state first differs {place}{'' if self.key is None else f', key {self.key}'}."
+                return f"Its state first differs {place}."
             case "frozen":
                 return "Replay on this machine gives the same state again: compare its bundle on another machine."
             case "other":
                 return "Replay gives a third state: the application depends on more than the log."
-        return f"Its commands cannot be replayed on this machine: {self.problem}."
+        return "Its commands cannot be replayed on this machine."
 
 
 class Freeze(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,7 +141,11 @@ class HeldEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot of a node's progress, connections and health."""
+    """A snapshot of a node's progress, connections and health.
+
+    Every client may read the status, so it contains no text that the application has produced: no reason, exception or
+    key. `application` is the only exception, and is public like the schema.
+    """
 
     id: LongText
     """The node's name."""

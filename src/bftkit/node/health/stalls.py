@@ -34,17 +34,14 @@ class StallSampler:
         self.disk_hangs: bool = False
         """Whether a sync was stalled at the last sample."""
 
-    def sample(self, now_ms: int, blocked_in: str | None = None) -> str:
-        """Sample the work in progress and return a description of any stall.
-
-        `blocked_in` names the function that is blocking the event loop, if any.
-        """
+    def sample(self, now_ms: int, *, is_loop_blocked: bool = False) -> str:
+        """Sample the work in progress and return a description of any stall, which every client may read."""
         with self._lock:
             command = self._command()
             sync_ms = self._of_sync.sample(self._sync(), now_ms)
             command_ms = self._of_command.sample(command, now_ms)
             query_ms = self._of_query.sample(self._query(), now_ms)
-            loop_ms = self._of_loop.sample(None if blocked_in is None else True, now_ms)
+            loop_ms = self._of_loop.sample(is_loop_blocked or None, now_ms)
             self.disk_hangs = sync_ms >= STALL_MS
             # Blame the disk first: the command may just be waiting for it.
             self.stalled_command = command if command_ms >= STALL_MS and not self.disk_hangs else None
@@ -55,7 +52,7 @@ class StallSampler:
             elif query_ms >= STALL_MS:
                 self.reason = f"a query cannot be interrupted and is {query_ms / 1_000:.0f} s overdue"
             else:
-                self.reason = loop_stall(blocked_in, loop_ms / 1_000) if blocked_in and loop_ms >= STALL_MS else ""
+                self.reason = loop_stall(loop_ms / 1_000) if loop_ms >= STALL_MS else ""
             return self.reason
 
 
@@ -69,6 +66,6 @@ def command_stall(height: int, index: int, seconds: float) -> str:
     return f"command {height}/{index} has not returned for {seconds:.0f} s"
 
 
-def loop_stall(function: str, seconds: float) -> str:
-    """Return the message for an event loop that is blocked in `function`."""
-    return f"its event loop is blocked: no progress for {seconds:.0f} s, now in {function}"
+def loop_stall(seconds: float) -> str:
+    """Return the message for a blocked event loop."""
+    return f"its event loop is blocked: no progress for {seconds:.0f} s"

@@ -79,14 +79,17 @@ class Watchdog:
             beats = self.beats
 
     def _sample(self) -> str:
+        return self._stalls.sample(time.monotonic_ns() // 1_000_000, is_loop_blocked=True)
+
+    def _place(self) -> str:
+        """Name the function that the event loop's thread is running, which may belong to the application."""
         frame = sys._current_frames().get(self._loop_thread)
-        place = None if frame is None else f"{frame.f_code.co_name} ({Path(frame.f_code.co_filename).name})"
-        return self._stalls.sample(time.monotonic_ns() // 1_000_000, place)
+        return "" if frame is None else f", now in {frame.f_code.co_name} ({Path(frame.f_code.co_filename).name})"
 
     async def _serve_during_stall(self, beats: int) -> None:
         async with anyio.create_task_group() as tasks:
             # Log from another thread, because the log output may go to the stalled disk.
-            tasks.start_soon(anyio.to_thread.run_sync, self._log, self._stalls.reason)
+            tasks.start_soon(anyio.to_thread.run_sync, self._log, self._stalls.reason + self._place())
             if self._listener is not None:
                 tasks.start_soon(self._listener.run_on_duplicates, self._serve)
             await anyio.sleep(CHECK_S)

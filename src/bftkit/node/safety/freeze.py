@@ -131,18 +131,18 @@ class Freezer:
     async def run(self, publish: Callable[[EvidenceFound], None]) -> None:
         """Wait until the node freezes, write the evidence, and find the first divergent height."""
         await self.begun.wait()
-        if self.states is not None:
-            await self._keep_evidence(self.states)
-        publish(EvidenceFound(" ".join(self.explain())))
+        detail = "" if self.states is None else await self._keep_evidence(self.states)
+        publish(_finding(" ".join(self.explain()), detail))
         self.explained.set()
         machine = self._apply_loop.executor.application
         # A second instance of a machine with files of its own might open the same files, except with `in_dir`.
         shares_files = self._apply_loop.executor.durable is not None and not hasattr(machine, "in_dir")
         if self.bundle and getattr(self._storage, "root", "") and not shares_files:
-            self.difference = await find_first_difference(self.bundle)
-            publish(EvidenceFound(str(self.difference)))
+            self.difference, detail = await find_first_difference(self.bundle)
+            publish(_finding(str(self.difference), detail))
 
-    async def _keep_evidence(self, states: DivergedState) -> None:
+    async def _keep_evidence(self, states: DivergedState) -> str:
+        """Write the bundle, and return the details of a failure that only the log may show."""
         replica = self._replica
         snapshot = replica.serving.snapshot
         base = snapshot[0].checkpoint if snapshot is not None else self._parts.settings.genesis.start
@@ -151,8 +151,12 @@ class Freezer:
         try:
             path = await self._apply_loop.call(self._keep, self._report(states, base), base, batches)
             self.bundle = join(getattr(self._storage, "root", ""), path)
-        except BftkitError as error:
+        except StorageError as error:
             self.problem = str(error)
+        except BftkitError as error:
+            self.problem = "the state machine failed"
+            return str(error)
+        return ""
 
     def _report(self, states: DivergedState, base: Checkpoint) -> DivergenceReport:
         settings, checkpoints = self._replica.settings, self._replica.checkpoints
@@ -192,6 +196,10 @@ class Freezer:
         if body is None:
             raise StorageError(f"cannot export the batch at height {batch.height}: its body is missing from the log")
         return canonical(msgspec.structs.replace(batch, blob=bytes(body[1])))
+
+
+def _finding(sentence: str, detail: str) -> EvidenceFound:
+    return EvidenceFound(f"{sentence.removesuffix('.')}: {detail}." if detail else sentence)
 
 
 def executed_since(base: Checkpoint, replica: Replica) -> Iterator[LoggedBatch]:

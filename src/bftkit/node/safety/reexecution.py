@@ -21,6 +21,7 @@ from bftkit.app.execution.first_state import begin
 from bftkit.app.execution.sessions import SessionTable
 from bftkit.app.typed.machine import Application, state_machine_of
 from bftkit.client.status.node_status import FirstDifference, Outcome
+from bftkit.core.bounds import LongText
 from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import BftkitError, ConfigurationError
@@ -199,25 +200,29 @@ def _difference(key: bytes, theirs: bytes | None, history: _History, last: int) 
     return KeyDifference(changes[0], changes[-1], key) if changes else KeyDifference(since + 1, last, key)
 
 
-def first_difference(bundle: Path) -> FirstDifference:
-    """Replay a bundle with the application named in its report and return the earliest divergence."""
+_UNKNOWN = FirstDifference(outcome="unknown")
+
+
+def first_difference(bundle: Path) -> tuple[FirstDifference, str]:
+    """Replay a bundle with the application named in its report and return the earliest divergence.
+
+    The second value names the differing key or the error. It may quote the application, so it is not for the status.
+    """
     from bftkit.node.load_application import load_application
 
     try:
         opened = Bundle.open(bundle)
         comparison = compare(opened, lambda: load_application(opened.report.application))
     except BftkitError as error:
-        return FirstDifference(outcome="unknown", problem=str(error))
-    key = comparison.keys[0].key.decode("utf-8", "backslashreplace") if comparison.keys else None
-    return FirstDifference(
-        outcome=comparison.outcome,
-        first_height=comparison.first_height,
-        last_height=comparison.last_height,
-        key=key,
+        return _UNKNOWN, str(error)
+    keys = [each.key.decode("utf-8", "backslashreplace") for each in comparison.keys]
+    difference = FirstDifference(
+        outcome=comparison.outcome, first_height=comparison.first_height, last_height=comparison.last_height
     )
+    return difference, f"key {keys[0]}" if keys and comparison.outcome == "certified" else ""
 
 
-async def find_first_difference(bundle: str) -> FirstDifference:
+async def find_first_difference(bundle: str) -> tuple[FirstDifference, str]:
     """Run `first_difference` in a subprocess.
 
     Cancelling this call terminates the subprocess.
@@ -226,11 +231,11 @@ async def find_first_difference(bundle: str) -> FirstDifference:
         # The output of the application goes to the standard error of this process.
         done = await anyio.run_process([sys.executable, "-P", "-m", __name__, bundle], check=False, stderr=None)
     except OSError as error:
-        return FirstDifference(outcome="unknown", problem=f"cannot start the replay process: {error}")
+        return _UNKNOWN, f"cannot start the replay process: {error}"
     try:
-        return msgspec.json.decode(done.stdout, type=FirstDifference)
+        return msgspec.json.decode(done.stdout, type=tuple[FirstDifference, LongText])
     except DECODE_ERRORS:
-        return FirstDifference(outcome="unknown", problem=f"the replay process exited with code {done.returncode}")
+        return _UNKNOWN, f"the replay process exited with code {done.returncode}"
 
 
 if __name__ == "__main__":
