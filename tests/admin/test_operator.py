@@ -276,7 +276,7 @@ async def test_a_change_that_has_ended_its_epoch_is_under_way_but_cannot_be_canc
 
     monkeypatch.setattr(operator, "refresh", refresh)
     assert await operator.is_changing() == (reports == 2), "a single report may be a lie"
-    assert not await operator.is_changing(cancellable=True)
+    assert not operator._pending((await refresh()).values())
 
 
 async def test_phases_of_another_epoch_do_not_hide_that_a_change_is_over(operator, monkeypatch):

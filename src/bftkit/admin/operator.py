@@ -249,11 +249,8 @@ class Operator:
         reports = [read_answer(answer, bool)[0] for answer in answers.values()]
         return reports.count(True) >= self.genesis.config.quorum.weak
 
-    async def is_changing(self, *, cancellable: bool = False) -> bool:
+    async def is_changing(self) -> bool:
         """Check for a reconfiguration in progress, requested by any operator.
-
-        Args:
-            cancellable: Count only a change that has not yet ended the epoch.
 
         Returns:
             Whether at least one correct replica reports such a change.
@@ -261,8 +258,7 @@ class Operator:
         Raises:
             NotReady: No replica responds.
         """
-        reports = (await self.refresh()).values()
-        return bool(self._pending(reports)) if cancellable else self._is_in_progress(reports)
+        return self._is_in_progress((await self.refresh()).values())
 
     def _is_in_progress(self, reports: Collection[EpochHistory]) -> bool:
         """Return whether a correct member of the newest epoch reports a reconfiguration in progress."""

@@ -80,10 +80,6 @@ class ChangePending(Rejected):
     """Raised when a reconfiguration has not taken effect yet but may still do so."""
 
 
-class AlreadyDone(Rejected):
-    """Raised when the group has already made the requested change."""
-
-
 def with_engine(config: EpochConfig, spec: EngineSpec, options: Mapping[str, Any] | None = None) -> EpochConfig:
     """Return the next epoch's configuration with a different engine or different engine options.
 
@@ -105,8 +101,7 @@ def with_application_version(config: EpochConfig, version: int) -> EpochConfig:
         Rejected: The group already runs `version` or a later version.
     """
     if version <= config.application_version:
-        kind = AlreadyDone if version == config.application_version else Rejected
-        raise kind(
+        raise Rejected(
             f"cannot upgrade to version {version}: the group already runs application version "
             f"{config.application_version}"
         )
@@ -127,7 +122,7 @@ def with_limits(config: EpochConfig, limits: Mapping[str, int]) -> EpochConfig:
             raise Rejected(f"{name} must be an integer, not {value!r}")
     raised = msgspec.structs.replace(config.limits, **limits)
     if raised == config.limits:
-        raise AlreadyDone("nothing to change: the group already has these limits")
+        raise Rejected("nothing to change: the group already has these limits")
     return msgspec.structs.replace(config, epoch=config.epoch + 1, limits=raised)
 
 

@@ -74,8 +74,6 @@ class JsonLines(logging.Formatter):
         line.setdefault("detail", record.getMessage())
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
-        elif record.exc_text:  # already formatted by a worker process
-            line["traceback"] = record.exc_text
         return json.dumps(line, default=str)
 
 

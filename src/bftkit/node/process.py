@@ -100,7 +100,6 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     Raises:
         ConfigurationError: The node's files are invalid, or `adapt` or `clock` was passed for an observer.
     """
-    parse_failpoints(os.environ.get(VARIABLE, ""))  # validate early
     settings = _load_settings(Path(path))
     _warn_of_misspelled_variables(settings)
     if isinstance(settings, ObserverFile):
@@ -114,10 +113,10 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     else:
         check_dir(settings.node.data)  # before the application, which may write there
         application = load_application(settings.genesis.cluster.application, Path(settings.node.data))
-        arm = armed_failpoints(settings)
-        tune_process(settings)
+        arm = _armed_failpoints(settings)
+        _tune(settings.runtime.max_clients, settings)
         make_role = partial(_member, settings, application, lambda parts: arm(adapt(parts) if adapt else parts), clock)
-    return run_loop(settings, partial(_serve, make_role, Path(path).absolute(), settings))
+    return _run_loop(settings, partial(_serve, make_role, Path(path).absolute(), settings))
 
 
 def _load_settings(path: Path) -> NodeConfig | ObserverFile:
@@ -154,7 +153,7 @@ async def _reloaded_settings(name: str, path: Path) -> NodeConfig | ObserverFile
     return settings
 
 
-def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
+def _armed_failpoints(config: NodeConfig) -> CustomizeComponents:
     """Return a function that adds the failpoints set in the environment to a node's components.
 
     Call this before setting the log level, which could suppress the warning about armed failpoints.
@@ -170,14 +169,6 @@ def armed_failpoints(config: NodeConfig) -> CustomizeComponents:
         return msgspec.structs.replace(parts, storage=storage, audit=audit, hit=failpoints.hit)
 
     return arm
-
-
-def tune_process(config: NodeConfig, nodes: int = 1) -> None:
-    """Configure the interpreter, the open file limit and the log level.
-
-    Call this before creating any nodes.
-    """
-    _tune(nodes * config.runtime.max_clients, config)
 
 
 def _tune(clients: int, settings: NodeConfig | ObserverFile) -> None:
@@ -196,14 +187,14 @@ def freeze_heap() -> None:
     gc.set_threshold(GC_THRESHOLD, 0, 0)
 
 
-def run_loop(settings: NodeConfig | ObserverFile, function: Callable[[], Awaitable[T]]) -> T:
+def _run_loop(settings: NodeConfig | ObserverFile, function: Callable[[], Awaitable[T]]) -> T:
     """Run an async function on the event loop implementation selected by the node's settings."""
     is_wanted = isinstance(settings, ObserverFile) or settings.runtime.uvloop
     options = {"use_uvloop": is_wanted and importlib.util.find_spec("uvloop") is not None}
     return run_near_fixed_depth(lambda: anyio.run(function, backend_options=options))
 
 
-def propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) -> None:
+def _propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) -> None:
     """Start the tasks that propose reconfigurations for genesis file edits and scheduled hot swaps."""
     genesis, has_key = Path(config.node.genesis), bool(config.keys.operator)
     proposer = Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
@@ -227,7 +218,7 @@ def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeCompo
     async def begin(tasks: anyio.abc.TaskGroup) -> None:
         if runtime.awaited_signer:  # a signal has ended the wait
             return
-        propose_changes(tasks, node, config)
+        _propose_changes(tasks, node, config)
         text = "accepting in-process calls only"
         if port is not None:
             text = f"{'listening for' if port.is_open else 'waiting to listen for'} clients at {port.address}"

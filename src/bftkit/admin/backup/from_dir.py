@@ -226,15 +226,6 @@ def _execute_log(replica: Replica, executor: Executor, log: Log, state: StateKee
     return replica.commits.executing
 
 
-def first_genesis_in(directory: Path) -> Genesis:
-    """Return the first genesis stored in a node directory or data directory.
-
-    Raises:
-        ConfigurationError: The directory does not contain a node's data and genesis.
-    """
-    return _node_data(directory, _config_in(directory)).first
-
-
 def _config_in(directory: Path) -> NodeConfig | None:
     return load_node_config(directory, load_engines()) if (directory / NODE_FILE).is_file() else None
 

@@ -23,7 +23,6 @@ class ClusterCommands(LazyGroup):
         "prepare": "cluster.members:prepare",
         "remove": "cluster.members:remove",
         "replace": "cluster.members:replace",
-        "rebalance": "cluster.moves:rebalance",
         "leader-share": "cluster.members:leader_share",
         "operators": "cluster.members:operators",
         "upgrade": "cluster.upgrade:upgrade",

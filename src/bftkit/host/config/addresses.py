@@ -72,7 +72,7 @@ def address_hints(genesis: GenesisConfig) -> dict[str, tuple[str, str]]:
     """
     return {
         member.name: (member.peer_address, member.client_address or next_port(member.peer_address))
-        for member in genesis.machines()
+        for member in genesis.members
     }
 
 

@@ -416,7 +416,3 @@ class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
     def first_authorities(self) -> tuple[Authority, ...]:
         """Return the authorities of the first epoch, sorted by name."""
         return tuple(each.authority() for each in sorted(self.authorities, key=lambda each: each.name))
-
-    def machines(self) -> tuple[MemberSection, ...]:
-        """Return every machine listed in the genesis file."""
-        return self.members

@@ -41,7 +41,7 @@ class Openable(ABC):
 
 
 class BackgroundNode(Openable):
-    """Base class of members, observers and sharded nodes.
+    """Base class of members and observers.
 
     A node runs in a background task and cannot be restarted.
     """

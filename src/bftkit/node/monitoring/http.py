@@ -4,10 +4,9 @@ import logging
 import re
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 import anyio
 from anyio import TASK_STATUS_IGNORED
@@ -30,8 +29,6 @@ from bftkit.host.network.listener import (
 )
 from bftkit.host.network.quotas import TimeQuota
 from bftkit.host.network.socket_stream import DirectStream
-
-T = TypeVar("T")
 
 _LOGGER = logging.getLogger("bftkit.node")
 
@@ -64,9 +61,9 @@ class MonitoringServer:
     def __init__(
         self,
         listen_address: str,
-        page: Callable[[], bytes | Awaitable[bytes]],
-        why_not_live: Callable[[], str | Awaitable[str]],
-        why_not_ready: Callable[[], str | Awaitable[str]],
+        page: Callable[[], bytes],
+        why_not_live: Callable[[], str],
+        why_not_ready: Callable[[], str],
         node: str = "",
     ) -> None:
         """Configure the server to listen at "host:port".
@@ -118,7 +115,8 @@ class MonitoringServer:
             return
         method, path = found.groups() if (found := _REQUEST.match(first_bytes(accepted))) else (b"", b"")
         if path in self._quotas and self._may_compute(path):
-            tasks.start_soon(self._refresh_and_serve, path, accepted, address)
+            self._latest[path] = self._compute(path)
+            tasks.start_soon(self._serve, accepted, address)
             return
         self._refusals.note(address[0], "too many connections")
         header, body = self._latest[path] if path in self._probes else self._busy
@@ -132,16 +130,6 @@ class MonitoringServer:
         self._quotas[path].charge(ANSWER_S)
         return True
 
-    async def _refresh_and_serve(self, path: bytes, accepted: socket.socket, address: tuple[str, int]) -> None:
-        try:
-            # The request has used up the quota, so the response must be renewed even if the client has left.
-            with anyio.move_on_after(REQUEST_TIMEOUT_S):
-                self._latest[path] = await self._compute(path)
-        except BaseException:
-            accepted.close()
-            raise
-        await self._serve(accepted, address)
-
     async def _serve(self, accepted: socket.socket, address: tuple[str, int]) -> None:
         try:
             stream = await stream_of(accepted)
@@ -154,7 +142,7 @@ class MonitoringServer:
                 with self._waiting_for(address[0]) as reading:
                     head = await _read_head(opened)
                 if not reading.cancelled_caught:
-                    response = await self._answer(head)
+                    response = self._answer(head)
                     with self._waiting_for(address[0]):
                         await opened.send(response)
         except (OSError, anyio.EndOfStream, anyio.BrokenResourceError, anyio.ClosedResourceError):
@@ -178,32 +166,28 @@ class MonitoringServer:
             finally:
                 self._waiting.pop(scope, None)
 
-    async def _answer(self, head: bytes) -> bytes:
+    def _answer(self, head: bytes) -> bytes:
         words = head.split(b"\r\n", 1)[0].split(b" ")
         if len(words) != 3 or not words[2].startswith(b"HTTP/1."):
             return b"".join(_response("400 Bad Request", b"not an HTTP request\n"))
         if words[0] not in (b"GET", b"HEAD"):
             return b"".join(_response("405 Method Not Allowed", b"only GET and HEAD\n"))
-        header, body = await self._get(words[1].split(b"?", 1)[0])
+        header, body = self._get(words[1].split(b"?", 1)[0])
         return header + body if words[0] == b"GET" else header
 
-    async def _get(self, path: bytes) -> tuple[bytes, bytes]:
+    def _get(self, path: bytes) -> tuple[bytes, bytes]:
         if path not in self._quotas:
             return _response("404 Not Found", b"not found; try /livez, /readyz or /metrics\n")
         if self._may_compute(path):
-            self._latest[path] = await self._compute(path)
+            self._latest[path] = self._compute(path)
         return self._latest[path]
 
-    async def _compute(self, path: bytes) -> tuple[bytes, bytes]:
+    def _compute(self, path: bytes) -> tuple[bytes, bytes]:
         if path == b"/metrics":
-            return _response("200 OK", await _result(self._page()), _METRICS_TYPE)
-        if reason := await _result(self._probes[path]()):
+            return _response("200 OK", self._page(), _METRICS_TYPE)
+        if reason := self._probes[path]():
             return _response("503 Service Unavailable", f"{reason}\n".encode())
         return _response("200 OK", b"ok\n")
-
-
-async def _result(value: T | Awaitable[T]) -> T:
-    return await value if isinstance(value, Awaitable) else value
 
 
 async def _read_head(stream: DirectStream) -> bytes:

@@ -195,10 +195,6 @@ class Changes:
         self._handle(GoverningPaused(self._parts.clock.now_ms(), duration_ms))
         return b""
 
-    def _is_own(self, asker: ClientConnection | None) -> bool:
-        settings = self.replica.settings
-        return asker is None or asker.authority == settings.membership.replicas[settings.own].authority
-
     def _require_effect(self, command: OperatorsCommand, asker: ClientConnection | None = None) -> None:
         problem = self.problem(command)
         if problem is not None:
