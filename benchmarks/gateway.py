@@ -39,7 +39,7 @@ P = TypeVar("P", bound=Protocol)
 
 ROOT = Path(__file__).resolve().parents[1]
 TOKENS = 8
-"""Number of API tokens: enough that the gateway's CPU, not the per-token rate limit, is the bottleneck."""
+"""Number of API tokens: enough that the gateway's CPU, not the limits of one token, is the bottleneck."""
 SOCKET_BYTES = 65_536
 """Write buffer size at which requests for a connection are skipped."""
 

@@ -46,8 +46,8 @@ def test_an_engine_that_imports_a_module_of_an_extra_names_it(monkeypatch):
 
 @pytest.mark.parametrize("verb", [["demo"], ["up", "."]])
 def test_the_live_page_names_its_extra_before_anything_starts(verb, monkeypatch, capsys):
-    monkeypatch.setitem(sys.modules, "h11", None)
+    monkeypatch.setitem(sys.modules, "uvicorn", None)
     monkeypatch.setattr(sys, "argv", ["bftkit", *verb, "--web"])
     with pytest.raises(SystemExit, match="2"):
         main()
-    assert "--web needs h11, which is not installed: pip install 'bftkit[web]'" in capsys.readouterr().err
+    assert "--web needs uvicorn, which is not installed: pip install 'bftkit[web]'" in capsys.readouterr().err

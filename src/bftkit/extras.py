@@ -5,7 +5,6 @@ from importlib.util import find_spec
 EXTRAS = {
     "click": "cli",
     "distributed": "dask",
-    "h11": "web",
     "matplotlib": "plots",
     "opentelemetry": "otel",
     "pkcs11": "hsm",
@@ -14,6 +13,7 @@ EXTRAS = {
     "rich_click": "cli",
     "starlette": "web",
     "time_machine": "cli",
+    "uvicorn": "web",
     "uvloop": "fast",
     "websockets": "web",
 }

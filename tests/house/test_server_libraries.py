@@ -1,4 +1,4 @@
-"""The gateway uses only the documented modules of its HTTP libraries, and nothing of uvicorn."""
+"""The gateway uses only the documented modules of its HTTP libraries."""
 
 import ast
 from collections.abc import Iterable, Iterator
@@ -8,10 +8,7 @@ import pytest
 from tests.house.sources import ROOT, Source, check, product
 
 LIBRARIES = {"h11", "uvicorn", "websockets"}
-DOCUMENTED = {
-    "h11",
-    *(f"websockets.{name}" for name in ("datastructures", "exceptions", "frames", "http11", "protocol", "server")),
-}
+DOCUMENTED = {"uvicorn"}
 
 
 def private_imports(sources: Iterable[Source]) -> Iterator[str]:
@@ -24,11 +21,11 @@ def private_imports(sources: Iterable[Source]) -> Iterator[str]:
 
 
 def test_only_documented_modules_are_imported():
-    check(private_imports(product()), "Use the library's documented API (decision 0126):")
+    check(private_imports(product()), "Use the library's documented API (decision 0135):")
 
 
 @pytest.mark.parametrize(
-    "line", ["from uvicorn.server import ServerState", "import h11._util", "from h11 import _util"]
+    "line", ["from uvicorn.server import ServerState", "import h11._util", "from uvicorn import _types"]
 )
 def test_a_private_import_is_reported(line):
     assert list(private_imports([Source(ROOT / "src/bftkit/web/a.py", line)]))

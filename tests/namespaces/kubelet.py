@@ -45,13 +45,13 @@ def project(directory: Path, files: dict[str, str], mode: int, group: int) -> No
 
 
 class Pod:
-    """A pod with one container, after its init containers."""
+    """A pod after its init containers. Only the first container is probed and restarted."""
 
     def __init__(
         self, pod: dict[str, Any], directory: Path, network: Network, number: int, plane: ControlPlane
     ) -> None:
         self.metadata, self.spec = pod["metadata"], pod["spec"]
-        (self.container,) = self.spec["containers"]
+        self.container, *self._sidecars = self.spec["containers"]
         self._plane, self._inits = plane, list(self.spec.get("initContainers", ()))
         self.directory = directory / f"{self.metadata['name']}.{number}"
         (self.directory / "root").mkdir(parents=True)
@@ -63,6 +63,7 @@ class Pod:
         """How often each probe has succeeded in this run of the container."""
         self._failed, self._due = Counter[str](), dict[str, float]()
         self._process: subprocess.Popen | None = None
+        self._sidecar_processes: list[subprocess.Popen] = []
 
     def mount(self, secrets: dict[str, Any], claims: dict[str, Any]) -> None:
         group = self.spec["securityContext"]["fsGroup"]
@@ -78,6 +79,10 @@ class Pod:
                 project(directory, secrets[secret["secretName"]]["data"], secret["defaultMode"], group)
             if "projected" in volume and not any(directory.iterdir()):
                 self._write_account(directory, *volume["projected"]["sources"])
+            if "configMap" in volume and not any(directory.iterdir()):
+                maps = self._plane.items(f"/api/v1/namespaces/{self.metadata['namespace']}/configmaps")
+                for name, text in maps[volume["configMap"]["name"]]["data"].items():
+                    (directory / name).write_text(text)
             self.volumes[volume["name"]] = directory
 
     def _write_account(self, directory: Path, token: dict[str, Any], authority: dict[str, Any]) -> None:
@@ -87,7 +92,7 @@ class Pod:
         for name, text in files.items():
             (directory / name).write_text(text)
 
-    def _start(self, container: dict[str, Any], secrets: dict[str, Any]) -> None:
+    def _start(self, container: dict[str, Any], secrets: dict[str, Any]) -> subprocess.Popen:
         environment = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/usr/sbin"} | self._plane.service
         for variable in container.get("env", ()):
             match variable.get("valueFrom"):
@@ -108,16 +113,16 @@ class Pod:
         command = self.namespace.command("unshare", "--mount", "--pid", "--kill-child", "sh", "-ec", "\n".join(lines))
         command += ["sh", *container["command"], *container.get("args", ())]
         with (self.directory / "log").open("a") as log:
-            self._process = subprocess.Popen(
+            return subprocess.Popen(
                 command, cwd=self.directory, env=environment, stdout=log, stderr=log, start_new_session=True
             )
 
     def signal(self, number: int) -> bool:
-        """Send a signal to the container; return whether it still runs."""
-        if self._process is None or self._process.poll() is not None:
-            return False
-        os.killpg(self._process.pid, number)
-        return True
+        """Send a signal to the containers; return whether any still runs."""
+        running = [each for each in (self._process, *self._sidecar_processes) if each and each.poll() is None]
+        for process in running:
+            os.killpg(process.pid, number)
+        return bool(running)
 
     def keep(self, secrets: dict[str, Any]) -> str:
         """Start, probe or restart the container; return the pod's phase."""
@@ -134,7 +139,9 @@ class Pod:
             return "Failed" if self.exit_codes[0] else "Succeeded"
         if self._process is None:
             if time.monotonic() >= self._due.get("start", 0):
-                self._start([*self._inits, self.container][0], secrets)
+                self._process = self._start([*self._inits, self.container][0], secrets)
+                if not self._inits and all(each.poll() is not None for each in self._sidecar_processes):
+                    self._sidecar_processes = [self._start(each, secrets) for each in self._sidecars]
         elif "startupProbe" in self.container and not self.passed["startupProbe"]:
             self._probe("startupProbe")
         else:

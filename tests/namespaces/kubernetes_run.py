@@ -140,7 +140,8 @@ class Run:
         assert {client.within(PATIENCE_S).call(Dict.get, key) for key in keys} == {"kept"}
         self.pod("prod-gateway")
         headers = {"Authorization": f"Bearer {self.page.shell('echo $TOKEN').strip()}"}
-        url = f"http://prod-gateway.prod.svc:8080/api/v1/queries/get?key={keys[-1]}"
+        # The name resolves to the pod here, so the service does not translate its port.
+        url = f"http://prod-gateway.prod.svc:8443/api/v1/queries/get?key={keys[-1]}"
         wait_for("the gateway", lambda: HTTP.get(url, headers=headers).json().get("result") == "kept")
         self.pod("prod-o1-0")
         query = f"bftkit query get {keys[-1]} --cluster prod --observer prod-o1-0.prod.prod.svc:27101"

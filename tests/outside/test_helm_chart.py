@@ -23,7 +23,7 @@ SHOP = "/api/v1/namespaces/shop"
 OWN_VALUES = {
     "image": "images.example/shop:1",
     "backup": {"operatorSecret": "operator"},
-    "gateway": {"tlsSecret": "tls"},
+    "gateway": {"tlsSecret": "tls", "trustedNetworks": ["10.1.0.0/16"]},
     "node": {"env": {"BFTKIT_HISTORY__MAX_BYTES": 10**9, "BFTKIT_AUDIT__ENABLED": False}},
 }
 
@@ -76,6 +76,9 @@ def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path, m
         assert pod["spec"]["automountServiceAccountToken"] is False
         assert pod["spec"]["enableServiceLinks"] is False
         assert "account" not in [each["name"] for each in pod["spec"]["containers"][0]["volumeMounts"]]
+    configured = objects["ConfigMap", "prod-gateway"]["data"]["nginx.conf"]
+    assert configured.count(trusted := "10.1.0.0/16 1;\n        ") == 2
+    assert configured.replace(trusted, "") == (prod / "nginx.conf").read_text()
     assert objects["PodDisruptionBudget", "prod"]["spec"]["minAvailable"] == 5
     environment = {each["name"]: each.get("value") for each in pods["prod-n0"]["spec"]["containers"][0]["env"]}
     assert (environment["BFTKIT_HISTORY__MAX_BYTES"], environment["BFTKIT_AUDIT__ENABLED"]) == ("1000000000", "false")

@@ -147,11 +147,11 @@ def token_of_eve(directory: Path) -> str:
 
 
 @asynccontextmanager
-async def site_of(directory: Path, client: Client, most: int = 100, **settings: Any) -> AsyncIterator[Site]:
+async def site_of(directory: Path, client: Client, **settings: Any) -> AsyncIterator[Site]:
     headers = bearer(token_of_eve(directory))
     gateway = app(client, settings=GatewaySettings(**{"timeout_s": 60} | settings))
     async with (
-        serving(gateway, "127.0.0.1:0", max_connections=most) as url,
+        serving(gateway, "127.0.0.1:0") as url,
         httpx.AsyncClient(base_url=f"{url}/api/v1", headers=headers, timeout=90, verify=False) as http,
     ):
         yield Site(client, gateway, url, http)

@@ -1,25 +1,21 @@
-"""Commands, queries, blocks and proofs over HTTP, and the limits of the server."""
+"""Commands, queries, blocks and proofs over HTTP."""
 
 import json
-import socket
 import ssl
-from contextlib import AsyncExitStack, suppress
 
 import anyio
 import httpx
 import pytest
 import trustme
 from starlette.applications import Starlette
-from starlette.background import BackgroundTask
-from starlette.responses import Response, StreamingResponse
-from starlette.routing import Mount, Route
+from starlette.routing import Mount
 
 from bftkit import Client, ConfigurationError
 from bftkit.app.typed.row_proof import RowProof
 from bftkit.cli.options import as_plain
 from bftkit.web import GatewaySettings, Right, Tokens, app, serving
 from bftkit.web.page import sampler
-from tests.web.market import Market, OddMarket, Offer, bearer, code_of, running, site_of, token_of_eve, until
+from tests.web.market import Market, OddMarket, Offer, bearer, code_of, running, site_of, token_of_eve
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 JSON = {"Content-Type": "application/json"}
@@ -199,77 +195,6 @@ async def test_what_would_open_the_cluster_is_refused(directory, client, tmp_pat
     ]:
         with pytest.raises(ConfigurationError, match=text):
             await serving(app(client), listen, tls=tls).__aenter__()
-
-
-async def heard_until_closed(url: str, request: bytes) -> bytes:
-    heard = b""
-    async with await anyio.connect_tcp("127.0.0.1", httpx.URL(url).port) as connection:
-        await connection.send(request)
-        with anyio.fail_after(30):
-            try:
-                while True:
-                    heard += await connection.receive()
-            except (anyio.EndOfStream, anyio.BrokenResourceError):
-                return heard
-
-
-async def test_a_slow_head_and_a_slow_body_end_their_connections(directory, client):
-    async with site_of(directory, client, timeout_s=0.2) as site:
-        assert await heard_until_closed(site.url, b"GET / HT") == b""
-        head = b"POST /api/v1/queries/page HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{"
-        assert (await heard_until_closed(site.url, head)).startswith(b"HTTP/1.1 408")
-
-
-async def test_a_peer_that_reads_nothing_is_cut_off(client):
-    ended = []
-
-    async def endless(request):
-        async def chunks():
-            while True:
-                yield bytes(1 << 20)
-                await anyio.lowlevel.checkpoint()
-
-        return StreamingResponse(chunks(), background=BackgroundTask(ended.append, True))
-
-    gateway = app(client, settings=GatewaySettings(timeout_s=0.1), routes=[Route("/endless", endless)])
-    async with serving(gateway, "127.0.0.1:0") as url:
-        with socket.create_connection(("127.0.0.1", httpx.URL(url).port)) as peer:
-            peer.sendall(b"GET /endless HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            await until(lambda: ended)
-
-
-async def test_requests_that_wait_behind_another_stay_in_the_socket(client):
-    handled, taken = [], 0
-
-    async def note(request):
-        handled.append(await request.body())
-        await anyio.lowlevel.checkpoint()
-        return Response(status_code=204)
-
-    requests = b"POST /note HTTP/1.1\r\nHost: localhost\r\nContent-Length: 999\r\n\r\n" + bytes(999)
-    async with serving(app(client, routes=[Route("/note", note, methods=["POST"])]), "127.0.0.1:0") as url:
-        with socket.create_connection(("127.0.0.1", httpx.URL(url).port)) as peer, anyio.fail_after(60):
-            peer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
-            peer.setblocking(False)
-            while len(handled) < 300:
-                with suppress(BlockingIOError):
-                    taken += peer.send((requests * 100)[taken % len(requests) :])
-                await anyio.lowlevel.checkpoint()
-    assert taken < 1 << 20
-
-
-async def test_connections_without_a_token_evict_only_each_other(directory, client):
-    async with site_of(directory, client, most=3, require_token=True) as site:
-        async with site.stream("/events") as messages, AsyncExitStack() as flood:
-            await anext(messages)
-            for _ in range(5):
-                peer = await flood.enter_async_context(await anyio.connect_tcp("127.0.0.1", site.http.base_url.port))
-                await peer.send(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-                await peer.receive()
-            height = await site.deposit("flooded")
-            while (await anext(messages)).get("height") != height:
-                pass
-        await until(lambda: not site.gateway._streams._readers)
 
 
 async def test_without_a_quorum_the_status_says_whether_a_command_may_have_run(tmp_path):

@@ -1,23 +1,24 @@
 """Who is admitted, with which rights."""
 
-import anyio
 import pytest
 from starlette.requests import HTTPConnection
 
 from bftkit import ConfigurationError
 from bftkit.web import GatewaySettings, Right, Tokens
-from bftkit.web.guard import RATES_KEPT, Admission, AnonymousTurns, ConcurrencyLimit, Guard
+from bftkit.web.guard import Guard, check_head
 from bftkit.web.problems import HttpProblem
 
 
 def outcome(guard, peer="127.0.0.1", query="", **headers):
     pairs = [
-        (name.replace("_", "-").encode(), text.encode()) for name, text in ({"host": "localhost:80"} | headers).items()
+        (name.replace("_", "-").encode(), text.encode())
+        for name, text in ({"host": "localhost:80"} | headers).items()
+        if text is not None
     ]
+    scope = {"type": "http", "path": "/", "client": (peer, 1), "headers": pairs, "query_string": query.encode()}
     try:
-        admission = guard.admit(
-            HTTPConnection({"type": "http", "client": (peer, 1), "headers": pairs, "query_string": query.encode()})
-        )
+        check_head(scope)
+        admission = guard.admit(HTTPConnection(scope))
     except HttpProblem as problem:
         return problem.code.status
     return sorted(admission.rights)
@@ -30,7 +31,7 @@ def guard_of(tokens=None, **settings):
 def test_only_this_machine_reads_without_a_token_and_never_writes():
     guard = guard_of(hosts=("shop.example",))
     assert outcome(guard) == outcome(guard, "::1", host="[::1]:80") == ["blocks", "events", "read"]
-    assert outcome(guard, "10.0.0.1") == []
+    assert outcome(guard, "10.0.0.1") == outcome(guard, host=None) == []
     assert outcome(guard, host="shop.example") == outcome(guard, x_forwarded_for="10.0.0.1") == []
     assert outcome(guard_of(require_token=True)) == []
 
@@ -44,36 +45,26 @@ def test_an_image_or_script_of_another_site_reads_nothing():
 
 def test_requests_without_any_right_take_no_place_of_a_token():
     tokens = Tokens()
-    text, guard = tokens.add("eve", [Right.READ]), guard_of(tokens, calls=2)
-    assert [outcome(guard, peer) for peer in "abc"] == [[], [], 503]
+    text, guard = tokens.add("eve", [Right.READ]), guard_of(tokens, calls=1)
+    assert [outcome(guard, peer) for peer in "ab"] == [[], 429]
     assert outcome(guard, "d", authorization=f"Bearer {text}") == ["read"]
 
 
-def test_an_ipv6_network_counts_as_one_address():
-    guard = guard_of(calls=2)
-    assert [outcome(guard, peer) for peer in ("2001:db8::1", "2001:db8::2", "2001:db8:0:1::1")] == [[], 429, []]
+def test_a_head_that_is_expensive_to_decode_is_refused_before_it_is_decoded():
+    guard, international = guard_of(), "à" * 100 + "@127.0.0.1"
+    assert outcome(guard, query="%&" * 7_600) == outcome(guard, query="a" * 17_000) == 413
+    assert outcome(guard, cookie="a" * 17_000) == outcome(guard, **{f"h{n}": "" for n in range(300)}) == 413
+    assert outcome(guard, host=international) == outcome(guard, origin=f"http://{international}") == 400
+    assert outcome(guard, host="a." * 200) == 400
 
 
-@pytest.mark.anyio
-async def test_a_flood_without_a_token_waits_behind_other_users():
-    turns, tokens, served, done = AnonymousTurns(2, 600), Tokens(), [], anyio.Event()
-    token = tokens.find(tokens.add("eve", [Right.RELAY]))
-
-    async def request(user: str) -> None:
-        async with turns.turn(Admission(user, token if user == "T" else None, frozenset(), ConcurrencyLimit(2, ""))):
-            served.append(user)
-            await done.wait()
-
-    async with anyio.create_task_group() as tasks:
-        for user in "aaabbcT":
-            tasks.start_soon(request, user)
-            await anyio.wait_all_tasks_blocked()
-        assert served == list("abT")
-        turns._timeout_s = 0
-        with pytest.raises(HttpProblem, match="without a token"):
-            await request("d")
-        done.set()
-    assert (len(served), turns._turns._by_user) == (7, {})
+def test_a_query_string_is_not_decoded_to_find_its_token():
+    tokens = Tokens()
+    query = f"a={'%' * 15_000}&access_token={tokens.add('eve')}".encode()
+    headers = [(b"host", b"localhost"), (b"accept", b"text/event-stream")]
+    undecodable = type("Request", (HTTPConnection,), {"query_params": None})
+    request = undecodable({"type": "http", "headers": headers, "query_string": query})
+    assert guard_of(tokens).admit(request).user.name == "eve"
 
 
 def test_another_name_is_refused():
@@ -98,13 +89,14 @@ def test_a_token_has_its_rights_and_stands_in_the_url_of_streams_only():
     assert outcome(guard, query=f"access_token={text}", accept="text/event-stream") == ["write"]
 
 
-@pytest.mark.full
-def test_the_rate_counts_for_each_address_with_guesses_of_tokens_and_in_bounded_memory():
-    guard = guard_of(rate=0.001, calls=10**6)
-    assert [outcome(guard, authorization="Bearer guess") for _ in range(2)] == [401, 429]
-    for number in range(RATES_KEPT + 1):
-        assert outcome(guard, f"peer {number}") == []
-    assert len(guard._paid_until) == RATES_KEPT
+def test_each_token_has_a_rate_and_guesses_use_up_none():
+    tokens = Tokens()
+    eve, bob = (f"Bearer {tokens.add(name, [Right.READ])}" for name in ("eve", "bob"))
+    guard = guard_of(tokens, rate=0.001, require_token=True)
+    assert [outcome(guard, authorization=f"Bearer guess{number}") for number in range(3)] == [401] * 3
+    assert [outcome(guard, authorization=each) for each in (eve, eve, bob)] == [["read"], 429, ["read"]]
+    assert [outcome(guard, peer) for peer in "ab"] == [[], 429]
+    assert list(guard.users) == ["eve", "bob", "(anonymous)"]
 
 
 def test_a_refusal_for_the_rate_says_when_to_come_back():
@@ -116,9 +108,12 @@ def test_a_refusal_for_the_rate_says_when_to_come_back():
     assert 600 < int(refusal.value.response().headers["retry-after"]) <= 1_000
 
 
-def test_one_user_gets_half_of_the_places():
-    guard = guard_of(calls=4)
-    assert [outcome(guard, peer) for peer in "aaabbc"] == [[], [], 429, [], [], 503]
+def test_one_token_gets_half_of_the_places_and_is_named_once_in_the_log(caplog):
+    tokens = Tokens()
+    texts = {name: f"Bearer {tokens.add(name, [])}" for name in "abc"}
+    guard = guard_of(tokens, calls=4, require_token=True)
+    assert [outcome(guard, authorization=texts[name]) for name in "aaaabbc"] == [[], [], 429, 429, [], [], 503]
+    assert caplog.messages == ["the token a has reached its limit at the gateway: calls"]
 
 
 def test_a_running_gateway_follows_its_file(tmp_path):
@@ -178,10 +173,3 @@ def test_tokens_return_after_a_transient_read_error(tmp_path, monkeypatch, caplo
         found = [tokens.find(text), tokens.find(text)]
     assert (found, len(caplog.records)) == ([None, None], 1)
     assert tokens.find(text) is not None
-
-
-def test_a_token_in_unparsed_input_counts_only_within_its_rate():
-    tokens = Tokens()
-    text, guard = tokens.add("eve", [Right.READ]), guard_of(tokens, rate=0.001)
-    assert [guard.user_in(f"GET /?access_token={text} ".encode()) for _ in range(2)] == ["the token eve", None]
-    assert outcome(guard, "proxy", authorization=f"Bearer {text}") == ["read"]

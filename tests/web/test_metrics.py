@@ -35,7 +35,8 @@ async def test_requests_replays_refusals_and_streams_are_counted(directory, clie
             seen = await scrape(site.http, site.url)
             await reader.send("a reader must not send messages")
             await reader.wait_closed()
-        assert (await scrape(site.http, site.url))["problems_total malformed"] == 1
+        site.gateway._guard.users["eve"].report("rate")
+        assert (later := await scrape(site.http, site.url))["problems_total malformed"] == 1
     expected = {
         "requests_total /api/v1/commands/{name} 200": 3,
         "requests_total /api/v1/commands/{name} 422": 1,
@@ -46,13 +47,14 @@ async def test_requests_replays_refusals_and_streams_are_counted(directory, clie
         "problems_total key_reused": 1,
         "problems_total unauthorized": 1,
         "problems_total malformed": 0,
-        "in_use connections": 2,
+        "user_in_use streams (loopback)": 1,
+        "user_requests_total eve": 5,
         "in_use streams": 1,
         "in_use calls": 1,
-        "limit connections": 100,
+        "limit calls": 512,
     }
     assert {name: seen.get(name) for name in expected} == expected
-    assert all(any(f"bftkit_gateway_{name}".startswith(each.name) for name in seen) for each in GATEWAY_METRICS)
+    assert all(any(f"bftkit_gateway_{name}".startswith(each.name) for name in seen | later) for each in GATEWAY_METRICS)
 
 
 async def test_a_peer_cannot_choose_a_label(site):
@@ -73,18 +75,18 @@ async def test_a_scrape_needs_the_read_permission(directory, client):
             assert (await site.http.get(f"{site.url}/metrics", headers=headers)).status_code == status
 
 
-async def test_the_metrics_address_serves_only_metrics_even_at_the_connection_limit(client, free_tcp_port):
+async def test_the_metrics_address_serves_only_metrics_and_probes(client, free_tcp_port):
     gateway, address = (
         app(client, settings=GatewaySettings(require_token=True, timeout_s=60)),
         f"127.0.0.1:{free_tcp_port}",
     )
     async with (
-        serving(gateway, "127.0.0.1:0", max_connections=1, metrics_listen=address) as url,
-        await anyio.connect_tcp("127.0.0.1", httpx.URL(url).port),
+        serving(gateway, "127.0.0.1:0", metrics_listen=address) as url,
         httpx.AsyncClient(timeout=60, verify=False) as http,
     ):
         (await http.get(f"{url}/livez")).raise_for_status()
-        assert (await scrape(http, f"http://{address}"))["connections_ended_total limit"] == 1
+        (await http.get(f"http://{address}/livez")).raise_for_status()
+        assert (await scrape(http, f"http://{address}"))["requests_total /livez 200"] == 1
         assert (await http.get(f"http://{address}/api/v1/cluster")).status_code == 404
 
 

@@ -80,36 +80,3 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
                     other.within(60).relay(Coins.pay, unlucky)
 
         await anyio.to_thread.run_sync(relay_again)
-
-
-@pytest.mark.parametrize("stalls_in", ["receive", "send"])
-async def test_slow_peers_cannot_hold_all_slots_for_requests_without_a_token(tmp_path, stalls_in):
-    async def post(peer: str) -> None:
-        async def receive():
-            if peer != "honest" and stalls_in == "receive":
-                await anyio.sleep_forever()
-            return {"type": "http.request", "body": payment.encode() if peer == "honest" else b""}
-
-        async def send(message):
-            if peer != "honest" and stalls_in == "send":
-                await anyio.sleep_forever()
-            statuses.setdefault(peer, message.get("status"))
-
-        scope = {"type": "http", "method": "POST", "path": "/api/v1/transactions", "query_string": b""}
-        await site.gateway(scope | {"client": (peer, 1), "headers": [(b"host", b"localhost")]}, receive, send)
-
-    statuses: dict[str, int] = {}
-    async with (
-        running(tmp_path, Coins, "raft", 1),
-        Client.open(tmp_path) as client,
-        site_of(tmp_path, client, open_relay=True, calls=4) as site,
-        anyio.create_task_group() as tasks,
-    ):
-        payment = sign_transaction(ANN, client.cluster_id, Coins.pay, {"to": b"x", "amount": 1})
-        for peer in "abbc":
-            tasks.start_soon(post, peer)
-        await anyio.wait_all_tasks_blocked()
-        await post("honest")
-        tasks.cancel_scope.cancel()
-    assert statuses == {"honest": 200} | ({"b": 429} if stalls_in == "receive" else {})
-    assert site.gateway._guard.without_rights.taken == 0

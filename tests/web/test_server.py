@@ -1,293 +1,163 @@
-"""The gateway's HTTP server, tested with raw connections and without a cluster."""
+"""The gateway under uvicorn, tested with raw connections: health checks, slow peers, and an orderly stop."""
 
-import logging
-import re
+import json
+import signal
 import socket
-import ssl
-import struct
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import anyio
+import httpx
 import pytest
-import trustme
 from anyio.streams.buffered import BufferedByteStream
-from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
-from starlette.websockets import WebSocket
+from starlette.routing import Route
+from websockets.exceptions import ConnectionClosed
 
-from bftkit.extras import missing_extra
-from bftkit.host.platform import raise_open_file_limit
-from bftkit.web import websocket_exchange
-from bftkit.web.metrics import ConnectionCounts
-from bftkit.web.peer_socket import ConnectionEnd
-from bftkit.web.server import HttpServer
-from bftkit.web.upstream import WRITE_FRAMES
-from tests.web.market import until
+from bftkit import Client, ConfigurationError
+from bftkit.web import GatewaySettings, Right, Tokens, app, serving, users
+from tests.web.market import Market, bearer, running, site_of, token_of_eve, until
+from tests.web.test_streams import socket_of
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
-POST = b"POST / HTTP/1.1\r\nHost: a\r\n"
-LAST = POST + b"Connection: close\r\n\r\n"
-CHUNKED = POST + b"Transfer-Encoding: chunked\r\n"
-UPGRADE = (
-    b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
-    b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
-)
-MASK = bytes(4)
-BLANK = b" \t" * 2_000
-
-
-@pytest.fixture(params=["asyncio", "trio", *(["uvloop"] if missing_extra("", "uvloop") is None else [])])
-def anyio_backend(request):
-    return ("asyncio", {"use_uvloop": True}) if request.param == "uvloop" else request.param
-
-
-@pytest.fixture(autouse=True)
-def no_error_is_logged(caplog):
-    yield
-    assert not [record for record in caplog.get_records("call") if record.levelno >= logging.WARNING]
-
-
-@pytest.fixture(scope="module")
-def tls():
-    authority, server, client = (
-        trustme.CA(),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-    )
-    authority.issue_cert("127.0.0.1").configure_cert(server)
-    authority.configure_trust(client)
-    return server, client
-
-
-async def echo(scope, receive, send):
-    if scope["type"] == "websocket":
-        await WebSocket(scope, receive, send).accept()
-        while (await receive())["type"] != "websocket.disconnect":
-            pass
-    elif scope["path"] == "/unread":
-        await Response(b"unread", 403)(scope, receive, send)
-    else:
-        with suppress(ClientDisconnect):
-            await Response(await Request(scope, receive).body())(scope, receive, send)
-
 
 @asynccontextmanager
-async def served(app=echo, timeout_s=600, tls=None):
-    counts = ConnectionCounts(1_000)
-    async with HttpServer(app, counts, timeout_s, tls).listening("127.0.0.1:0") as port:
-        with anyio.fail_after(60):
-            yield port, counts
-        await until(lambda: not counts.open)
-
-
-@asynccontextmanager
-async def sent(port, data, tls=None):
-    async with await anyio.connect_tcp("127.0.0.1", port, **({"ssl_context": tls} if tls else {})) as stream:
-        await stream.send(data)
+async def sent(url, data):
+    async with await anyio.connect_tcp("127.0.0.1", httpx.URL(url).port) as stream:
+        await stream.send(data.encode("latin-1"))
         yield BufferedByteStream(stream)
 
 
-async def rest_of(stream):
-    return b"".join([chunk async for chunk in stream])
+async def status_of(peer):
+    with anyio.fail_after(60):
+        return int((await peer.receive_until(b"\r\n\r\n", 9_999)).split()[1])
 
 
-REQUESTS = {
-    "pipelined": ((POST + b"\r\n") * 2, [200, 200, 200]),
-    "chunked": (CHUNKED + b"\r\n1\r\na\r\n0\r\n\r\n", [200, 200]),
-    "a request in an unread body": (
-        b"POST /unread HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%s" % (len(UPGRADE), UPGRADE),
-        [403, 200],
-    ),
-    "a body that was not invited": (
-        b"POST /unread HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n",
-        [403],
-    ),
-    "HEAD": (b"HEAD /unread HTTP/1.1\r\nHost: a\r\n\r\n", [403, 200]),
-    "HTTP/1.0": (b"GET / HTTP/1.0\r\n\r\n", [200]),
-    "another upgrade": (POST + b"Connection: Upgrade\r\nUpgrade: h2c\r\n\r\n", [200, 200]),
-    "not HTTP": (POST + b"\r\n\xff\x00\r\n\r\n", [200, 400]),
-    "long headers": (POST + b"A: b\r\n" * 10_000, [431]),
-    "many headers": (POST + b"A:\n" * 2_000 + b"\r\n", [431]),
-    "a blank header": (POST + b"A:" + BLANK + b"\0\r\n\r\n", [431]),
-    "a blank chunk extension": (CHUNKED + b"\r\n1;" + BLANK + b"\n\r\n", [431]),
-    "a blank trailer": (CHUNKED + b"\r\n0\r\nA:" + BLANK + b"\0\r\n\r\n", [431]),
-    "a blank body": (CHUNKED + b"\r\n%x\r\n%s\r\n0\r\n\r\n" % (len(BLANK), BLANK), [200, 200]),
-    "two lengths": (CHUNKED + b"Content-Length: 1\r\n\r\n0\r\n\r\n", [400]),
-    "a malformed chunk": (CHUNKED + b"\r\nzz\r\n", [400]),
-    "data before the upgrade": (UPGRADE, [400]),
-    "a control character in an upgrade": (UPGRADE.replace(b"13", b"1\x013"), [400]),
-}
+def deposit_head(token, length):
+    return (
+        f"POST /api/v1/commands/deposit HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n"
+        f"Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n"
+    )
 
 
-@pytest.mark.parametrize("name", REQUESTS)
-async def test_a_further_request_is_answered_only_if_its_start_is_unambiguous(name):
-    request, statuses = REQUESTS[name]
-    async with served() as (port, _), sent(port, request + LAST) as peer:
-        assert list(map(int, re.findall(rb"HTTP/1.1 (\d+)", await rest_of(peer)))) == statuses
+async def test_health_checks_pass_with_any_host_and_beyond_the_rate_limit(directory, client):
+    async with site_of(directory, client, rate=0.001, require_token=True) as site:
+        for line in ("GET /", "GET /livez", "GET /readyz", "HEAD /readyz", "OPTIONS /readyz", "OPTIONS /"):
+            async with sent(site.url, f"{line} HTTP/1.0\r\n\r\n") as peer:
+                assert (line, await status_of(peer)) == (line, 200)
+        assert (await site.http.get(f"{site.url}/readyz", headers={"Host": "backend"})).status_code == 200
 
 
-async def test_a_large_body_is_invited_and_echoed_over_tls(tls):
-    body = bytes(range(256)) * 30_000
-    head = POST + b"Connection: close\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body)
-    async with served(tls=tls[0]) as (port, _), sent(port, head, tls[1]) as peer:
-        assert await peer.receive_until(b"\r\n\r\n", 999) == b"HTTP/1.1 100 Continue"
+async def test_the_server_leaves_signals_and_forwarded_addresses_alone(directory, client):
+    handler = signal.getsignal(signal.SIGTERM)
+    async with site_of(directory, client) as site:
+        async with sent(site.url, "GET /metrics HTTP/1.1\r\nHost: localhost\r\nX-Forwarded-For: ::1\r\n\r\n") as peer:
+            assert await status_of(peer) == 401
+        assert signal.getsignal(signal.SIGTERM) is handler
+
+
+async def test_serving_on_trio_is_refused(client):
+    with pytest.raises(ConfigurationError, match="asyncio"):
+        await anyio.to_thread.run_sync(lambda: anyio.run(serving(app(client)).__aenter__, backend="trio"))
+
+
+async def test_a_slow_body_times_out(directory, client):
+    request = deposit_head(token_of_eve(directory), 9) + "{"
+    async with site_of(directory, client, timeout_s=0.2) as site, sent(site.url, request) as peer:
+        assert await status_of(peer) == 408
+
+
+async def test_a_token_that_is_withdrawn_before_its_body_arrives_calls_nothing(site, directory):
+    tokens, body = Tokens.of_client(directory), b'{"name": "late", "amount": 1}'
+    async with sent(site.url, deposit_head(tokens.add("late"), len(body))) as peer:
+        await until(lambda: site.gateway._guard.calls.taken)
+        tokens.withdraw("late")
         await peer.send(body)
-        assert (await rest_of(peer)).endswith(body)
+        assert await status_of(peer) == 401
 
 
-@pytest.mark.parametrize("start", [LAST[:5], CHUNKED + b"\r\n", UPGRADE], ids=["headers", "body", "WebSocket"])
-async def test_a_reset_behind_data_frees_the_connection(start):
-    counts = ConnectionCounts(1)
-    async with HttpServer(echo, counts, 600).listening("127.0.0.1:0") as port:
-        with socket.create_connection(("127.0.0.1", port)) as peer:
-            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            peer.sendall(start)
-            await until(lambda: counts.open)
-            await anyio.wait_all_tasks_blocked()
-            peer.sendall(b"1")
-        for _ in range(300):
-            await anyio.sleep(0.01 * counts.open)
-        assert not counts.open
+@pytest.mark.parametrize("cause", ["stalled", "withdrawn"])
+async def test_an_unread_response_counts_as_a_call_until_its_peer_is_cut_off(client, cause):
+    tokens, body = Tokens(), bytes(16 << 20)
+    settings = GatewaySettings(timeout_s=0.1 if cause == "stalled" else 600, calls=2)
+    gateway = app(client, tokens=tokens, settings=settings, routes=[Route("/large", Response(body))])
+    text, calls = tokens.add("eve", [Right.READ]), gateway._guard.calls
+    async with serving(gateway, "127.0.0.1:0") as url, httpx.AsyncClient(timeout=60, verify=False) as http:
+        with socket.create_connection(("127.0.0.1", httpx.URL(url).port)) as peer:
+            peer.sendall(f"GET /large HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {text}\r\n\r\n".encode())
+            await until(lambda: gateway._guard.users)
+            if cause == "withdrawn":
+                assert (await http.get(f"{url}/large", headers=bearer(text))).status_code == 429
+                assert (await http.get(f"{url}/large")).content == body
+                tokens.withdraw("eve")
+                peer.setblocking(False)
+                while calls.taken:
+                    with suppress(BlockingIOError):
+                        peer.recv(65_536)
+                    await anyio.lowlevel.checkpoint()
+            await until(lambda: not calls.taken)
+    assert gateway._guard.users["eve"].limited["reading"] == 1
 
 
-@pytest.mark.parametrize("path", [b"/", b"/unread"])
-async def test_other_tasks_run_while_tiny_chunks_are_parsed(path):
-    request, turns = CHUNKED.replace(b"/", path, 1) + b"\r\n" + b"1\r\na\r\n" * 5_000, 0
-    async with served() as (port, counts), sent(port, request) as peer:
-        await peer.send_eof()
-        while not counts.ended[ConnectionEnd.CLOSED]:
-            turns += 1
-            await anyio.lowlevel.checkpoint()
-    assert turns >= 20
+async def test_the_calls_and_streams_of_an_expensive_token_wait_until_it_is_withdrawn(directory, client, monkeypatch):
+    tokens = Tokens.of_client(directory)
+    hostile = bearer(tokens.add("expensive"))
+    async with site_of(directory, client) as site, site.stream("/events", **hostile) as messages:
+        await anext(messages)
+        with monkeypatch.context() as patch:
+            patch.setattr(users, "CPU_SHARE", 1e-9)
+            await site.http.get("/nothing", headers=hostile)
+        await site.deposit("progress")
+        await until(lambda: site.gateway._guard.users["expensive"].limited["cpu"])
+        tokens.withdraw("expensive")
+        assert [each["type"] async for each in messages] == ["problem"]
 
 
-async def test_a_request_that_arrives_with_the_close_alert_is_answered(tls):
-    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    session = tls[1].wrap_bio(incoming, outgoing, server_hostname="127.0.0.1")
-    async with served(tls=tls[0]) as (port, _), await anyio.connect_tcp("127.0.0.1", port) as peer:
-        while True:
-            with suppress(ssl.SSLWantReadError):
-                session.write(LAST)
-                break
-            await peer.send(outgoing.read())
-            incoming.write(await peer.receive())
-        with pytest.raises(ssl.SSLWantReadError):
-            session.unwrap()
-        await peer.send(outgoing.read())
-        incoming.write(await rest_of(peer))
-    assert session.read().startswith(b"HTTP/1.1 200")
+async def test_a_stop_answers_the_calls_in_flight_and_ends_the_streams(tmp_path, monkeypatch):
+    """A cancellation leaves the block, as in `up --web`."""
 
+    async def serve(*, task_status):
+        with stop:
+            async with site_of(tmp_path, client) as site:
+                task_status.started(site)
+                await anyio.sleep_forever()
 
-async def test_unfinished_handshakes_do_not_delay_another(tls):
-    raise_open_file_limit(1_024)
-    async with served(tls=tls[0]) as (port, counts):
-        with ExitStack() as silent:
-            for number in range(300):
-                silent.enter_context(socket.create_connection(("127.0.0.1", port))).send(b"\x16" * (number % 2))
-                await anyio.lowlevel.checkpoint()
-            async with sent(port, LAST, tls[1]) as peer:
-                assert (await rest_of(peer)).startswith(b"HTTP/1.1 200")
-            assert counts.open >= 300
-
-
-@pytest.mark.parametrize("start", [b"\x16\x03\x01\x3f\x00", b"GET /"], ids=["handshake", "headers"])
-async def test_trickling_does_not_extend_the_timeout(tls, start):
+    stop, body = anyio.CancelScope(), b'{"name": "a", "amount": 1}'
     async with (
-        served(timeout_s=0.1, tls=None if b"GET" in start else tls[0]) as (port, counts),
-        sent(port, start) as peer,
+        running(tmp_path, Market, "raft", 1),
+        Client.open(tmp_path, sessions=0) as client,
+        anyio.create_task_group() as tasks,
+        AsyncExitStack() as peers,
     ):
-        while not counts.ended[ConnectionEnd.IDLE]:
-            with suppress(anyio.BrokenResourceError):
-                await peer.send(b"a")
-            await anyio.sleep(0.01)
+        site = await tasks.start(serve)
+        reader = await peers.enter_async_context(socket_of(site, "/events"))
+        await reader.recv()
+        head = deposit_head(token_of_eve(tmp_path), len(body))
+        callers = [await peers.enter_async_context(sent(site.url, head)) for _ in range(4)]
+        await until(lambda: site.gateway._guard.calls.taken == 4)
+        stop.cancel()
+        assert json.loads(await reader.recv())["code"] == "unavailable"
+        with pytest.raises(ConnectionClosed, match="4503"):
+            await reader.recv()
+        for caller in callers:
+            await caller.send(body)
+        statuses = [await status_of(caller) for caller in callers]
+        executed = await client.call(Market.balance, "a")
+    assert (statuses, executed) == ([200] * 4, 4)
 
 
-async def test_a_failing_route_is_logged_and_ends_only_its_connection(caplog):
-    async def failing(*_):
-        raise ZeroDivisionError
+async def test_a_stalled_reader_does_not_hold_up_a_stop_and_new_requests_are_refused(directory, client):
+    async def stalling(message):
+        sends.append(message)
+        if len(sends) > 1:
+            await anyio.sleep_forever()
 
-    async with served(failing) as (port, _):
-        for request in (POST + b"\r\n", UPGRADE):
-            async with sent(port, request) as peer:
-                assert (await rest_of(peer)).startswith(b"HTTP/1.1 500")
-    assert [record.exc_info[0] for record in caplog.records] == [ZeroDivisionError] * 2
-    caplog.clear()
-
-
-async def test_input_behind_an_endless_response_stays_in_the_socket():
-    async def endless(scope, receive, send):
-        with running:
-            await receive()
-            await receive()
-
-    running, taken = anyio.CancelScope(), 0
-    async with served(endless) as (port, _):
-        with socket.create_connection(("127.0.0.1", port)) as peer:
-            peer.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
-            peer.sendall(POST + b"\r\n")
-            peer.setblocking(False)
-            for _ in range(500):
-                with suppress(BlockingIOError):
-                    taken += peer.send(bytes(65_536))
-                await anyio.lowlevel.checkpoint()
-        running.cancel()
-    assert taken < 1 << 20
-
-
-@pytest.mark.parametrize(
-    ("frames", "answer"),
-    [
-        (b"\x89\x80" + MASK + b"\x88\x82" + MASK + b"\x03\xe8", rb"\x8a\x00\x88\x02\x03\xe8"),
-        (b"\x82\xfe\x04\x01" + MASK, rb"\x88.\x03\xf1.*"),
-        (b"\x81\x81" + MASK + b"\xff", b""),
-        ((b"\x82\x80" + MASK) * 100, b""),
-    ],
-    ids=["ping and close", "too large", "not UTF-8", "too many messages"],
-)
-async def test_frames_that_end_a_websocket(frames, answer):
-    async with served() as (port, _), sent(port, UPGRADE) as peer:
-        assert (await peer.receive_until(b"\r\n\r\n", 999)).startswith(b"HTTP/1.1 101")
-        await peer.send(frames)
-        assert re.fullmatch(answer, await rest_of(peer), re.DOTALL)
-
-
-async def test_a_websocket_that_ignores_a_ping_is_closed(monkeypatch):
-    monkeypatch.setattr(websocket_exchange, "PING_S", 0.01)
-    async with served() as (port, _), sent(port, UPGRADE) as peer:
-        assert (await rest_of(peer)).endswith(b"\r\n\r\n\x89\x00")
-
-
-async def test_direct_writes_stop_at_a_full_socket_and_arrive_whole():
-    async def filling(scope, receive, send):
-        await WebSocket(scope, receive, send).accept()
-        while scope["extensions"][WRITE_FRAMES](frames := bytes([len(written)]) * 300_001):
-            written.append(frames)
-        await receive()
-
-    written: list[bytes] = []
-    async with served(filling) as (port, _), sent(port, UPGRADE) as peer:
-        await peer.receive_until(b"\r\n\r\n", 999)
-        assert written
-        for frames in written:
-            assert await peer.receive_exactly(len(frames)) == frames
-
-
-async def test_unread_responses_do_not_pile_up_in_the_kernel():
-    answered = 0
-
-    async def large(scope, receive, send):
-        nonlocal answered
-        answered += 1
-        await Response(bytes(100_000))(scope, receive, send)
-
-    async with served(large) as (port, _):
-        with socket.socket() as peer:
-            peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
-            peer.connect(("127.0.0.1", port))
-            peer.sendall((POST + b"\r\n") * 50)
-            await until(lambda: answered)
-            for _ in range(300):
-                await anyio.lowlevel.checkpoint()
-            assert answered < 15
+    scope = {"type": "http", "method": "GET", "path": "/api/v1/events", "query_string": b"", "client": ("::1", 1)}
+    sends = []
+    async with site_of(directory, client, timeout_s=600) as site, anyio.create_task_group() as tasks:
+        tasks.start_soon(site.gateway, scope | {"headers": [(b"host", b"localhost")]}, anyio.sleep_forever, stalling)
+        await until(lambda: len(sends) > 1)
+        with anyio.fail_after(60):
+            await site.gateway.close()
+        paths = ("/livez", "/readyz", "/api/v1/queries/page")
+        assert [(await site.http.get(site.url + path)).status_code for path in paths] == [200, 503, 503]

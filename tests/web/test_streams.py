@@ -11,9 +11,9 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from bftkit import Client, NotReady
 from bftkit.admin.clients import add_client
-from bftkit.web import Right, Tokens, streams, upstream
-from bftkit.web.websocket_exchange import WebSocketExchange
-from tests.web.market import code_of, site_of, token_of_eve, until
+from bftkit.node.history import waiting
+from bftkit.web import Right, Tokens, streams, upstream, users
+from tests.web.market import Market, bearer, code_of, running, site_of, token_of_eve, until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
@@ -129,26 +129,6 @@ async def test_many_readers_cost_the_members_and_the_encoder_as_much_as_one(site
     assert sorted(calls) == ["blocks", "event", "result_json"]
 
 
-async def test_an_idle_websocket_is_written_to_directly_unless_it_is_full(site, monkeypatch):
-    write, written = WebSocketExchange.write_frames, []
-
-    def full_each_second_time(connection, frames):
-        if len(written) % 2:
-            connection._peer.unsent += b"full"
-        written.append(write(connection, frames))
-        connection._peer.unsent.clear()
-        return written[-1]
-
-    monkeypatch.setattr(WebSocketExchange, "write_frames", full_each_second_time)
-    async with site.stream("/events") as other, socket_of(site, "/events") as reader:
-        await take(other, 1)
-        await reader.recv()
-        for _ in range(6):
-            await site.deposit("direct", times=2)
-            assert [json.loads(await reader.recv()) for _ in range(2)] == await take(other, 2)
-    assert written[:4] == [True, False, True, False]
-
-
 @pytest.mark.parametrize("cause", ["fell behind", "stalled"])
 async def test_a_slow_reader_is_dropped_with_a_reason_delays_no_other_and_can_resume(
     site, directory, client, cause, monkeypatch
@@ -175,7 +155,7 @@ async def test_a_slow_reader_is_dropped_with_a_reason_delays_no_other_and_can_re
 
 
 async def test_stalled_readers_of_one_user_do_not_keep_another_from_resuming(site, directory, client, monkeypatch):
-    monkeypatch.setattr(streams, "CATCHING_UP", 2)
+    monkeypatch.setattr(users, "PAGES", 1)
     monkeypatch.setattr(upstream, "BACKLOG_BYTES", 0)  # so each reader needs a page of its own
     await site.deposit("resumed")
     async with site_of(directory, client, timeout_s=600) as new, anyio.create_task_group() as tasks:
@@ -191,8 +171,12 @@ async def test_stalled_readers_of_one_user_do_not_keep_another_from_resuming(sit
 
 @pytest.mark.parametrize(
     "frames",
-    [(b"\x89\xfd" + bytes(4 + 125)) * 1_000, b"\x01\x80" + bytes(4) + b"\x00\x80" + bytes(4)],
-    ids=["pings", "empty parts of a message"],
+    [
+        (b"\x89\xfd" + bytes(4 + 125)) * 1_000,
+        b"\x01\x80" + bytes(4) + b"\x00\x80" + bytes(4),
+        b"\x89\xfe" + bytes(2 + 4),
+    ],
+    ids=["pings", "empty parts of a message", "a padded length"],
 )
 async def test_a_reader_cannot_fill_the_memory_with_frames(site, frames):
     async with socket_of(site, "/events?kind=Other", ping_interval=None) as reader:
@@ -221,7 +205,7 @@ async def test_a_quiet_stream_gets_its_position_and_an_unused_subscription_ends(
                 pass
         await until(lambda: new.gateway._streams._ticker is None)
         assert not new.gateway._streams._shared
-        assert new.gateway._streams._limit.taken == new.gateway._guard.calls.taken == 0
+        assert new.gateway._streams._streams.taken == new.gateway._guard.calls.taken == 0
 
 
 async def test_a_stream_ends_with_its_token_and_with_the_gateway(directory, client):
@@ -246,9 +230,63 @@ async def test_a_stream_ends_with_its_token_and_with_the_gateway(directory, clie
 
 async def test_a_token_has_its_share_of_streams_and_of_watches(directory, client):
     async with site_of(directory, client, streams=4, watches=2) as site, site.stream("/watch/balance?name=a"):
-        assert code_of(await site.http.get("/watch/balance?name=b")) == (429, "too_many")
+        async with site.stream("/watch/balance?name=nobody") as refused:
+            assert [(each["type"], each.get("status")) async for each in refused] == [
+                ("answer", None),
+                ("problem", 429),
+            ]
         async with site.stream("/watch/balance?name=a"):
             assert code_of(await site.http.get("/events")) == (429, "too_many")
+
+
+async def test_long_watches_of_one_token_do_not_use_up_the_allowance_at_the_members(tmp_path, monkeypatch):
+    """Eight watches of 16 units would fill the member."""
+    monkeypatch.setattr(waiting, "MAX_WAITING", 128)
+    async with (
+        running(tmp_path, Market, "raft", 1),
+        Client.open(tmp_path, sessions=0) as client,
+        site_of(tmp_path, client, watches=32) as site,
+        AsyncExitStack() as held,
+    ):
+        hostile = bearer(Tokens.of_client(tmp_path).add("hostile", [Right.READ]))
+        for number in range(8):
+            messages = await held.enter_async_context(
+                site.stream(f"/watch/balance?name={number}{'x' * 15_400}", **hostile)
+            )
+            await take(messages, 1)
+        async with site.stream("/watch/balance?name=victim") as victim:
+            await take(victim, 1)
+            await site.deposit("victim", 7)
+            assert (await take(victim, 1))[0].get("result") == 7
+        assert (await take(messages, 1))[0]["code"] == "too_many"
+        assert site.gateway._guard.users["hostile"].limited["watches"] == 7
+
+
+async def test_a_watch_that_the_members_refuse_ends_with_a_problem(site, monkeypatch):
+    monkeypatch.setattr(waiting, "MAX_WAITING", 0)
+    async with site.stream("/watch/balance?name=refused") as messages:
+        answer, problem = await take(messages, 2)
+    assert (answer["result"], problem["code"]) == (0, "unavailable")
+
+
+async def test_streams_end_with_a_problem_when_the_members_stop_answering(tmp_path, monkeypatch):
+    monkeypatch.setattr(streams, "CONTACT_S", 0.05)
+    async with (
+        running(tmp_path, Market, "raft", 1) as (node,),
+        Client.open(tmp_path, sessions=0) as client,
+        site_of(tmp_path, client) as site,
+        site.stream("/events") as events,
+        site.stream("/watch/balance?name=a") as answers,
+    ):
+        await take(events, 1), await take(answers, 1)
+        monkeypatch.setattr(upstream, "RETRY_TIMEOUTS", 0.01)
+        checks, check = [], client.newest_height
+        monkeypatch.setattr(client, "newest_height", lambda timeout: checks.append(1) or check(timeout=timeout))
+        await until(lambda: checks)  # earlier checks have the longer deadline
+        await node.close()
+        with anyio.fail_after(60):
+            for messages in (events, answers):
+                assert [each async for each in messages][-1]["code"] == "unavailable"
 
 
 async def test_a_gateway_that_the_members_deny_their_blocks_says_so(site, directory):
@@ -262,9 +300,9 @@ async def test_a_gateway_that_the_members_deny_their_blocks_says_so(site, direct
 async def test_an_event_source_gets_a_temporary_problem_as_a_message_so_that_it_tries_again(directory, client):
     accept = {"Accept": "text/event-stream"}
     async with site_of(directory, client) as site:
+        assert code_of(await site.http.get("/events?after=x", headers=accept)) == (400, "malformed")
         await site.gateway.close()
         assert code_of(await site.http.get("/events")) == (503, "unavailable")
-        assert code_of(await site.http.get("/events?after=x", headers=accept)) == (400, "malformed")
         async with site.stream("/events", **accept) as messages:
             assert [(each["type"], each["status"]) async for each in messages] == [("problem", 503)]
     async with site_of(directory, client, rate=0.001) as site:

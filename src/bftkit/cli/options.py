@@ -485,6 +485,6 @@ def web_port(web: bool, port: int, *, excludes: Sequence[str]) -> int | None:
         return None
     if name := _first_typed(excludes):
         raise click.UsageError(f"--web runs until Ctrl-C and cannot be combined with {name}")
-    if (missing := missing_extra("--web", "starlette", "h11", "websockets")) is not None:
+    if (missing := missing_extra("--web", "starlette", "uvicorn", "websockets")) is not None:
         raise ConfigurationError(missing)
     return port

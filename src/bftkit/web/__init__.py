@@ -14,7 +14,7 @@ first.
 from bftkit.errors import ConfigurationError
 from bftkit.extras import missing_extra
 
-if (_missing := missing_extra("the gateway", "starlette", "h11", "websockets")) is not None:
+if (_missing := missing_extra("the gateway", "starlette", "uvicorn", "websockets")) is not None:
     raise ConfigurationError(_missing)
 
 from bftkit.web.gateway import Gateway, app

@@ -26,7 +26,7 @@ from bftkit.host.clock import SystemClock
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
-from bftkit.web.guard import ADMISSION, AnonymousTurns, require
+from bftkit.web.guard import ADMISSION, Admission, require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right
@@ -34,9 +34,6 @@ from bftkit.web.tokens import Right
 HASH_PATTERN = "^[0-9a-f]{64}$"
 KEY_PATTERN = "^[!-~]{1,255}$"
 """Pattern that an `Idempotency-Key` header must match."""
-
-ANONYMOUS_RELAYS, ANONYMOUS_LOOKUPS = 64, 4
-"""Maximum number of transactions, and of lookups, that are in flight for requests without a token."""
 
 
 def json_response(document: Any) -> Response:
@@ -81,15 +78,13 @@ class CallRoutes:
         self._calls = calls
         self._documents = documents
         self._settings = settings
-        self._relays = AnonymousTurns(ANONYMOUS_RELAYS, settings.timeout_s)
-        self._lookups = AnonymousTurns(ANONYMOUS_LOOKUPS, settings.timeout_s)
         self._newest = 0
         """The highest known block height."""
 
     async def command(self, request: Request) -> Response:
         """Execute a command signed with the key of the request's token."""
-        token = require(request, Right.WRITE).token
-        if token is None:
+        admission = require(request, Right.WRITE)
+        if (token := admission.token) is None:
             raise HttpProblem(ProblemCode.UNAUTHORIZED, "missing token: commands require `Authorization: Bearer TOKEN`")
         calls, keys = named_call(self._calls, request, is_query=False), request.headers.getlist("idempotency-key")
         if len(keys) > 1 or not all(re.fullmatch(KEY_PATTERN, key) for key in keys):
@@ -103,6 +98,7 @@ class CallRoutes:
         check_call_size(call, self._client)
         with self._traced(request):
             receipt = await self.clients.submit(token, call)
+        await admission.user.await_cpu()
         return _command_response(calls, decode_outcome(receipt.result, receipt.height))
 
     async def relay(self, request: Request) -> Response:
@@ -112,6 +108,7 @@ class CallRoutes:
         """
         admission = require(request, Right.RELAY)
         data = await self._raw_body(request)
+        check_call_size(data, self._client)
         try:
             transaction = SignedTransaction.decode(data)
             require_authentic(transaction, self._client.cluster_id)
@@ -125,15 +122,14 @@ class CallRoutes:
         lifetime_ms = transaction.expires_ms - milliseconds_of(SystemClock().wall_time())
         if lifetime_ms > 1_000 * self._client.limits.replay_s + SKEW_MS:
             raise HttpProblem(ProblemCode.MALFORMED, REFUSALS[ClaimState.EARLY])
-        check_call_size(data, self._client)
         await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         with self._traced(request):
-            async with self._relays.turn(admission):
-                outcome = await ClientInternals(self._client).relay.send(
-                    transaction, lambda timeout: self.clients.submit(admission.token, data), self._settings.timeout_s
-                )
+            outcome = await ClientInternals(self._client).relay.send(
+                transaction, lambda timeout: self.clients.submit(admission.token, data), self._settings.timeout_s
+            )
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise Rejected(REFUSALS[outcome.state])
+        await admission.user.await_cpu()
         return _command_response(calls, outcome, hash=transaction.hash.hex())
 
     async def transaction(self, request: Request) -> Response:
@@ -142,14 +138,14 @@ class CallRoutes:
         text, timeout = request.path_params["hash"], self._settings.timeout_s
         if not re.fullmatch(HASH_PATTERN, text):
             raise HttpProblem(ProblemCode.MALFORMED, "the hash must be 64 lowercase hexadecimal digits")
-        async with self._lookups.turn(admission):
-            found = await self._client.find_transaction(bytes.fromhex(text), timeout=timeout)
+        found = await self._client.find_transaction(bytes.fromhex(text), timeout=timeout)
         if found is None:
             raise HttpProblem(
                 ProblemCode.NOT_FOUND, "unknown transaction: it has not been executed, or its block is no longer kept"
             )
         signed = found.transaction
         schema = await ClientInternals(self._client).schema_check.schema(timeout)
+        await admission.user.await_cpu()
         command = self._documents.command(schema, signed.signer, signed.encode(), found.result)
         return json_response({"height": found.height, "time": found.time, "command": command})
 
@@ -160,7 +156,7 @@ class CallRoutes:
 
     async def query(self, request: Request) -> Response:
         """Run a linearizable query."""
-        require(request, Right.READ)
+        admission = require(request, Right.READ)
         calls = named_call(self._calls, request, is_query=True)
         if request.method == "POST":
             call = calls.from_body(await self._body(request))
@@ -170,11 +166,12 @@ class CallRoutes:
         with self._traced(request):
             await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
             found = await self._client.read(call, timeout=self._settings.timeout_s)
+        await admission.user.await_cpu()
         return json_response({"result": result_json(calls.procedure, found.answer), "height": found.height})
 
     async def block(self, request: Request) -> Response:
         """Return the block at the height given in the request path."""
-        require(request, Right.BLOCKS)
+        admission = require(request, Right.BLOCKS)
         text, timeout = request.path_params["height"], self._settings.timeout_s
         if not re.fullmatch("[1-9][0-9]{0,18}", text) or int(text) >= LARGEST_NUMBER:
             raise HttpProblem(ProblemCode.MALFORMED, f"the height must be from 1 to 2**53 - 1, not {text!r}")
@@ -190,13 +187,14 @@ class CallRoutes:
         try:
             block = await self._client.block_at(height, timeout=timeout)
             schema = await ClientInternals(self._client).schema_check.schema(timeout)
+            await admission.user.await_cpu()
             return json_response(self._documents.block(block, schema))
         except ClientError as error:
             raise block_problem(error) from None
 
     async def proof(self, request: Request) -> Response:
         """Return a row with a proof of its inclusion or absence, for `bftkit verify`."""
-        require(request, Right.BLOCKS)
+        admission = require(request, Right.BLOCKS)
         name, text = request.path_params["table"], request.path_params["key"]
         if (field := self._tables.get(name)) is None:
             known = ", ".join(self._tables) or "none"
@@ -211,6 +209,7 @@ class CallRoutes:
             evidence = await ClientInternals(self._client).prove_row(row, self._settings.timeout_s)
         except ClientError as error:
             raise block_problem(error) from None
+        await admission.user.await_cpu()
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
         if problem := evidence.schema_problem(field):
             raise Rejected(problem)
@@ -229,7 +228,7 @@ class CallRoutes:
         """Read a request body, enforcing the size limit and the timeout."""
         body, most, timeout_s = bytearray(), self._settings.max_body_bytes, self._settings.timeout_s
         try:
-            with request.scope[ADMISSION].evictable(), anyio.fail_after(timeout_s):
+            with anyio.fail_after(timeout_s):
                 async for chunk in request.stream():
                     body += chunk
                     if len(body) > most:
@@ -238,6 +237,9 @@ class CallRoutes:
             raise HttpProblem(
                 ProblemCode.TOO_SLOW, f"timed out after {timeout_s:g} s waiting for the request body"
             ) from None
+        admission: Admission = request.scope[ADMISSION]
+        await admission.user.await_cpu()
+        admission.check_token()
         return bytes(body)
 
     async def _body(self, request: Request) -> bytes:

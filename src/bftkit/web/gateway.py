@@ -2,10 +2,11 @@
 
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import cast
+from typing import Any, cast
 
+import anyio
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware.cors import CORSMiddleware
@@ -21,10 +22,9 @@ from bftkit.client.config import cluster_of
 from bftkit.errors import BftkitError, ConfigurationError, NotReady
 from bftkit.node.load_application import DEFAULT_APPLICATION, import_application
 from bftkit.web.calls import CallRoutes, json_response
-from bftkit.web.connections import SET_USER
 from bftkit.web.description import API, describe
 from bftkit.web.documents import BlockDocuments, json_calls_of
-from bftkit.web.guard import ADMISSION, Guard, is_among_origins, require
+from bftkit.web.guard import ADMISSION, Admission, Guard, check_head, is_among_origins, require
 from bftkit.web.metrics import NO_ROUTE, GatewayMetrics
 from bftkit.web.page.owner import ClusterOwner
 from bftkit.web.page.routes import PageRoutes
@@ -32,6 +32,12 @@ from bftkit.web.problems import PROBLEM, HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.streams import StreamEndpoint, StreamRoutes
 from bftkit.web.tokens import Right, Tokens
+
+STOP_TIMEOUTS = 2
+"""Number of timeout periods for which a closing gateway waits for its calls: one for a body, and one for a reply."""
+STALL_TIMEOUTS = 3
+"""Number of timeout periods in which a peer must read each part of a large response."""
+PART_BYTES = 65_536
 
 
 class _Cors(CORSMiddleware):
@@ -65,7 +71,6 @@ class Gateway:
         """
         self.settings: GatewaySettings = settings
         self._guard = Guard(tokens, settings)
-        self.user_in: Callable[[bytes], str | None] = self._guard.user_in
         calls, documents = json_calls_of(interface), BlockDocuments(interface)
         self._calls = CallRoutes(client, interface, calls, documents, settings)
         problems = Counter[ProblemCode]()
@@ -74,8 +79,22 @@ class Gateway:
             interface, calls, is_open=not settings.require_token, open_relay=settings.open_relay
         )
         self._page = PageRoutes(client, documents, owner)
-        limits = {"calls": self._guard.calls, "anonymous_calls": self._guard.without_rights} | self._streams.limits
-        self.metrics: GatewayMetrics = GatewayMetrics(client, self._page.sampler, limits, problems)
+        self._quotas = [self._guard.calls, self._guard.anonymous_calls, *self._streams.quotas]
+        self.metrics: GatewayMetrics = GatewayMetrics(
+            client, self._page.sampler, self._quotas, self._guard.users, problems
+        )
+        self._is_closing = False
+        handlers: dict[Any, Any] = dict.fromkeys((HttpProblem, BftkitError, HTTPException, Exception), _refuse)
+        self.monitoring: Starlette = Starlette(
+            routes=[
+                Route("/livez", PlainTextResponse("ok\n"), methods=["GET", "OPTIONS"]),
+                Route("/readyz", self._readiness, methods=["GET", "OPTIONS"]),
+                Route("/", self._readiness, methods=["OPTIONS"]),  # HAProxy's default health check
+                Route("/metrics", self._render_metrics),
+            ],
+            exception_handlers=handlers,
+        )
+        """An application that serves only the health probes and `/metrics`, without authorization."""
         streams = {"blocks": self._streams.blocks, "events": self._streams.events, "watch/{name}": self._streams.watch}
         self._routes = Starlette(
             routes=[
@@ -89,19 +108,17 @@ class Gateway:
                 Route(f"{API}/transactions/{{hash}}", self._calls.transaction),
                 Route(f"{API}/cluster-id", self._calls.cluster_id),
                 Route("/openapi.json", self._describe),
-                Route("/livez", PlainTextResponse("ok\n"), methods=["GET"]),
-                Route("/readyz", self._readiness),
                 *routes,
                 Route("/metrics", self._scrape),
                 *self._page.routes,
             ],
-            exception_handlers=dict.fromkeys((HttpProblem, BftkitError, HTTPException, Exception), _refuse),
+            exception_handlers=handlers,
             lifespan=self._lifespan,
         )
         self._routes.router.redirect_slashes = False
         self._templates = {
             id(each.endpoint): each.path_format
-            for each in self._routes.routes
+            for each in (*self.monitoring.routes, *self._routes.routes)
             if isinstance(each, Route | WebSocketRoute)
         }
         self._entrance: ASGIApp = self._admit
@@ -128,20 +145,32 @@ class Gateway:
                 self.metrics.record(route, message, scope.get(PROBLEM), time.monotonic_ns() - began)
             await send(message)
 
-        await self._entrance(scope, receive, send_counted)
+        try:
+            check_head(scope)
+        except HttpProblem as problem:
+            await problem.response()(scope, receive, send_counted)
+        else:
+            await self._entrance(scope, receive, send_counted)
 
     async def start(self) -> None:
         """Start recording the live page's timeline, which otherwise starts with the first viewer."""
         await self._page.sampler.start()
 
     async def close(self) -> None:
-        """Close all streams and per-token clients.
+        """Refuse new requests, end all streams with an error, answer the calls in flight, and close all clients.
 
-        An application that mounts the gateway must call this.
+        A call that still waits after twice the timeout gets an error. An application that mounts the gateway must call
+        this method before it closes the gateway's client.
         """
-        await self._page.sampler.close()
-        await self._streams.close()
-        await self._calls.close()
+        self._is_closing = True
+        try:
+            await self._streams.close()
+            with anyio.move_on_after(STOP_TIMEOUTS * self.settings.timeout_s):
+                while any(quota.taken for quota in self._quotas):
+                    await anyio.sleep(0.01)
+        finally:
+            await self._page.sampler.close()
+            await self._calls.close()
 
     async def _describe(self, request: Request) -> Response:
         require(request, Right.READ)
@@ -149,13 +178,23 @@ class Gateway:
 
     async def _scrape(self, request: Request) -> Response:
         require(request, Right.READ)
-        return await self.metrics.respond(request)
+        return await self._render_metrics(request)
+
+    async def _render_metrics(self, _: Request) -> Response:
+        if not self._is_closing:
+            await self.start()
+        return Response(self.metrics.render(), media_type="text/plain; version=0.0.4")
+
+    def _require_open(self) -> None:
+        if self._is_closing:
+            raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
 
     async def _readiness(self, _: Request) -> Response:
         """Report readiness.
 
         This route is unauthenticated, so it uses cached status and reveals no member names.
         """
+        self._require_open()
         if not self.metrics.is_ready():
             with suppress(NotReady):
                 await self._page.sampler.newest()  # the first poll may still be running
@@ -172,30 +211,51 @@ class Gateway:
             await self.close()
 
     async def _admit(self, scope: Scope, receive: Receive, send: Send) -> None:
-        set_user = scope.get(SET_USER) or (lambda _: None)  # other servers manage their own connections
+        if _is_probe(scope):  # a load balancer sends any `Host` or none, and a flood must not fail its checks
+            await self.monitoring(scope, receive, send)
+            return
         try:
+            self._require_open()
             admission = scope[ADMISSION] = self._guard.admit(HTTPConnection(scope))
         except HttpProblem as problem:
-            set_user(None)
-            # A flood through a load balancer must not fail the health checks from the same address.
-            is_exempt = problem.code in (ProblemCode.TOO_MANY, ProblemCode.UNAVAILABLE) and _is_probe(scope)
-            await (self._routes if is_exempt else problem.response_to(HTTPConnection(scope)))(scope, receive, send)
+            await problem.response_to(HTTPConnection(scope))(scope, receive, send)
             return
-        set_user(None if admission.is_anonymous else admission.user)
 
-        async def send_without_slot(message: Message) -> None:
-            admission.end()  # the peer may never read its response
-            await send(message)
+        async def send_whole(message: Message) -> None:
+            if len(message.get("body", b"")) > PART_BYTES and scope["type"] == "http" and not message.get("more_body"):
+                await self._send_in_parts(message["body"], send, admission)
+            else:
+                await send(message)
 
         try:
-            await self._routes(scope, receive, send_without_slot if admission.is_anonymous else send)
+            await admission.user.await_cpu()
+            await admission.user.charged(self._routes(scope, receive, send_whole))
         finally:
             admission.end()
 
+    async def _send_in_parts(self, body: bytes, send: Send, admission: Admission) -> None:
+        """Send a large response as fast as the peer reads it, so that its call counts for as long as it takes memory.
+
+        The response stays incomplete if the peer stalls or its token is withdrawn, and the server then disconnects.
+        """
+        for start in range(0, len(body), PART_BYTES):
+            part, has_more = body[start : start + PART_BYTES], start + PART_BYTES < len(body)
+            try:
+                admission.check_token()
+                with anyio.fail_after(STALL_TIMEOUTS * self.settings.timeout_s):
+                    await send({"type": "http.response.body", "body": part, "more_body": has_more})
+            except (TimeoutError, HttpProblem):
+                admission.user.report("reading")
+                return
+
 
 def _is_probe(scope: Scope) -> bool:
-    path = scope["path"].removeprefix(scope.get("root_path", ""))
-    return scope["type"] == "http" and scope["method"] in ("GET", "HEAD") and path in ("/livez", "/readyz")
+    if scope["type"] != "http":
+        return False
+    method, path = scope["method"], scope["path"].removeprefix(scope.get("root_path", ""))
+    return (method, path) == ("OPTIONS", "/") or (
+        method in ("GET", "HEAD", "OPTIONS") and path in ("/livez", "/readyz")
+    )
 
 
 async def _refuse(request: HTTPConnection, error: Exception) -> Response:

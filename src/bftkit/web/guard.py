@@ -1,21 +1,21 @@
-"""Admission control for every request: `Host`, `Origin`, token, rate limit and concurrency limit."""
+"""Admission control for every request: size, `Host`, `Origin` and token.
 
-import time
-from collections import Counter, OrderedDict
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+Any peer reaches these checks, so they take time linear in a bounded input, and decode nothing.
+"""
+
+import re
+from collections.abc import Iterable
 from functools import lru_cache
-from ipaddress import IPv6Address, IPv6Network
 from urllib.parse import urlsplit
 
-import anyio
 from starlette.requests import HTTPConnection
+from starlette.types import Scope
 
 from bftkit.host.config.hosts import address_key, host_key, ip_of, is_loopback
 from bftkit.web.problems import HttpProblem, ProblemCode
 from bftkit.web.settings import GatewaySettings
-from bftkit.web.tokens import TOKEN_PATTERN, Right, Token, Tokens
-from bftkit.web.turns import Turns
+from bftkit.web.tokens import Right, Token, Tokens
+from bftkit.web.users import ANONYMOUS, LOOPBACK, Quota, User
 
 ADMISSION = "bftkit.admission"
 """Key of a request's `Admission` in its ASGI scope."""
@@ -29,127 +29,66 @@ The parameter is needed because browsers cannot set headers on an EventSource or
 LOCAL_RIGHTS = frozenset({Right.READ, Right.EVENTS, Right.BLOCKS})
 """Rights granted to loopback clients without a token."""
 
-RATES_KEPT = 10_000
-"""Maximum number of tokens and addresses that the rate limiter tracks."""
+MAX_URL_BYTES = MAX_HEADER_BYTES = 16_384
+"""Maximum size of a request's URL, and of all its headers."""
+MAX_FIELDS = 256
+"""Maximum number of headers, and of URL parameters."""
+MAX_NAME_BYTES = 300
+"""Maximum size of `Host` and of `Origin`."""
 
-_TOO_MANY_ANONYMOUS = "too many requests without a token; retry later"
-
-
-class ConcurrencyLimit:
-    """A concurrency limit under which no user may hold more than half of the slots."""
-
-    def __init__(self, most: int, what: str) -> None:
-        self.taken: int = 0
-        self.most: int = most
-        self._what = what
-        self._by_user: Counter[str] = Counter()
-        self.waiting: dict[Admission, anyio.CancelScope] = {}
-        """The requests that may lose their slot to a less busy user, oldest first."""
-
-    def take(self, user: str) -> None:
-        """Acquire a slot for `user`.
-
-        Raises:
-            HttpProblem: The per-user limit or the total limit is reached.
-        """
-        if 2 * self._by_user[user] >= self.most:
-            raise HttpProblem(ProblemCode.TOO_MANY, f"{user} has too many {self._what}; retry later", retry_after=1)
-        if self.taken >= self.most and self.waiting:
-            busiest = max(self.waiting, key=lambda each: self._by_user[each.user])
-            if self._by_user[busiest.user] > self._by_user[user]:
-                self.waiting.pop(busiest).cancel()
-                busiest.end()
-        if self.taken >= self.most:
-            raise HttpProblem(
-                ProblemCode.UNAVAILABLE,
-                f"too many {self._what}: the gateway's limit is {self.most}; retry later",
-                retry_after=1,
-            )
-        self.taken += 1
-        self._by_user[user] += 1
-
-    def release(self, user: str) -> None:
-        """Release one of a user's slots."""
-        self.taken -= 1
-        self._by_user[user] -= 1
-        if not self._by_user[user]:
-            del self._by_user[user]
+_TOKEN_IN_QUERY = re.compile(rf"(?:^|&){TOKEN_PARAMETER}=([^&]*)")
 
 
 class Admission:
-    """An admitted request."""
+    """An admitted request, which holds one unit of a quota until it ends."""
 
-    def __init__(self, user: str, token: Token | None, rights: frozenset[Right], limit: ConcurrencyLimit) -> None:
-        limit.take(user)
-        self.user: str = user
-        """A human-readable label for the request's token or address."""
+    def __init__(self, user: User, token: Token | None, rights: frozenset[Right], quota: Quota, tokens: Tokens) -> None:
+        quota.take(user)
+        self.user: User = user
         self.token: Token | None = token
         self.rights: frozenset[Right] = rights
-        self._limit, self._has_slot = limit, True
+        self._quota = quota
+        self._tokens = tokens
 
-    @property
-    def is_anonymous(self) -> bool:
-        """Whether the request has neither a token nor the rights of a loopback client."""
-        return self.token is None and self.rights <= {Right.RELAY}
+    def check_token(self) -> None:
+        """Raise HttpProblem if the request's token has been withdrawn since the request was admitted."""
+        if self.token is not None:
+            self._tokens.refresh()
+            if self.token not in self._tokens:
+                raise HttpProblem(ProblemCode.UNAUTHORIZED, "the token was withdrawn")
 
-    @contextmanager
-    def evictable(self) -> Iterator[None]:
-        """Let a less busy address take the slot of an anonymous request, while the request only waits.
-
-        Raises:
-            HttpProblem: The request lost its slot.
-        """
-        if not self.is_anonymous:
-            yield
-            return
-        with anyio.CancelScope() as self._limit.waiting[self]:
-            try:
-                yield
-            finally:
-                self._limit.waiting.pop(self, None)
-        if not self._has_slot:
-            raise HttpProblem(ProblemCode.TOO_MANY, _TOO_MANY_ANONYMOUS, retry_after=1)
-
-    def move_to(self, limit: ConcurrencyLimit) -> None:
-        """Count the request against `limit` instead of its current concurrency limit.
+    def move_to(self, quota: Quota) -> None:
+        """Count the request against `quota` instead of its current quota.
 
         Raises:
-            HttpProblem: The new limit is reached.
+            HttpProblem: The new quota is exhausted.
         """
-        limit.take(self.user)
+        quota.take(self.user)
         self.end()
-        self._limit, self._has_slot = limit, True
+        self._quota = quota
 
     def end(self) -> None:
-        """Release the request's slot, if it still has one."""
-        if self._has_slot:
-            self._has_slot = False
-            self._limit.release(self.user)
+        """Release the request's unit."""
+        self._quota.release(self.user)
 
 
-class AnonymousTurns:
-    """Limits how many requests without a token reach the members at once, of which one address gets at most half.
+def check_head(scope: Scope) -> None:
+    """Refuse a request whose URL or headers would be expensive to decode.
 
-    A member serves each connection in order, so a flood must wait at the gateway, where other users can overtake it.
+    Raises:
+        HttpProblem: The URL or the headers are too large, or `Host` or `Origin` is not a short ASCII string.
     """
-
-    def __init__(self, most: int, timeout_s: float) -> None:
-        self._turns, self._timeout_s = Turns(most), timeout_s
-
-    @asynccontextmanager
-    async def turn(self, admission: Admission) -> AsyncIterator[None]:
-        """Wait for a request's turn, unless the request has a token.
-
-        Raises:
-            HttpProblem: The turn did not come in time.
-        """
-        async with AsyncExitStack() as held:
-            if admission.token is None:
-                with admission.evictable(), anyio.move_on_after(self._timeout_s) as wait:
-                    await held.enter_async_context(self._turns.turn(admission.user))
-                if wait.cancelled_caught:
-                    raise HttpProblem(ProblemCode.TOO_MANY, _TOO_MANY_ANONYMOUS, retry_after=1)
-            yield
+    query, headers = scope["query_string"], scope["headers"]
+    if len(scope["path"]) + len(query) > MAX_URL_BYTES or query.count(b"&") >= MAX_FIELDS:
+        raise HttpProblem(ProblemCode.TOO_LARGE, f"the URL exceeds {MAX_URL_BYTES:,} bytes or {MAX_FIELDS} parameters")
+    if len(headers) > MAX_FIELDS or sum(len(name) + len(value) for name, value in headers) > MAX_HEADER_BYTES:
+        raise HttpProblem(ProblemCode.TOO_LARGE, f"the headers exceed {MAX_HEADER_BYTES:,} bytes or {MAX_FIELDS} lines")
+    for name, value in headers:
+        # Clients send international names in their ASCII form. Converting a name takes many milliseconds.
+        if name in (b"host", b"origin") and not (len(value) <= MAX_NAME_BYTES and value.isascii()):
+            raise HttpProblem(
+                ProblemCode.MALFORMED, f"the {name.decode()} must be at most {MAX_NAME_BYTES} ASCII characters"
+            )
 
 
 def require(request: HTTPConnection, right: Right) -> Admission:
@@ -176,17 +115,17 @@ class Guard:
     """Authenticates requests and enforces the gateway's rate and concurrency limits."""
 
     def __init__(self, tokens: Tokens, settings: GatewaySettings) -> None:
-        self.calls: ConcurrencyLimit = ConcurrencyLimit(settings.calls, "requests in flight")
-        self.without_rights: ConcurrencyLimit = ConcurrencyLimit(settings.calls, "unauthenticated requests in flight")
-        """The concurrency limit for unauthenticated requests, which must not take the slots of tokens."""
+        self.calls: Quota = Quota("calls", settings.calls)
+        self.anonymous_calls: Quota = Quota("anonymous_calls", settings.calls)
+        """The quota for requests that have neither a token nor the rights of a loopback client."""
+        self.users: dict[str, User] = {}
+        """The users that have sent a request, by name."""
         self._tokens = tokens
         self._settings = settings
         self._hosts = {"localhost", *map(host_key, settings.hosts)}
-        self._paid_until: OrderedDict[str, float] = OrderedDict()
-        """When each user's rate limit is fully replenished, least recently active user first."""
 
     def admit(self, request: HTTPConnection) -> Admission:
-        """Authenticate and admit a request.
+        """Authenticate and admit a request that has passed `check_head`.
 
         The caller must call `end` on the result.
 
@@ -197,7 +136,8 @@ class Guard:
         authority, origin = headers.get("host", ""), headers.get("origin")
         host = _host_in(authority)
         # Prevent DNS rebinding: any site can point its name at this machine. IP addresses cannot be rebound.
-        if host_key(host) not in self._hosts and ip_of(host) is None:
+        # A request without `Host` is not a browser's, but the HTTP/1.0 of a health check.
+        if "host" in headers and host_key(host) not in self._hosts and ip_of(host) is None:
             raise HttpProblem(ProblemCode.UNKNOWN_HOST, f"unknown host {host!r}; the operator can allow it with --host")
         origins = f"http://{authority}", f"https://{authority}", *self._settings.origins
         if origin is not None and not is_among_origins(origin, origins):
@@ -206,63 +146,24 @@ class Guard:
             )
         text = _token_in(request)
         token = None if text is None else self._tokens.find(text)
-        peer = request.client.host if request.client else ""
-        user = f"the address {subscriber_of(peer)}" if token is None else f"the token {token.name}"
-        self._count(user)
         if text is not None and token is None:
             raise HttpProblem(ProblemCode.UNAUTHORIZED, "invalid token: unknown or withdrawn")
-        rights = frozenset(token.rights if token else ())
+        peer = request.client.host if request.client else ""
         is_forwarded = "forwarded" in headers or "x-forwarded-for" in headers
         # For an image or a script, a browser sends no `Origin`; the page would still learn whether a query succeeds.
         is_embedded = origin is None and headers.get("sec-fetch-site") in ("cross-site", "same-site")
-        if (
+        is_local = (
             is_loopback(peer)
             and is_loopback(host)
             and not (is_forwarded or is_embedded or self._settings.require_token)
-        ):
-            rights |= LOCAL_RIGHTS
-        limit = self.calls if rights else self.without_rights
-        return Admission(user, token, rights | {Right.RELAY} if self._settings.open_relay else rights, limit)
-
-    def user_in(self, unparsed: bytes) -> str | None:
-        """Return the user of the first token in a connection's input, if it is valid and within its rate limit.
-
-        The result only decides when the input is parsed, and grants no rights.
-        """
-        found = TOKEN_PATTERN.search(unparsed)
-        if found is None or (token := self._tokens.find(found[0].decode())) is None:
-            return None
-        user = f"the token {token.name}"
-        try:
-            self._count(f"the input of {user}")  # a separate account, because `admit` charges the request
-        except HttpProblem:
-            return None
-        return user
-
-    def _count(self, user: str) -> None:
-        """Charge a request to the user's rate limit.
-
-        Raises:
-            HttpProblem: The limit is exceeded.
-        """
-        now, rate = time.monotonic(), self._settings.rate
-        paid_until = max(self._paid_until.get(user, now), now)
-        if (early := paid_until - now - 2) >= 0:
-            raise HttpProblem(
-                ProblemCode.TOO_MANY,
-                f"rate limit exceeded for {user}: at most {rate:g} requests per second",
-                retry_after=early,
-            )
-        self._paid_until[user] = paid_until + 1 / rate
-        self._paid_until.move_to_end(user)
-        if len(self._paid_until) > RATES_KEPT:
-            self._paid_until.popitem(last=False)
-
-
-def subscriber_of(peer: str) -> str:
-    """Return a peer's address or, for IPv6, its /64 network, in which one machine can use any address."""
-    address = ip_of(peer)
-    return str(IPv6Network((int(address), 64), strict=False)) if isinstance(address, IPv6Address) else peer
+        )
+        rights = frozenset(token.rights if token else ()).union(
+            LOCAL_RIGHTS if is_local else (), [Right.RELAY] if self._settings.open_relay else ()
+        )
+        name = token.name if token else LOOPBACK if is_local else ANONYMOUS
+        user = self.users.get(name) or self.users.setdefault(name, User(name))
+        user.count_request(self._settings.rate)
+        return Admission(user, token, rights, self.anonymous_calls if name == ANONYMOUS else self.calls, self._tokens)
 
 
 def _token_in(request: HTTPConnection) -> str | None:
@@ -270,7 +171,8 @@ def _token_in(request: HTTPConnection) -> str | None:
         scheme, _, text = header.partition(" ")
         return text.strip() if scheme.lower() == "bearer" else ""
     is_stream = request.scope["type"] == "websocket" or "text/event-stream" in request.headers.get("accept", "")
-    return request.query_params.get(TOKEN_PARAMETER) if is_stream else None
+    found = _TOKEN_IN_QUERY.search(request.scope["query_string"].decode("latin-1")) if is_stream else None
+    return None if found is None else found[1]
 
 
 @lru_cache(maxsize=64)

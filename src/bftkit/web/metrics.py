@@ -1,26 +1,23 @@
 """The gateway's Prometheus metrics.
 
 A request only updates plain numbers, which are rendered at the scrape, as in a node. No label value comes from a
-request: routes are labelled with their templates, so a peer cannot create new series.
+request: routes are labelled with their templates and users with the names of valid tokens, so a peer cannot
+create new series.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route, Router
-from starlette.types import ASGIApp, Message
+from starlette.types import Message
 
 from bftkit.client.client import Client
 from bftkit.client.internals import ClientInternals
 from bftkit.node.monitoring.exposition import metric_family, page_of_process
 from bftkit.node.monitoring.histograms import Distribution, Histogram
-from bftkit.web.guard import ConcurrencyLimit
 from bftkit.web.page.sampler import ClusterSampler
-from bftkit.web.peer_socket import ConnectionEnd
 from bftkit.web.problems import ProblemCode
+from bftkit.web.users import Quota, User
 
 NO_ROUTE = "none"
 """The `route` label of a request that matched no route, or was answered before routing."""
@@ -31,15 +28,6 @@ _LATENCY_BOUNDS = [round(step * 10**power) for power in range(6, 11) for step in
 _HANDSHAKE_STATUS = {"websocket.accept": 101, "websocket.close": 403}
 
 
-class ConnectionCounts:
-    """The connection limit and counters of one listening socket."""
-
-    def __init__(self, limit: int) -> None:
-        self.limit: int = limit
-        self.open: int = 0
-        self.ended: dict[ConnectionEnd, int] = dict.fromkeys(ConnectionEnd, 0)
-
-
 class GatewayMetrics:
     """The numbers behind a gateway's `/metrics`."""
 
@@ -47,20 +35,18 @@ class GatewayMetrics:
         self,
         client: Client,
         sampler: ClusterSampler,
-        limits: Mapping[str, ConcurrencyLimit],
+        quotas: Sequence[Quota],
+        users: Mapping[str, User],
         problems: Counter[ProblemCode],
     ) -> None:
-        self.connections: ConnectionCounts | None = None
-        """The counters of `serving`, or None if another ASGI server runs the gateway."""
+        self.quotas: Sequence[Quota] = quotas
+        self.users: Mapping[str, User] = users
         self.requests: Counter[tuple[str, int]] = Counter()
         self.latencies: dict[str, Histogram] = defaultdict(lambda: Histogram(_LATENCY_BOUNDS))
         self.problems: Counter[ProblemCode] = problems
         self.replays: int = 0
-        self.app: ASGIApp = Router([Route("/metrics", self.respond)], redirect_slashes=False)
-        """An application that serves only `/metrics`, without authorization."""
         self._client = client
         self._sampler = sampler
-        self._limits = limits
 
     def record(self, route: str, first: Message, problem: ProblemCode | None, latency_ns: int) -> None:
         """Count a request, given the first ASGI message of its response."""
@@ -69,11 +55,6 @@ class GatewayMetrics:
         if problem is not None:
             self.problems[problem] += 1
         self.replays += (b"idempotent-replayed", b"true") in first.get("headers", ())
-
-    def usage(self) -> dict[str, tuple[int, int]]:
-        """Return the current use and the limit of each resource."""
-        own = {} if self.connections is None else {"connections": (self.connections.open, self.connections.limit)}
-        return own | {name: (limit.taken, limit.most) for name, limit in self._limits.items()}
 
     def can_decide(self) -> bool:
         """Return whether the group could commit at the latest poll."""
@@ -88,14 +69,13 @@ class GatewayMetrics:
         """Return whether the gateway's observer is ready, or the group could commit at the latest poll."""
         return self.can_decide() or ClientInternals(self._client).has_ready_observer
 
-    async def respond(self, _: Request) -> Response:
+    def render(self) -> bytes:
         """Render the metrics without waiting for the cluster."""
-        await self._sampler.start()
         families = (
             metric_family(each.name, each.kind, each.text, each.labels, each.read(self).items())
             for each in GATEWAY_METRICS
         )
-        return Response(page_of_process(families), media_type="text/plain; version=0.0.4")
+        return page_of_process(families)
 
 
 class GatewayMetric(NamedTuple):
@@ -139,24 +119,45 @@ GATEWAY_METRICS = (
     GatewayMetric(
         "bftkit_gateway_in_use",
         "gauge",
-        "Open `connections` and `streams`, distinct `watches`, and `calls` and `anonymous_calls` in flight.",
-        lambda it: {(name,): used for name, (used, _) in it.usage().items()},
+        "Open `streams`, units of `watches`, and `calls` and `anonymous_calls` in flight.",
+        lambda it: {(quota.name,): quota.taken for quota in it.quotas},
         ("resource",),
     ),
     GatewayMetric(
         "bftkit_gateway_limit",
         "gauge",
-        "The limit on `bftkit_gateway_in_use`.",
-        lambda it: {(name,): limit for name, (_, limit) in it.usage().items()},
+        "The limit on `bftkit_gateway_in_use`. One user may hold half.",
+        lambda it: {(quota.name,): quota.most for quota in it.quotas},
         ("resource",),
     ),
     GatewayMetric(
-        "bftkit_gateway_connections_ended_total",
+        "bftkit_gateway_user_in_use",
+        "gauge",
+        "Each user's part of `bftkit_gateway_in_use`.",
+        lambda it: {(user.name, quota.name): held for quota in it.quotas for user, held in quota.by_user.items()},
+        ("user", "resource"),
+    ),
+    GatewayMetric(
+        "bftkit_gateway_user_requests_total",
         "counter",
-        "Connections evicted at the `limit`, `idle` without a complete request, `stalled` with unread output, "
-        "ended by `malformed` input, or otherwise `closed`.",
-        lambda it: {(end.value,): count for end, count in it.connections.ended.items()} if it.connections else {},
-        ("reason",),
+        "Requests of each user, including refused requests.",
+        lambda it: {(name,): user.requests for name, user in it.users.items()},
+        ("user",),
+    ),
+    GatewayMetric(
+        "bftkit_gateway_user_cpu_seconds_total",
+        "counter",
+        "CPU time spent on each user's requests, streams and watches.",
+        lambda it: {(name,): user.cpu_s for name, user in it.users.items()},
+        ("user",),
+    ),
+    GatewayMetric(
+        "bftkit_gateway_user_limited_total",
+        "counter",
+        "How often a user was refused for its `rate` or a resource, delayed for its `cpu` time, or dropped for slow "
+        "`reading`.",
+        lambda it: {(name, limit): count for name, user in it.users.items() for limit, count in user.limited.items()},
+        ("user", "limit"),
     ),
     GatewayMetric("bftkit_gateway_ready", "gauge", "1 if `/readyz` succeeds.", lambda it: {(): it.is_ready()}),
     GatewayMetric(

@@ -17,7 +17,7 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
     Enable this behind a proxy.
     """
     open_relay: bool = False
-    """Whether requests without a token may relay signed transactions, within the `rate` of their address."""
+    """Whether requests without a token may relay signed transactions."""
     hosts: tuple[str, ...] = ()
     """Allowed `Host` names, in addition to localhost and IP addresses."""
     origins: tuple[str, ...] = ()
@@ -27,21 +27,25 @@ class GatewaySettings(msgspec.Struct, frozen=True, kw_only=True):
     rate: float = 1_000.0
     """Maximum number of requests per second for each token.
 
-    Requests without a token are limited per address. Bursts may be twice as large.
+    All requests without a token count as one token. Bursts may be twice as large.
     """
     calls: int = 512
     """Maximum number of concurrent requests, excluding streams."""
     streams: int = 12_000
     """Maximum number of open watch, event and block streams."""
     watches: int = 1_024
-    """Maximum number of distinct queries being watched."""
+    """Maximum number of distinct queries being watched.
+
+    As at the members, each full KiB of a query counts as one more. The members allow 8,192 for a client certificate, so
+    the gateways that share a certificate must stay below that sum.
+    """
     clients: int = 32
     """Maximum number of per-token clients.
 
     Each client has a session and a connection to every member.
     """
     timeout_s: float = 10.0
-    """Timeout, in seconds, for receiving a request body, for the group's reply, and for sending a stream message."""
+    """Timeout, in seconds, for receiving a request body, for the group's reply, and for sending a message."""
 
     def __post_init__(self) -> None:
         """Validate the settings.

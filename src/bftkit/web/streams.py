@@ -11,28 +11,31 @@ from anyio.abc import TaskStatus
 from starlette.requests import HTTPConnection
 from starlette.types import Receive, Scope, Send
 
+from bftkit.app.typed.procedures import Procedure
 from bftkit.client.client import Client
+from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.internals import ClientInternals
 from bftkit.errors import BftkitError
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.calls import check_call_size, named_call
 from bftkit.web.documents import BlockDocuments, JsonCalls
-from bftkit.web.guard import TOKEN_PARAMETER, Admission, ConcurrencyLimit, require
+from bftkit.web.guard import TOKEN_PARAMETER, Admission, require
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Tokens
-from bftkit.web.turns import Turns
 from bftkit.web.upstream import (
     WHOLE,
-    WRITE_FRAMES,
     Backlog,
     BlockUpstream,
     Cursor,
     PushMessage,
     Upstream,
     WatchUpstream,
+    answer_message,
     id_of,
+    retry_deadline,
 )
+from bftkit.web.users import Quota, User
 
 TICK_S = 0.5
 """Seconds between checks for stalled stream readers.
@@ -47,16 +50,15 @@ The message also serves as a keepalive for proxies.
 LINGER_TICKS = 20
 """Number of ticks for which an unused subscription stays open.
 
-Subscriptions are kept for reuse because the gateway cannot cancel them on the members.
+A reader that reconnects then finds its backlog. The delay also bounds how fast a user can open and close watches.
 """
 MESSAGES_PER_PUSH = 64
-CATCHING_UP = 32
-"""Maximum number of readers fetching old blocks concurrently.
-
-One user may hold at most half of these slots, because a stalled reader keeps its slot.
-"""
+CONTACT_S = 15.0
+"""Seconds between checks that the members still answer, because a quiet cluster looks like an unreachable one."""
 FAREWELL_TIMEOUTS = 3
 """Number of timeout periods allowed for sending the final error to a dropped reader."""
+CLOSE_S = 1.0
+"""Seconds allowed for sending the final error when the gateway closes."""
 
 CURSOR_PATTERN = r"^([0-9]{1,18})(?:\.([0-9]{1,18}))?$"
 _SSE_HEADERS = [
@@ -90,7 +92,6 @@ class _Reader:
         """The tick at which the latest send started."""
         self._is_websocket = request.scope["type"] == "websocket"
         self._send = send
-        self._write_frames: Callable[[bytes], bool] | None = (request.scope.get("extensions") or {}).get(WRITE_FRAMES)
 
     def drop(self, problem: HttpProblem) -> None:
         self.problem = problem
@@ -122,26 +123,6 @@ class _Reader:
             self.tick = last_tick
         self.is_sending = False
 
-    async def await_news(self, backlog: Backlog, news: anyio.Event) -> None:
-        """Wait until the reader's task has messages to send.
-
-        Meanwhile the backlog may write directly, which is cheaper than waking the task.
-        """
-        if self._write_frames is None or self.kinds or news.is_set() or self.cursor != backlog.top:
-            await news.wait()
-            return
-        woken = backlog.idle[self._take] = anyio.Event()
-        try:
-            await woken.wait()
-        finally:
-            del backlog.idle[self._take]
-
-    def _take(self, frames: bytes, end: Cursor) -> bool:
-        if self.problem is not None or self._write_frames is None or not self._write_frames(frames):
-            return False
-        self.cursor = end
-        return True
-
     async def end(self, problem: HttpProblem) -> None:
         """Send the error and the position to resume from, then close the stream."""
         message = PushMessage(None, "problem", problem.document() | {"after": id_of(max(self.cursor, (0, WHOLE)))})
@@ -170,13 +151,15 @@ class StreamEndpoint:
         """Handle a request."""
         if scope["type"] == "websocket":
             await receive()  # websocket.connect
+        elif scope["method"] == "HEAD":
+            raise HttpProblem(ProblemCode.MALFORMED, "streams do not support HEAD; use GET")
         await self._handle(HTTPConnection(scope), receive, send)
 
 
 class _Shared:
     """A reference-counted subscription."""
 
-    def __init__(self, upstream: Upstream, payer: str | None) -> None:
+    def __init__(self, upstream: Upstream, payer: User | None) -> None:
         self.upstream = upstream
         self.payer = payer
         """The user whose quota the watch counts against, or None for a block subscription."""
@@ -201,14 +184,13 @@ class StreamRoutes:
         self._documents = documents
         self._tokens = tokens
         self._timeout_s = settings.timeout_s
-        self._limit = ConcurrencyLimit(settings.streams, "open streams")
-        self._watches = ConcurrencyLimit(settings.watches, "distinct watches")
-        self.limits: dict[str, ConcurrencyLimit] = {"streams": self._limit, "watches": self._watches}
+        self._streams, self._watches = Quota("streams", settings.streams), Quota("watches", settings.watches)
+        self.quotas: list[Quota] = [self._streams, self._watches]
         self._problems = problems
-        self._catching_up = Turns(CATCHING_UP)
         self._shared: dict[bytes, _Shared] = {}
         """The subscriptions by encoded query, which is empty for the block subscription."""
         self._readers: set[_Reader] = set()
+        self._farewells: set[anyio.CancelScope] = set()
         self._ticker: BackgroundTask | None = None
         self._tick = 0
         self._is_closed = False
@@ -232,13 +214,11 @@ class StreamRoutes:
         reader.kinds = frozenset(request.query_params.getlist("kind"))
         ClientInternals(self._client).feed().refuse_later_generation(reader.cursor[0])
         make = partial(BlockUpstream, self._client, self._documents, self._timeout_s)
-        async with (
-            self._reading(reader, request, receive),
-            self._joined(b"", make, name, None) as (upstream, backlog),
-        ):
+        async with self._reading(reader, receive), self._joined(b"", make, name, None) as (upstream, backlog):
             reader.cursor = cursor or backlog.top
             while reader.cursor < backlog.floor and isinstance(upstream, BlockUpstream):
-                async with self._catching_up.turn(admission.user):
+                async with admission.user.pages:
+                    await admission.user.await_cpu()
                     if reader.cursor < backlog.floor:
                         await reader.push(*await upstream.page(name, reader.cursor), self._tick)
             await self._push(reader, upstream, backlog)
@@ -251,14 +231,28 @@ class StreamRoutes:
         check_call_size(query, self._client)
         known = _resume_cursor(request, request.query_params.get("after") if "after" in own else None)
         reader = _Reader(request, admission, send, (-1, WHOLE))
-        make = partial(WatchUpstream, self._client, calls.procedure, query, self._timeout_s)
-        async with (
-            self._reading(reader, request, receive),
-            self._joined(query, make, "answer", admission.user) as joined,
-        ):
+        if not self._is_followed(query):
+            self._forget(query)
+            try:
+                self._watches.require_room(admission.user, _watch_units(query))
+            except HttpProblem as refusal:
+                await self._refuse_watch(reader, calls.procedure, query, refusal)
+                return
+        make = partial(WatchUpstream, self._client, calls.procedure, query, self._timeout_s, admission.user)
+        async with self._reading(reader, receive), self._joined(query, make, "answer", admission.user) as joined:
             if known == joined[1].top:  # at any other height, the answer may have differed
                 reader.cursor = joined[1].top
             await self._push(reader, *joined)
+
+    async def _refuse_watch(self, reader: _Reader, procedure: Procedure, query: bytes, refusal: HttpProblem) -> None:
+        """Answer the query once, as an ordinary call, and end the stream with `refusal`.
+
+        A client that keeps reconnecting, as an EventSource does, thereby falls back to polling.
+        """
+        await ClientInternals(self._client).schema_check.require(procedure, query, self._timeout_s)
+        found = await self._client.read(query, timeout=self._timeout_s)
+        await reader.admission.user.await_cpu()
+        await self._end(reader, refusal, answer_message(procedure, found.answer, found.height or 0))
 
     async def _push(self, reader: _Reader, upstream: Upstream, backlog: Backlog) -> None:
         """Send a backlog's messages as they arrive, until cancelled.
@@ -267,6 +261,7 @@ class StreamRoutes:
             HttpProblem: The subscription failed, or the reader fell behind.
         """
         while True:
+            await reader.admission.user.await_cpu()
             news = backlog.news
             if reader.cursor < backlog.floor:
                 raise HttpProblem(
@@ -282,17 +277,15 @@ class StreamRoutes:
             elif problem is not None:
                 raise problem.with_traceback(None)
             else:
-                await reader.await_news(backlog, news)
+                await news.wait()
 
     @asynccontextmanager
-    async def _reading(self, reader: _Reader, request: HTTPConnection, receive: Receive) -> AsyncIterator[None]:
+    async def _reading(self, reader: _Reader, receive: Receive) -> AsyncIterator[None]:
         """Run the `with` body until the reader disconnects, is dropped or fails.
 
         If the stream ends with an error, the error is sent to the reader.
         """
-        if request.scope.get("method") == "HEAD":
-            raise HttpProblem(ProblemCode.MALFORMED, "streams do not support HEAD; use GET")
-        reader.admission.move_to(self._limit)
+        reader.admission.move_to(self._streams)
         self._readers.add(reader)
         try:
             async with anyio.create_task_group() as tasks:
@@ -309,22 +302,34 @@ class StreamRoutes:
         if not reader.has_begun:
             raise (reader.problem or HttpProblem(ProblemCode.TOO_SLOW, "the reader disconnected")).with_traceback(None)
         if reader.problem is not None:
-            self._problems[reader.problem.code] += 1
-            with anyio.move_on_after(FAREWELL_TIMEOUTS * self._timeout_s), suppress(OSError):
-                await reader.end(reader.problem)
+            await self._end(reader, reader.problem)
+
+    async def _end(self, reader: _Reader, problem: HttpProblem, last: PushMessage | None = None) -> None:
+        """End a stream with an optional last message and an error, unless its reader stalls."""
+        self._problems[problem.code] += 1
+        if problem.code is ProblemCode.TOO_SLOW:
+            reader.admission.user.report("reading")
+        seconds = CLOSE_S if self._is_closed else FAREWELL_TIMEOUTS * self._timeout_s
+        with anyio.move_on_after(seconds) as scope, suppress(OSError):
+            self._farewells.add(scope)
+            try:
+                if last is not None:
+                    await reader.push([last], last.cursor, self._tick)
+                await reader.end(problem)
+            finally:
+                self._farewells.remove(scope)
 
     @asynccontextmanager
     async def _joined(
-        self, query: bytes, make: Callable[[], Upstream], name: str, payer: str | None
+        self, query: bytes, make: Callable[[], Upstream], name: str, payer: User | None
     ) -> AsyncIterator[tuple[Upstream, Backlog]]:
         """Yield a query's subscription and the named backlog, subscribing first if necessary."""
         if self._is_closed:
             raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
-        shared = self._shared.get(query)
-        if is_new := shared is None or shared.upstream.problem is not None:
+        if is_new := not self._is_followed(query):
             self._forget(query)
             if payer is not None:
-                self._watches.take(payer)
+                self._watches.take(payer, _watch_units(query))
             self._shared[query] = _Shared(make(), payer)
         shared = self._shared[query]
         upstream, backlog = shared.upstream, None
@@ -334,7 +339,7 @@ class StreamRoutes:
                 with anyio.CancelScope(shield=True):  # other readers rely on it
                     await upstream.task.start()
                     if self._ticker is None:
-                        self._ticker = BackgroundTask(self._check_readers)
+                        self._ticker = BackgroundTask(self._supervise)
                         await self._ticker.start()
             with anyio.move_on_after(self._timeout_s + 1):
                 backlog = await upstream.join(name)
@@ -354,15 +359,39 @@ class StreamRoutes:
         finally:
             shared.readers, shared.idle_ticks = shared.readers - 1, 0
 
+    def _is_followed(self, query: bytes) -> bool:
+        return query in self._shared and self._shared[query].upstream.problem is None
+
     def _forget(self, query: bytes) -> _Shared | None:
         shared = self._shared.pop(query, None)
         if shared is not None and shared.payer is not None:
-            self._watches.release(shared.payer)
+            self._watches.release(shared.payer, _watch_units(query))
         return shared
 
-    async def _check_readers(self, *, task_status: TaskStatus[None]) -> None:
-        """Periodically drop readers that have stalled or whose token was withdrawn, and close unused subscriptions."""
+    async def _supervise(self, *, task_status: TaskStatus[None]) -> None:
+        """Run the periodic checks while there are subscriptions."""
         task_status.started()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._check_contact)
+            await self._check_readers()
+            self._ticker = None
+            tasks.cancel_scope.cancel()
+
+    async def _check_contact(self) -> None:
+        """Periodically drop all readers if the members do not answer, because their streams may be stale."""
+        while True:
+            await anyio.sleep(CONTACT_S)
+            try:
+                with retry_deadline(self._timeout_s):
+                    await ReadTimeout(self._timeout_s).repeat(
+                        lambda wait_s: self._client.newest_height(timeout=wait_s), ClientInternals(self._client).feed
+                    )
+            except BftkitError as error:
+                for reader in self._readers:
+                    reader.drop(HttpProblem(ProblemCode.UNAVAILABLE, str(error), retry_after=1))
+
+    async def _check_readers(self) -> None:
+        """Periodically drop readers that have stalled or whose token was withdrawn, and close unused subscriptions."""
         while self._shared:
             await anyio.sleep(TICK_S)
             self._tick += 1
@@ -382,17 +411,23 @@ class StreamRoutes:
                     backlog.quiet_ticks += 1
                     if backlog.quiet_ticks >= QUIET_TICKS:
                         backlog.wake()
-        self._ticker = None
 
     async def close(self) -> None:
         """End all streams and subscriptions, and refuse new ones."""
         self._is_closed = True
         for reader in self._readers:
             reader.drop(HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1))
+        for scope in self._farewells:
+            scope.deadline = min(scope.deadline, anyio.current_time() + CLOSE_S)
         if self._ticker is not None:
             await self._ticker.cancel()
-        while self._shared:
-            await self._shared.popitem()[1].upstream.task.cancel()
+        while self._shared and (shared := self._forget(next(iter(self._shared)))):
+            await shared.upstream.task.cancel()
+
+
+def _watch_units(query: bytes) -> int:
+    """Return the cost of a watch, in the unit in which the members count it against the gateway's certificate."""
+    return 1 + len(query) // 1024
 
 
 def _resume_cursor(request: HTTPConnection, after: str | None) -> Cursor | None:

@@ -24,8 +24,6 @@ from bftkit.protocol.wire.auth import SEED_BYTES, SigningKey
 
 TOKENS_FILE = "tokens.json"
 """Name of the token file in a client's directory."""
-TOKEN_PATTERN = re.compile(rb"bft_[\w-]{43}")
-"""The form of a bearer secret."""
 
 _log = logging.getLogger("bftkit")
 
@@ -181,7 +179,7 @@ class Tokens:
         """Create a temporary token that is neither listed nor written to the file.
 
         Args:
-            name: The name used for rate limits and in error messages.
+            name: The name used for limits, and in metrics and error messages.
             rights: The rights to grant.
 
         Returns:

@@ -6,15 +6,14 @@ Stream readers share subscriptions, so each message is encoded only once.
 import logging
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Callable
-from contextlib import aclosing
+from collections.abc import Iterator
+from contextlib import aclosing, contextmanager
 from functools import partial
 from typing import Any
 
 import anyio
 import msgspec
 from anyio.abc import TaskStatus
-from websockets.frames import Frame, Opcode
 
 from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.schema import Schema
@@ -22,10 +21,11 @@ from bftkit.client.client import Client
 from bftkit.client.following.read_timeout import ReadTimeout
 from bftkit.client.following.subscriptions import FIRST_PAUSE_S, LONGEST_PAUSE_S, Block
 from bftkit.client.internals import ClientInternals
-from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady
+from bftkit.errors import BftkitError, ClientError, HistoryTrimmed, NotReady, Overloaded
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.documents import BlockDocuments, result_json
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
+from bftkit.web.users import User
 
 BACKLOG_BYTES = 4 << 20
 """Target size of a stream's backlog, in bytes.
@@ -39,14 +39,8 @@ PAGE_BLOCKS, PAGE_BYTES = 256, 512 << 10
 """Maximum block count and target byte size for one page of old blocks."""
 WATCH_BYTES = 1 << 20
 """Maximum size of a watched query's answer."""
-
-DIRECT_WRITE_BYTES = 16 << 10
-"""Maximum number of bytes per block that are written directly to idle readers.
-
-Larger updates go through the readers' tasks.
-"""
-WRITE_FRAMES = "bftkit.write_frames"
-"""Name of the ASGI extension that lets one task write to many WebSockets in the built-in server."""
+RETRY_TIMEOUTS = 3
+"""Number of timeout periods for which a subscription retries a read, before its streams end with an error."""
 
 WHOLE = 1 << 62
 """Sentinel event index for the position after all events in a block."""
@@ -63,6 +57,30 @@ def id_of(cursor: Cursor) -> str:
     For example, "12" is the position after all of block 12, and "12.0" is the position after that block's first event.
     """
     return str(cursor[0]) if cursor[1] == WHOLE else f"{cursor[0]}.{cursor[1]}"
+
+
+@contextmanager
+def retry_deadline(timeout_s: float) -> Iterator[None]:
+    """Limit the retries in a `with` block to `RETRY_TIMEOUTS` periods of `timeout_s` seconds.
+
+    Raises:
+        NotReady: The time is over.
+    """
+    with anyio.move_on_after(seconds := RETRY_TIMEOUTS * timeout_s) as scope:
+        yield
+    if scope.cancelled_caught:
+        raise NotReady(f"the members have not answered the gateway for {seconds:g} s")
+
+
+def answer_message(procedure: Procedure, answer: bytes, height: int) -> "PushMessage":
+    """Encode the answer of a watched query.
+
+    Raises:
+        HttpProblem: The answer is too large.
+    """
+    if len(answer) > WATCH_BYTES:
+        raise HttpProblem(ProblemCode.TOO_LARGE, f"the watched query's answer exceeds {WATCH_BYTES:,} bytes")
+    return PushMessage((height, WHOLE), "answer", {"height": height, "result": result_json(procedure, answer)})
 
 
 class PushMessage:
@@ -84,10 +102,6 @@ class PushMessage:
         self.sse: dict[str, Any] = {"type": "http.response.body", "body": body, "more_body": True}
         self.websocket: dict[str, Any] = {"type": "websocket.send", "text": data.decode()}
 
-    def frame(self) -> bytes:
-        """Return the message as an unmasked WebSocket frame."""
-        return Frame(Opcode.TEXT, self.websocket["text"].encode()).serialize(mask=False)
-
 
 class Backlog:
     """The latest messages of one stream."""
@@ -99,8 +113,6 @@ class Backlog:
         """The stream position up to which the backlog is complete."""
         self.news: anyio.Event = anyio.Event()
         """The event that wakes the readers, which is replaced after each use."""
-        self.idle: dict[Callable[[bytes, Cursor], bool], anyio.Event] = {}
-        """Maps each caught-up reader's direct write callback to the event that wakes its task."""
         self.readers: int = 0
         self.quiet_ticks: int = 0
         """Number of `StreamRoutes` ticks since the readers were last woken."""
@@ -125,8 +137,7 @@ class Backlog:
             self.floor = self._messages[count - 1].cursor
             del self._messages[:count]
         self._insert(len(self._messages), messages)
-        is_short = self.idle and sum(message.size for message in messages) <= DIRECT_WRITE_BYTES
-        self.wake(b"".join(message.frame() for message in messages) if is_short else b"")
+        self.wake()
 
     def prepend(self, floor: Cursor, messages: list[PushMessage], end: Cursor) -> None:
         """Cache older messages if they are contiguous with the backlog and there is room.
@@ -146,11 +157,8 @@ class Backlog:
         self._messages[index:index] = messages
         self._bytes += sum(message.size for message in messages)
 
-    def wake(self, frames: bytes = b"") -> None:
-        """Write `frames` directly to the idle readers that accept them, and wake all other readers."""
-        for take, event in self.idle.items():
-            if not (frames and not event.is_set() and take(frames, self.top)):
-                event.set()
+    def wake(self) -> None:
+        """Wake all readers."""
         news, self.news, self.quiet_ticks = self.news, anyio.Event(), 0
         news.set()
 
@@ -277,11 +285,13 @@ class WatchUpstream(Upstream):
 
     problem: HttpProblem | None
 
-    def __init__(self, client: Client, procedure: Procedure, query: bytes, timeout_s: float) -> None:
+    def __init__(self, client: Client, procedure: Procedure, query: bytes, timeout_s: float, payer: User) -> None:
         super().__init__(client)
         self._procedure = procedure
         self._query = query
-        self._timeout = ReadTimeout(timeout_s)
+        self._payer = payer
+        self._timeout_s, self._timeout = timeout_s, ReadTimeout(timeout_s)
+        self._refusal: Overloaded | None = None
         self._backlog = self.backlogs["answer"] = Backlog(-1)
         self._wanted = anyio.Event()
         self._has_changed = True
@@ -297,6 +307,9 @@ class WatchUpstream(Upstream):
         return self._backlog
 
     async def _follow(self) -> None:
+        await self._payer.charged(self._read_changes())
+
+    async def _read_changes(self) -> None:
         last, pause, waiting = None, FIRST_PAUSE_S, anyio.CancelScope()
         failure: Exception | None = None
         async with anyio.create_task_group() as tasks:
@@ -321,20 +334,23 @@ class WatchUpstream(Upstream):
                 await self._wanted.wait()
 
     async def _read(self, last: bytes | None) -> bytes:
-        """Return the current answer, and publish it if it is new."""
+        """Return the current answer, and publish it if it is new.
+
+        Raises:
+            Overloaded: The members have refused to report further changes.
+        """
+        if self._refusal is not None:
+            raise self._refusal
         client, internals = self._client, ClientInternals(self._client)
-        await self._timeout.repeat(
-            partial(internals.schema_check.require, self._procedure, self._query), internals.feed
-        )
-        found = await self._timeout.repeat(lambda seconds: client.read(self._query, timeout=seconds), internals.feed)
-        if len(found.answer) > WATCH_BYTES:
-            raise HttpProblem(ProblemCode.TOO_LARGE, f"the watched query's answer exceeds {WATCH_BYTES:,} bytes")
-        if found.answer != last:
-            height, result = (
-                max(found.height or 0, self._backlog.top[0] + 1),
-                result_json(self._procedure, found.answer),
+        with retry_deadline(self._timeout_s):
+            await self._timeout.repeat(
+                partial(internals.schema_check.require, self._procedure, self._query), internals.feed
             )
-            self._backlog.replace(height, PushMessage((height, WHOLE), "answer", {"height": height, "result": result}))
+            found = await self._timeout.repeat(lambda wait_s: client.read(self._query, timeout=wait_s), internals.feed)
+        await self._payer.await_cpu()
+        if found.answer != last:
+            height = max(found.height or 0, self._backlog.top[0] + 1)
+            self._backlog.replace(height, answer_message(self._procedure, found.answer, height))
         return found.answer
 
     async def _await_change(self, answer: bytes, pause_s: float, scope: anyio.CancelScope) -> None:
@@ -342,6 +358,8 @@ class WatchUpstream(Upstream):
             await anyio.sleep(pause_s)
             try:
                 await ClientInternals(self._client).feed().await_change(self._query, answer)
+            except Overloaded as error:
+                self._refusal = error
             except NotReady as error:
                 _log.debug("cannot wait for changes to a watched query: %s", error)
             self._has_changed = True

@@ -1,53 +1,51 @@
 """The gateway's guard, broken on purpose."""
 
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
 import anyio
+import pytest
 
 from tests.mutants.runner import Mutant, fails, rewriting
-from tests.web import test_connections as connections, test_guard as guard, test_server as server
+from tests.web import test_guard as guard, test_server as server, test_streams as streams, test_users as users
 
 _ADMIT = "bftkit.web.guard:Guard.admit"
 _LOCAL = fails(guard.test_only_this_machine_reads_without_a_token_and_never_writes)
 
 
-def _on_uvloop(test, *arguments):
-    anyio.run(test, *arguments, backend_options={"use_uvloop": True})
+def _in_a_directory(test):
+    with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as monkeypatch:
+        anyio.run(test, Path(directory), monkeypatch)
 
 
 MUTANTS = (
     Mutant(
-        "gateway: a token waits behind a flood",
-        "A flood through a proxy does not lock out the proxy's other users.",
-        "bftkit.web.connections:ConnectionTable._turn",
-        rewriting("self._user_in(unparsed())", "None"),
-        fails(connections.test_a_token_or_a_probe_overtakes_a_costly_flood_from_its_own_address),
+        "gateway: a watch costs one unit, whatever its size",
+        "One token cannot use up the gateway's allowance of watches at the members.",
+        "bftkit.web.streams:_watch_units",
+        rewriting(" + len(query) // 1024", ""),
+        fails(_in_a_directory, streams.test_long_watches_of_one_token_do_not_use_up_the_allowance_at_the_members),
     ),
     Mutant(
-        "gateway: a flood evicts the smallest owner",
-        "A flood of connections displaces only its own.",
-        "bftkit.web.connections:_Owners.oldest_of_largest",
-        rewriting("max(", "min("),
-        fails(connections.test_no_flood_evicts_a_modest_address_or_user),
+        "gateway: an international name is converted",
+        "A stranger cannot make the gateway decode anything expensive.",
+        "bftkit.web.guard:check_head",
+        rewriting(" and value.isascii()", ""),
+        fails(guard.test_a_head_that_is_expensive_to_decode_is_refused_before_it_is_decoded),
     ),
     Mutant(
-        "gateway: anonymous connections do not take turns",
-        "The delay that a flood causes does not grow with its connections.",
-        "bftkit.web.peer_socket:PeerSocket.pause",
-        rewriting("self.turn is None or self.is_lost", "True"),
-        fails(_on_uvloop, connections.test_few_anonymous_connections_are_parsed_in_one_iteration, "pipelining"),
+        "gateway: CPU time is free",
+        "An expensive token leaves half of the event loop to the others.",
+        "bftkit.web.users:User.await_cpu",
+        rewriting("self._cpu_paid_at > time.monotonic() + CPU_BURST_S", "False"),
+        fails(anyio.run, users.test_a_user_beyond_its_cpu_time_waits_and_others_do_not),
     ),
     Mutant(
-        "gateway: a reset behind data is missed",
-        "A connection that its peer has reset no longer counts against the limit.",
-        "bftkit.web.peer_socket:_Readability.wait",
-        rewriting("elif self._is_readable():", "elif False:"),
-        fails(_on_uvloop, server.test_a_reset_behind_data_frees_the_connection, b"G"),
-    ),
-    Mutant(
-        "gateway: any run of whitespace is parsed",
-        "No header takes quadratic time to reject.",
-        "bftkit.web.request_parser:_is_slow_to_parse",
-        rewriting("or _LONG_BLANK in framing.translate(_TO_SPACES)", ""),
-        fails(_on_uvloop, server.test_a_further_request_is_answered_only_if_its_start_is_unambiguous, "a blank header"),
+        "gateway: closing does not wait for calls",
+        "An orderly stop answers the calls in flight.",
+        "bftkit.web.gateway:Gateway.close",
+        rewriting("any(quota.taken for quota in self._quotas)", "False"),
+        fails(_in_a_directory, server.test_a_stop_answers_the_calls_in_flight_and_ends_the_streams),
     ),
     Mutant(
         "gateway: any name is served",
@@ -81,7 +79,7 @@ MUTANTS = (
         "gateway: peers without a token take the places of tokens",
         "Requests without any right keep no user out.",
         _ADMIT,
-        rewriting(" if rights else self.without_rights", ""),
+        rewriting("self.anonymous_calls if name == ANONYMOUS else ", ""),
         fails(guard.test_requests_without_any_right_take_no_place_of_a_token),
     ),
 )

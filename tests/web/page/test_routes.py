@@ -156,4 +156,4 @@ async def test_a_flood_from_the_same_address_does_not_fail_the_probes(client):
         paths = "/", "/", "/page/readyz", "/livez"
         assert [(await http.get(path)).status_code for path in paths] == [200, 429, 429, 200]
         assert (await http.get("/readyz")).status_code in (200, 503)
-        assert (await http.get("/livez", headers={"Host": "evil.example"})).status_code == 421
+        assert (await http.get("/", headers={"Host": "evil.example"})).status_code == 421

@@ -1,4 +1,4 @@
-"""Deployment files: systemd units, a Containerfile, a Helm chart and instructions.
+"""Deployment files: systemd units, a Containerfile, an nginx configuration, a Helm chart and instructions.
 
 Start with `page.md`.
 """
@@ -19,6 +19,8 @@ CONTAINER_DIR = "container"
 This directory must not contain keys, because a build uploads the entire context.
 """
 PAGE_FILE = "README.md"
+PROXY_FILE = "nginx.conf"
+"""The configuration of a gateway's reverse proxy. It is in the chart, because Helm reads no other directory."""
 
 
 def write_unit(directory: Path, unit: str = UNIT_FILE) -> None:
@@ -27,13 +29,14 @@ def write_unit(directory: Path, unit: str = UNIT_FILE) -> None:
 
 
 def write_instructions(directory: Path, genesis: GenesisConfig, machines: Mapping[str, str]) -> None:
-    """Write the Containerfile, and deployment instructions for the members with the given peer addresses."""
+    """Write the Containerfile, the proxy's configuration, and instructions for the members at these addresses."""
     rows = []
     for name, address in machines.items():
         host, port = split_address(address)
         rows.append(f"| `{name}` | {host} | {port} | {port + 1} |")
     values = {"cluster": genesis.cluster.id, "name": next(iter(machines)), "rows": "\n".join(rows)}
     replace_file(directory / PAGE_FILE, Template(_text("page.md")).substitute(values).encode())
+    replace_file(directory / PROXY_FILE, _text(f"helm/bftkit/{PROXY_FILE}").encode())
     (directory / CONTAINER_DIR).mkdir(exist_ok=True)
     replace_file(directory / CONTAINER_DIR / "Containerfile", _text("Containerfile").encode())
 

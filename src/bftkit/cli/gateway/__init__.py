@@ -35,7 +35,7 @@ def _tokens(cluster: ClusterLocation, file: Path | None) -> "Tokens":
 @click.group(cls=CommandGroup, invoke_without_command=True)
 @cluster_or_observer
 @click.option("--listen", default="127.0.0.1:8080", show_default=True, metavar="HOST:PORT", help="Listen address.")
-@click.option("--metrics-listen", metavar="HOST:PORT", help="Also serve /metrics here, without TLS or tokens.")
+@click.option("--metrics-listen", metavar="HOST:PORT", help="Also serve /metrics and the probes here, without tokens.")
 @_tokens_option
 @click.option("--require-token", is_flag=True, help="Require a token for reads even on loopback. Use behind a proxy.")
 @click.option("--open-relay", is_flag=True, help="Relay signed transactions without a token.")
@@ -43,9 +43,8 @@ def _tokens(cluster: ClusterLocation, file: Path | None) -> "Tokens":
 @click.option("--origin", "origins", multiple=True, metavar="URL", help="An allowed cross-origin site.")
 @click.option("--certificate", type=_FILE, help="Serve HTTPS with this certificate chain.")
 @click.option("--key", type=_FILE, help="Private key for --certificate.")
-@click.option("--rate", type=Number(0, min_open=True), help="Maximum requests per second per token or address.")
+@click.option("--rate", type=Number(0, min_open=True), help="Maximum requests per second per token.")
 @click.option("--max-body-bytes", type=Integer(1), help="Maximum size of a request body.")
-@click.option("--max-connections", type=Integer(1), help="Maximum number of open connections.")
 @click.option("--calls", type=Integer(1), help="Maximum number of requests in flight.")
 @click.option("--streams", type=Integer(1), help="Maximum number of open streams.")
 @click.option("--watches", type=Integer(1), help="Maximum number of distinct watched queries.")
@@ -69,7 +68,8 @@ def gateway(
     """Serve the cluster's commands, queries, events and blocks over HTTP, until SIGTERM or Ctrl-C.
 
     Commands require a token, except signed transactions with --open-relay. Reads require a token unless the gateway
-    listens on loopback.
+    listens on loopback. A public gateway must stand behind a reverse proxy. A signal stops the gateway after it has
+    answered the calls in flight.
     """
     if context.invoked_subcommand is not None:
         sources = map(context.get_parameter_source, (*context.params, "client"))
@@ -82,7 +82,7 @@ def gateway(
     from bftkit.host.log_lines import READABLE, log_to_stderr
     from bftkit.host.systemd import ignoring_sighup
     from bftkit.web import GatewaySettings
-    from bftkit.web.server import MAX_CONNECTIONS, split_address
+    from bftkit.web.server import split_address
 
     if (certificate is None) != (key is None):
         raise click.UsageError("--certificate and --key must be used together")
@@ -91,7 +91,6 @@ def gateway(
         print_progress("without --certificate, tokens and data cross the network in plain text")
     options = {
         "tls": certificate and key and (certificate, key),
-        "max_connections": settings.pop("max_connections") or MAX_CONNECTIONS,
         "metrics_listen": settings.pop("metrics_listen"),
     }
     given = {name: value for name, value in settings.items() if value is not None} | {
@@ -120,10 +119,12 @@ async def _serve(
 
     client = cluster.client(sessions=0, open_timeout_s=settings.timeout_s)
     application = app(client, tokens=tokens, settings=settings)
-    async with client, serving(application, listen, **options) as url:
+    async with client:
+        # The receiver outlasts the server, so that a second signal cannot cut off the calls in flight.
         with anyio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-            click.echo(f"the gateway listens at {url}, and {url}/openapi.json describes it")
-            await anext(signals)
+            async with serving(application, listen, **options) as url:
+                click.echo(f"the gateway listens at {url}, and {url}/openapi.json describes it")
+                await anext(signals)
 
 
 @gateway.group(cls=CommandGroup)

@@ -30,10 +30,14 @@ gateway:
   enabled: true
   replicas: 1
   hosts: [] # host names in addition to the service's names
-  tlsSecret: "" # a kubernetes.io/tls secret; without one, the gateway serves plain HTTP
+  tlsSecret: "" # a kubernetes.io/tls secret; without one, nginx serves plain HTTP
+  # nginx limits each client address, except in these networks. List an ingress here, and limit the clients there.
+  trustedNetworks: []
   arguments: [] # additional options for `bftkit gateway`
   resources:
     requests: {cpu: 250m, memory: 256Mi}
+  proxyResources:
+    requests: {cpu: 100m, memory: 128Mi}
 
 backup:
   operatorSecret: "" # a secret with an operator key in a *.key file; without one there is no backup job

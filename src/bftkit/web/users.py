@@ -1,0 +1,135 @@
+"""The bounds on one user of a gateway, and the records that name a user who reaches them.
+
+A user is a token. All loopback clients without a token are one more user, and all other requests without a token are
+another. No user gets more than half of a resource, so a hostile token leaves the other half to the other users.
+"""
+
+import logging
+import time
+import types
+from collections import Counter
+from collections.abc import Awaitable, Generator
+from typing import Any
+
+import anyio
+
+from bftkit.web.problems import HttpProblem, ProblemCode
+
+LOOPBACK, ANONYMOUS = "(loopback)", "(anonymous)"
+"""Names of the users without a token. No token can have such a name."""
+
+CPU_SHARE, CPU_BURST_S = 0.5, 1.0
+"""The fraction of the event loop's time that one user may take, and the length of a burst in seconds."""
+RATE_BURST_S = 2.0
+PAGES = 8
+"""Maximum number of pages of old blocks that are being fetched or sent for one user."""
+WARN_S = 60.0
+"""Minimum interval between two warnings about the same user and limit, in seconds."""
+
+_log = logging.getLogger("bftkit")
+
+
+class User:
+    """The accounts of one user."""
+
+    def __init__(self, name: str) -> None:
+        self.name: str = name
+        self.requests: int = 0
+        self.cpu_s: float = 0.0
+        self.limited: Counter[str] = Counter()
+        """How often each limit has refused or delayed the user."""
+        self.pages: anyio.Semaphore = anyio.Semaphore(PAGES, fast_acquire=True)
+        self._rate_paid_at = self._cpu_paid_at = 0.0
+        """The times at which the user may start a full burst again."""
+        self._cpu_queue = anyio.Lock(fast_acquire=True)
+        self._warn_at: dict[str, float] = {}
+
+    def __str__(self) -> str:
+        return f"the user {self.name}" if self.name in (LOOPBACK, ANONYMOUS) else f"the token {self.name}"
+
+    def report(self, limit: str) -> None:
+        """Count and log that the user has reached a limit."""
+        self.limited[limit] += 1
+        if (now := time.monotonic()) >= self._warn_at.get(limit, now):
+            self._warn_at[limit] = now + WARN_S
+            _log.warning("%s has reached its limit at the gateway: %s", self, limit)
+
+    def count_request(self, rate: float) -> None:
+        """Charge a request to the user's rate limit of `rate` requests per second.
+
+        Raises:
+            HttpProblem: The limit is exceeded.
+        """
+        now = time.monotonic()
+        self.requests += 1
+        if (early_s := self._rate_paid_at - now - RATE_BURST_S) >= 0:
+            self.report("rate")
+            detail = f"rate limit exceeded for {self}: at most {rate:g} requests per second"
+            raise HttpProblem(ProblemCode.TOO_MANY, detail, retry_after=early_s)
+        self._rate_paid_at = max(self._rate_paid_at, now) + 1 / rate
+
+    @types.coroutine
+    def charged(self, work: Awaitable[None]) -> Generator[Any, Any, None]:
+        """Await `work`, and charge the user for the CPU time that it takes between its suspensions."""
+        steps = work.__await__()
+        resume: Any = steps.send
+        value: Any = None
+        while True:
+            began, began_cpu = time.monotonic(), time.thread_time()
+            try:
+                suspension = resume(value)
+            except StopIteration:
+                return
+            finally:
+                spent_s = time.thread_time() - began_cpu
+                self.cpu_s += spent_s
+                self._cpu_paid_at = max(self._cpu_paid_at, began) + spent_s / CPU_SHARE
+            try:
+                resume, value = steps.send, (yield suspension)
+            except BaseException as error:  # a cancellation, which `work` must handle
+                resume, value = steps.throw, error
+
+    async def await_cpu(self) -> None:
+        """Wait until the user is within its share of CPU time. Call this before each step that may be expensive."""
+        if self._cpu_queue.locked() or self._cpu_paid_at > time.monotonic() + CPU_BURST_S:
+            self.report("cpu")
+            async with self._cpu_queue:
+                await anyio.sleep(max(0.0, self._cpu_paid_at - time.monotonic() - CPU_BURST_S))
+
+
+class Quota:
+    """A limit on a resource, of which one user may hold half."""
+
+    def __init__(self, name: str, most: int) -> None:
+        self.name: str = name
+        self.most: int = most
+        self.taken: int = 0
+        self.by_user: Counter[User] = Counter()
+
+    def require_room(self, user: User, amount: int) -> None:
+        """Check that a user may take `amount` more units.
+
+        Raises:
+            HttpProblem: The user's half or the whole resource is exhausted.
+        """
+        if self.by_user[user] + amount > (half := (self.most + 1) // 2):
+            user.report(self.name)
+            detail = f"{user} has reached its limit of {half:,} for `{self.name}`; retry later"
+            raise HttpProblem(ProblemCode.TOO_MANY, detail, retry_after=1)
+        if self.taken + amount > self.most:
+            self.by_user.most_common(1)[0][0].report(self.name)
+            detail = f"the gateway has reached its limit of {self.most:,} for `{self.name}`; retry later"
+            raise HttpProblem(ProblemCode.UNAVAILABLE, detail, retry_after=1)
+
+    def take(self, user: User, amount: int = 1) -> None:
+        """Reserve `amount` units for a user, with the errors of `require_room`."""
+        self.require_room(user, amount)
+        self.taken += amount
+        self.by_user[user] += amount
+
+    def release(self, user: User, amount: int = 1) -> None:
+        """Return units that `take` has reserved."""
+        self.taken -= amount
+        self.by_user[user] -= amount
+        if not self.by_user[user]:
+            del self.by_user[user]
