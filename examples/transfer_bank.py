@@ -74,4 +74,4 @@ class Bank(Replicated, name="transfers"):
         return list(self.outbox.values(prefix=(target,), limit=100))
 
     def home(self, name: str) -> int:
-        return ShardRouter(self.clusters).group_of(name)
+        return ShardRouter(self.clusters).index_of(name)

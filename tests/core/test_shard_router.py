@@ -87,15 +87,15 @@ GOLDEN = [  # printf eve | sha256sum
 
 def test_the_hash_of_an_application_key_never_changes():
     for key, number in GOLDEN:
-        assert all(ShardRouter(count).group_of(key) == number % count for count in range(1, 257)), key
+        assert all(ShardRouter(count).index_of(key) == number % count for count in range(1, 257)), key
 
 
 def test_similar_application_keys_spread_evenly():
     for keys in (range(0, 128_000, 16), [f"user/{number}" for number in range(8_000)]):
-        assert max(Counter(map(ShardRouter(16).group_of, keys)).values()) < 575
+        assert max(Counter(map(ShardRouter(16).index_of, keys)).values()) < 575
 
 
 @pytest.mark.parametrize("key", [None, True, 1.0, ["eve"], (None,)])
 def test_other_types_are_not_application_keys(key):
     with pytest.raises(TypeError, match="a key must be str"):
-        ShardRouter(2).group_of(key)
+        ShardRouter(2).index_of(key)

@@ -110,7 +110,7 @@ class RoutingClient(Openable):
         Raises:
             TypeError: The key has an unsupported type.
         """
-        return self._router.group_of(key)
+        return self._router.index_of(key)
 
     async def call(
         self, key: ShardKey, method: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs

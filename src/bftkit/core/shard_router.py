@@ -1,7 +1,7 @@
-"""The sharded message router, which maps messages to worker shards and application keys to consensus groups.
+"""The sharded message router, which maps messages to worker shards and application keys to clusters.
 
-Neither hash is keyed, so a client can choose keys that all map to one group, and a Byzantine member can choose proposal
-IDs that all map to one shard. This only reduces throughput, because all queues are bounded.
+Neither hash is keyed, so a client can choose keys that all map to one cluster, and a Byzantine member can choose
+proposal IDs that all map to one shard. This only reduces throughput, because all queues are bounded.
 """
 
 from datetime import UTC, date, datetime, timedelta
@@ -43,10 +43,10 @@ def shard_of(proposal_id: bytes, shards: int) -> int:
     return (state ^ state >> 16) % shards
 
 
-def group_of(key: object, groups: int) -> int:
-    """Map an application key to a consensus group, as described in `ShardRouter.group_of`.
+def _hashed_bytes(key: object) -> bytes:
+    """Return the bytes that `ShardRouter.index_of` hashes for a key.
 
-    The mapping must never change, because it determines where rows are stored.
+    The result must never change, because it determines where rows are stored.
     """
     while isinstance(key, tuple):
         key = key[0] if key else b""
@@ -65,7 +65,7 @@ def group_of(key: object, groups: int) -> int:
             "a key must be str, bytes, int, UUID, date, datetime, Decimal, an enum, or a tuple that starts with such "
             f"a value, not {type(key).__name__}"
         )
-    return int.from_bytes(sha256(key).digest()[:8]) % groups
+    return key
 
 
 def _canonical_text(key: date | Decimal) -> str:
@@ -82,11 +82,11 @@ def _canonical_text(key: date | Decimal) -> str:
 class ShardRouter:
     """A router that maps keys to a fixed number of shards, identically in every process.
 
-    The `WorkerPipeline` routes messages to workers with `shard_of`. A sharded cluster routes calls to consensus groups
-    with `group_of`: ``ShardRouter(4).group_of("eve")``.
+    The `WorkerPipeline` routes messages to workers with `shard_of`. A `RoutingClient` routes calls to clusters with
+    `index_of`: ``ShardRouter(4).index_of("eve")``.
 
     Args:
-        count: Number of shards or groups.
+        count: Number of shards or clusters.
 
     Raises:
         ConfigurationError: `count` is not between 1 and 65,536.
@@ -96,31 +96,31 @@ class ShardRouter:
 
     def __init__(self, count: int) -> None:
         if not 1 <= count <= 1 << 16:
-            raise ConfigurationError(f"the number of groups or shards must be between 1 and 65536, got {count}")
+            raise ConfigurationError(f"the number of shards or clusters must be between 1 and 65536, got {count}")
         self.count: int = count
-        """Number of groups or shards."""
+        """Number of shards or clusters."""
         self._shard = lru_cache(maxsize=CACHED_SHARDS)(shard_of)
 
-    def group_of(self, key: ShardKey) -> int:
-        """Map an application key to a consensus group.
+    def index_of(self, key: ShardKey) -> int:
+        """Map an application key to one of several clusters.
 
         The mapping is stable across releases.
 
-        The group is the first 8 bytes of the key's SHA-256, read as a big-endian integer, modulo `count`.
+        The index is the first 8 bytes of the key's SHA-256, read as a big-endian integer, modulo `count`.
 
         Args:
-            key: The shard key. A string is hashed as UTF-8, an integer as decimal digits, and a UUID as its 16 bytes.
+            key: The key. A string is hashed as UTF-8, an integer as decimal digits, and a UUID as its 16 bytes.
                 An enum member is hashed as its value, a date as ``2030-01-31``, a datetime as the integer number of
                 microseconds since 1970, and a decimal without trailing zeros, as ``15E-1`` or ``0``.
-                Only the first item of a tuple is hashed, so that related rows share a group.
+                Only the first item of a tuple is hashed, so that related rows share a cluster.
 
         Returns:
-            The group number, from 0 to `count` - 1.
+            The cluster's index, from 0 to `count` - 1.
 
         Raises:
             TypeError: The key has an unsupported type.
         """
-        return group_of(key, self.count)
+        return int.from_bytes(sha256(_hashed_bytes(key)).digest()[:8]) % self.count
 
     def shard_of(self, proposal_id: bytes) -> int:
         """Map a message to a worker shard, using FNV-1a.

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 from bftkit.app.typed.keys import KeyCodec, decode_key, encode_key, encode_value, field_key, shown_key
-from bftkit.core.shard_router import group_of
+from bftkit.core.shard_router import ShardRouter
 from bftkit.errors import ConfigurationError
 
 TEXTS = st.lists(st.sampled_from("\x00\x01a\xff\ud800\uffff\U0010ffff"), max_size=3).map("".join)
@@ -139,7 +139,7 @@ def test_equal_values_have_one_short_key_and_one_group_in_any_decimal_context(ke
     with localcontext(prec=1, Emax=1):
         row = codec.encode((key,))
         assert repr(codec.decode(row)) == repr((decoded,))
-        assert group_of(key, 60_000) == group_of(decoded, 60_000) == group_of(hashed, 60_000)
+        assert len({ShardRouter(60_000).index_of(each) for each in (key, decoded, hashed)}) == 1
     assert row == codec.encode((decoded,))
     assert len(row) < 30
 
