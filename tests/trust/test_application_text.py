@@ -1,6 +1,5 @@
 """Nothing that every client may fetch from a node quotes the application, whatever the application does."""
 
-from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -131,7 +130,7 @@ class Divergent(KeyValue):
 
 
 class Unlistable(Divergent):
-    def digests(self) -> Iterator[tuple[bytes, bytes]]:
+    def digests(self) -> list[tuple[bytes, bytes]]:
         raise SecretError(SECRET)
 
 

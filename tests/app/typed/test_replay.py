@@ -179,7 +179,7 @@ def test_checks_see_a_new_call_and_let_a_repeat_pass():
     replica.add(b"k", 600)
     assert decode_outcome(replica.run(keyed(b"k", encode_call(Tally.add, 600)))).state is ClaimState.REPEATED
     rows = replica.rows()
-    assert replica.run(keyed(b"new", encode_call(Tally.add, 600))).reason == "too much"
+    assert replica.run(keyed(b"new", encode_call(Tally.add, 600))) == CommandFailure("", "too much")
     assert replica.rows() == rows
 
 

@@ -1,7 +1,5 @@
 """Checks and relays, broken on purpose."""
 
-import anyio
-
 from tests.app.typed import test_checks, test_relay, test_replay
 from tests.mutants.runner import Mutant, fails, rewriting
 from tests.trust import test_application_text
@@ -47,20 +45,20 @@ MUTANTS = (
         "A check refuses a transaction only in a state that has every acknowledged command (decision 0137).",
         "bftkit.app.typed.relay:Relay._check",
         rewriting("(True, False)", "(True,)"),
-        fails(anyio.run, test_relay.test_a_stale_state_does_not_refuse),
+        fails(test_relay.test_a_stale_state_does_not_refuse),
     ),
     Mutant(
         "relay: dependent transactions are unlimited",
         "A valid transaction admits only a bounded number of refused transactions (decision 0137).",
         "bftkit.app.typed.relay:Relay.send",
         rewriting("signer.dependent_left - 1", "signer.dependent_left"),
-        fails(anyio.run, test_relay.test_a_valid_transaction_admits_a_bounded_number_of_refused_ones),
+        fails(test_relay.test_a_valid_transaction_admits_a_bounded_number_of_refused_ones),
     ),
     Mutant(
         "status: a stopped node quotes its error",
         "Clients without the right to read get no text of the application (decision 0137).",
         "bftkit.node.runtime:NodeTasks._fail",
         rewriting('"the node has stopped after an error; see its log"', "str(self.failure)"),
-        fails(anyio.run, test_application_text.test_a_node_that_the_application_stops),
+        fails(test_application_text.test_a_node_that_the_application_stops),
     ),
 )

@@ -65,9 +65,12 @@ class TypedCalls(SchemaChecked, ABC):
         """
 
     @property
-    @abstractmethod
     def _relay(self) -> Relay:
-        """The component that checks signed transactions, which all views of a node or client share."""
+        """The component that checks signed transactions.
+
+        Nodes and clients override this default with one that uses stale reads, and that all their views share.
+        """
+        return Relay(lambda request, *, timeout, stale_ok: self.query(request, timeout=timeout))
 
     def within(self, seconds: float) -> "TypedCalls":
         """Override the timeout for calls: ``await node.within(2).call(Bank.deposit, "eve", 5)``.

@@ -36,7 +36,7 @@ class HasResult(Protocol):
 class Query(Protocol):
     """The `query` method of a node or client."""
 
-    async def __call__(self, request: bytes, *, timeout: float, stale_ok: bool) -> bytes:
+    def __call__(self, request: bytes, *, timeout: float, stale_ok: bool) -> Awaitable[bytes]:
         """Run a query and return its answer."""
         ...
 
