@@ -78,6 +78,19 @@ def test_a_request_without_room_does_not_block_other_paths(monkeypatch):
     assert isinstance(call(overlay, observer, canonical(opening(overlay))), SessionOpened)
 
 
+def test_a_large_request_waits_for_the_flood_of_its_observer_to_leave_the_mempool(monkeypatch):
+    overlay, _ = chain()
+    requests = overlay.world.nodes[0].member.requests
+    monkeypatch.setattr(Mempool, "has_room_for", lambda self, client, key, size: size < 50_000)
+    monkeypatch.setattr(Mempool, "holds_requests_of", lambda self, client: client == b"o00")
+    requests.on_passed(Line(holder=b"o00"), PassOn((bytes(60_000),), (b"north/web",)))
+    run(overlay, 300)
+    assert requests.depth == 1
+    monkeypatch.undo()
+    run(overlay, 300)
+    assert requests.depth == 0
+
+
 def test_forwarded_requests_wait_while_a_member_is_overloaded(monkeypatch):
     overlay, (observer, *_) = chain()
     monkeypatch.setattr(Mempool, "has_room_for", lambda *_: False)

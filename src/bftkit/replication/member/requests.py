@@ -456,8 +456,11 @@ class Requests(ClientRequests):
         for name, (client, queue) in list(self._observers.items()):
             size = 0
             for _ in range(0 if client.requests else min(PER_TURN, len(queue))):
-                # A large request may never find room. It is then refused, so that it cannot block the other paths.
-                if self._overload_ms(client, b"", size + min(len(queue.first()), PASSED_TURN_BYTES)):
+                # A large request waits until the observer's earlier requests have left the mempool. If it still has no
+                # room, it is refused, so that it cannot block the other paths.
+                may_wait = size or self._replica.mempool.holds_requests_of(name)
+                needed = len(queue.first()) if may_wait else min(len(queue.first()), PASSED_TURN_BYTES)
+                if self._overload_ms(client, b"", size + needed):
                     self._context.call_later(PASSED_RETRY_MS, self._take_passed)
                     break
                 client.requests.append(queue.popleft()[1])

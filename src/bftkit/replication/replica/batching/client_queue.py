@@ -73,6 +73,10 @@ class RequestQueue:
         for queue in self._queues.values():
             yield from queue.requests
 
+    def has_client(self, client: bytes) -> bool:
+        """Return whether a client has queued requests."""
+        return client in self._queues
+
     def append(self, request: Submission) -> None:
         """Add a request to the end of its client's queue."""
         queue = self._queues.get(request.client)

@@ -80,6 +80,10 @@ class Mempool:
             return True
         return not self._collecting.is_heaviest(client, size)
 
+    def holds_requests_of(self, client: bytes) -> bool:
+        """Return whether a client has requests that are waiting for a batch."""
+        return self._collecting.has_client(client)
+
     def admit(self, now: int, submission: Submission) -> Reason | None:
         """Add a client request to the mempool.
 
