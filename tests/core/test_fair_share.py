@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from hypothesis import given, strategies as st
 
-from bftkit.core.fair_share import Usage, fair_choice
+from bftkit.core.fair_share import FairQueue, Usage, fair_choice
 
 HOLDERS = st.sampled_from([b"", b"a/x", b"a/y", b"a/z", b"b/x", b"c/x", b"c/y"])
 
@@ -17,6 +17,14 @@ class Item(NamedTuple):
 def test_turns_alternate_between_authorities_and_then_between_their_holders():
     items = [Item(holder) for holder in b"a/x a/x a/y a/z b/x b/x c/x".split()]
     assert b" ".join(each.holder for each in fair_choice(items, 9, b"a/x")) == b"b/x c/x a/x b/x a/y a/z a/x"
+
+
+@given(st.lists(HOLDERS), st.integers(0, 10))
+def test_items_that_are_put_back_are_served_next(holders, count):
+    queue = FairQueue([Item(holder, number) for number, holder in enumerate(holders)], b"")
+    taken = [queue.popleft() for _ in range(min(count, len(holders)))]
+    queue.put_back(taken)
+    assert [queue.popleft() for _ in taken] == taken
 
 
 @given(st.lists(HOLDERS), HOLDERS)

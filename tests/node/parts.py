@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -12,7 +13,10 @@ import msgspec
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.requests import AnyReply, SessionId
 from bftkit.client.admin_messages import AdminRequest, AdminResponse
+from bftkit.host.clock import SystemClock
+from bftkit.host.network.quotas import InputQuota
 from bftkit.node.frontend.client_listener import ClientConnection
+from bftkit.node.monitoring.client_costs import ClientCosts
 from bftkit.node.node import Node
 from bftkit.node.reconfig.proposer import Proposer
 from bftkit.protocol.wire.auth import verify
@@ -42,11 +46,12 @@ class Channel:
 
     sender_role = SenderRole.OPERATOR
     authorized_requests = ClientConnection.authorized_requests
-    _quota = None
+    charge = ClientConnection.charge
 
     def __init__(self, public_key: bytes) -> None:
         self.public_key = public_key
         self.holder = b""
+        self.costs, self.quota = ClientCosts(), InputQuota(SystemClock(), share=math.inf)
         self.writes: list[list[bytes]] = []
         self.is_paused = False
         self.reason: str | None = None

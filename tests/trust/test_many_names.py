@@ -7,12 +7,13 @@ from typing import Any
 import anyio
 import pytest
 
-from bftkit.client.admin_messages import AdminRequest, GetStatus
+from bftkit.client.admin_messages import GetEpochs, GetStatus
 from bftkit.errors import HandshakeRefused
+from bftkit.host.clock import SystemClock
 from bftkit.host.network.authenticator import ADDRESSES_KEPT, Authenticator
 from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.listener import UnauthenticatedConnections
-from bftkit.node.frontend.client_frames import CONCURRENT_REQUESTS, ClientFrames
+from bftkit.host.network.quotas import CONCURRENT_REQUESTS, InputQuota
 from bftkit.node.history.waiting import Waiter, Waiting
 from bftkit.protocol.reconfig.lease import ConfirmationRelay
 from bftkit.replication.member.gossip.messages import ClaimSlot, PassOn
@@ -126,18 +127,15 @@ async def test_watches_and_block_readers():
 
 @pytest.mark.anyio
 async def test_admin_requests_in_progress():
-    async def take_admin(ask, reply, asker) -> None:
-        started.append(asker.holder)
+    async def work() -> None:
+        started.append(True)
         await finish.wait()
 
-    started, finish = list[bytes](), anyio.Event()
-    admin: Any = SimpleNamespace(take_admin=take_admin)
+    started, finish, quota = list[bool](), anyio.Event(), InputQuota(SystemClock())
     async with anyio.create_task_group() as tasks:
-        frames = ClientFrames(Driven().member.requests, lambda: None, admin, tasks.start_soon, None)
-        for holder in (*HOSTILE, HONEST):
-            connection: Any = SimpleNamespace(holder=holder, reason=None)
-            tasks.start_soon(frames._take_in_turn, connection, AdminRequest(1, GetStatus()))
+        for kind in (*[GetStatus] * len(HOSTILE), GetEpochs):
+            tasks.start_soon(quota.perform, kind, work, lambda *times: None)
         await anyio.wait_all_tasks_blocked()
-        assert (len(started), HONEST in started) == (2 * CONCURRENT_REQUESTS + 1, True)
+        assert len(started) == CONCURRENT_REQUESTS + 1
         finish.set()
     assert len(started) == len(HOSTILE) + 1

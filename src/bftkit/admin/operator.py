@@ -21,6 +21,7 @@ from typing import Any, Self
 import anyio
 import msgspec
 
+from bftkit.admin.dry_runs import DryRuns
 from bftkit.admin.request_file import RequestFile, keys_of_operators, read_operator_keys
 from bftkit.admin.testnet import OPERATOR_DIR
 from bftkit.client.admin import UNREADABLE, ClientAdmin, read_answer
@@ -67,7 +68,7 @@ from bftkit.host.clock import SystemClock
 from bftkit.host.network.addresses.book import AddressBook
 from bftkit.node.reconfig.dry_run import DryRun, engine_problem
 from bftkit.plugins import load_engine
-from bftkit.protocol.reconfig.change import Change, change_problem, unpack_schema
+from bftkit.protocol.reconfig.change import Change, change_problem
 from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange, unready_problem
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.protocol.reconfig.lease import LEASE_MS
@@ -345,39 +346,12 @@ class Operator:
             conditions = msgspec.structs.replace(conditions, allow_missing=True)
         change = change_to(config, conditions, height, milliseconds(SystemClock().wall_time()))
         if config.application_version > self.genesis.config.application_version:
-            change = msgspec.structs.replace(change, schema=await self._next_schema(change))
+            schema = await DryRuns(self._replicas, self.genesis.config, self._organization).next_schema(change)
+            change = msgspec.structs.replace(change, schema=schema)
         problem = change_problem(self.genesis, change) or engine_problem(config)
         if problem is not None:
             raise Rejected(problem)
         return change
-
-    def _others(self) -> list[str]:
-        """Return the members of other organizations, which do not try this operator's changes."""
-        members = self.genesis.config.members if self._organization else ()
-        return [each.name for each in members if each.authority != self._organization]
-
-    async def _try(self, change: Change) -> dict[str, tuple[DryRun | None, str]]:
-        """Return the result of a dry run, or the reason why there is none, for each member of this organization."""
-        own = set(self.genesis.config.names()).difference(others) if (others := self._others()) else None
-        answers = await self._replicas.ask(TryChange(change), timeout=ANSWER_S, only=own)
-        return {name: read_answer(answer, DryRun) for name, answer in answers.items()}
-
-    async def _next_schema(self, upgrade: Change) -> bytes:
-        """Return the upgraded schema that this organization's members report, or empty bytes if too few agree.
-
-        Each member checks the result against its own schema before declaring itself ready.
-
-        Raises:
-            Rejected: The organization has no member.
-        """
-        offers: dict[bytes, list[bytes]] = {}
-        if not (results := await self._try(upgrade)):
-            raise Rejected(f"cannot plan an upgrade: {self._organization} has no member that reports the new schema")
-        for result, _ in results.values():
-            if result is not None and result.schema:
-                offers.setdefault(unpack_schema(result.schema), []).append(result.schema)
-        most = max(offers.values(), key=len, default=[])
-        return min(most, key=len) if len(most) >= (1 if self._others() else self.genesis.config.quorum.weak) else b""
 
     async def dry_run(self, change: Change) -> dict[str, dict[str, Any]]:
         """Ask the members of this operator's organization to test a change without applying it.
@@ -389,16 +363,7 @@ class Operator:
             Each member's `DryRun` as a dict, by name. If a member gives no result, its dict has only `problem`. For
             the member of another organization, `problem` is None if the member responds.
         """
-        results: dict[str, dict[str, Any]] = {
-            name: {"problem": problem}
-            if result is None
-            else msgspec.to_builtins(msgspec.structs.replace(result, schema=msgspec.UNSET))
-            for name, (result, problem) in (await self._try(change)).items()
-        }
-        if others := self._others():
-            answers = await self._replicas.ask(GetEpochs(change.config.epoch), timeout=ANSWER_S, only=others)
-            results |= {name: {"problem": each.refusal and each.refusal.text} for name, each in answers.items()}
-        return results
+        return await DryRuns(self._replicas, self.genesis.config, self._organization).results(change)
 
     async def lacks_key(self, name: str, change: Change) -> bool:
         """Ask the member `name` whether it lacks the private key that `change` requires.

@@ -5,6 +5,7 @@ from collections.abc import Callable
 import msgspec
 
 from bftkit.app.execution.requests import (
+    QUERY_TOO_SLOW,
     Busy,
     CommandFailure,
     Deferred,
@@ -97,10 +98,14 @@ def results_of(reply: ReplyHead) -> tuple[Result, ...]:
         return ()
 
 
+QUERY_INTERRUPTED = Activity(ActivityCode.SLOW_APPLICATION, QUERY_TOO_SLOW.text)
+"""The activity of a `NotReady` whose own query was interrupted, as opposed to one that waited for other code."""
+
+
 def read_error(refusal: Reason) -> ClientError:
     """Return the exception for a refused read."""
     if refusal.code is RefusalCode.QUERY_TOO_SLOW:
-        return NotReady(refusal.text, Activity(ActivityCode.SLOW_APPLICATION, refusal.text))
+        return NotReady(refusal.text, QUERY_INTERRUPTED)
     return NotReady(refusal.text) if refusal.is_temporary else Rejected(refusal.text)
 
 

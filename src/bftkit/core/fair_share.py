@@ -1,4 +1,4 @@
-"""Share a node's resources first between authorities, and then between the holders of each (decision 0120).
+"""Divide a node's room and turns between authorities, and then between the holders of each (decision 0120).
 
 An authority can issue any number of names, so a limit per name does not limit an organization. `Usage` divides space,
 and `FairQueue` divides turns. Both identify a party by its holder name, such as ``b"acme/shop"``.
@@ -119,6 +119,14 @@ class FairQueue(Generic[H]):
         if holders:
             self._queues[authority] = holders
         return item
+
+    def put_back(self, items: Sequence[H]) -> None:
+        """Undo the calls to `popleft` that returned `items`, so that their holders keep their turns."""
+        for item in reversed(items):
+            holders = self._queues.setdefault(authority := authority_of(item.holder), OrderedDict())
+            holders.setdefault(item.holder, deque()).appendleft(item)
+            holders.move_to_end(item.holder, last=False)
+            self._queues.move_to_end(authority, last=False)
 
 
 def fair_queue(items: Sequence[H], after: bytes) -> FairQueue[H] | deque[H]:

@@ -25,6 +25,7 @@ from bftkit.core.skip import BATCH, READS, format_entry, skip_advice
 from bftkit.errors import ApplicationError, BftkitError, StorageError, StorageFull
 from bftkit.host.clock import Clock
 from bftkit.host.embedding.ticks import to_next_tick_s
+from bftkit.host.network.quotas import charged
 from bftkit.node.apply_result import ApplyResult
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.failpoints.failpoints import Hit, ignore_hit
@@ -587,7 +588,7 @@ class ApplyLoop:
         """
         if self._roots is not None and self._roots[0] == self.executor.height:
             return self._roots
-        roots: tuple[int, bytes, bytes] = await self.call(self.roots_now)
+        roots: tuple[int, bytes, bytes] = await self.call(charged(self.roots_now))
         return roots
 
     def roots_now(self) -> tuple[int, bytes, bytes]:

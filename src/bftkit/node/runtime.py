@@ -55,6 +55,7 @@ from bftkit.node.history.store import BlockStore
 from bftkit.node.history.watches import Watches
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.monitoring.certificate_events import watch_certificate
+from bftkit.node.monitoring.client_costs import ClientCosts
 from bftkit.node.monitoring.event_stream import EventStream, NodeEvents
 from bftkit.node.monitoring.failure_log import FailureLog
 from bftkit.node.monitoring.http import MonitoringServer
@@ -470,6 +471,7 @@ class NodeRuntime(NodeTasks):
             health=HealthMonitor(self._parts, self.driver, self.apply_loop, self.slow_code, self._events),
             transport=self._parts.transport,
             clock=self._parts.clock,
+            client_costs=ClientCosts() if self._parts.port is None else self._parts.port.costs,
             machine=partial(machine_report, self._parts, self.replica),
             refusals=self._parts.refusals(),
             addresses=self._parts.addresses,

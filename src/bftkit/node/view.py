@@ -20,6 +20,7 @@ from bftkit.node.health.monitor import HealthMonitor
 from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.watches import Watches
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
+from bftkit.node.monitoring.client_costs import ClientCosts
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.safety.evidence import EvidenceStore
 from bftkit.node.safety.freeze import Freezer
@@ -50,6 +51,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     health: HealthMonitor
     transport: Transport
     clock: Clock
+    client_costs: ClientCosts
     machine: Callable[[], MachineReport]
     refusals: Sequence[Refusals]
     """The record of refused connections for each listening port."""

@@ -1,4 +1,4 @@
-"""Another organization gets a bounded part of a client port's time, memory and handshake slots."""
+"""A client or another organization gets a bounded part of a client port's time, memory and handshake slots."""
 
 import itertools
 from collections import Counter
@@ -14,18 +14,19 @@ import pytest
 
 from bftkit.errors import HandshakeRefused
 from bftkit.host.clock import SystemClock
-from bftkit.host.network import listener, quotas
+from bftkit.host.network import connection as framed, listener, quotas
 from bftkit.host.network.connection import STEP_BYTES, NetworkTuning
 from bftkit.host.network.credentials import create_authority
 from bftkit.protocol.wire.framing import FrameType, encode_frame, frame_header
 from tests.host.network.tcp_members import Cluster
 from tests.node.frontend.test_client_listener import open_port
+from tests.node.parts import Channel
 
 pytestmark = [pytest.mark.anyio, pytest.mark.network]
 
 
 def steps_take(seconds):
-    return patch.object(quotas, "thread_time", itertools.count(0, seconds).__next__)
+    return patch.object(framed, "thread_time", itertools.count(0, seconds).__next__)
 
 
 @asynccontextmanager
@@ -73,6 +74,65 @@ async def test_more_connections_get_no_more_time():
             for authority in ("good", "own", "own"):
                 await echo(await connect(authority), b"served")
             assert decoded["evil"] <= STEP_BYTES // 1_024
+
+
+async def test_a_client_of_the_own_organization_cannot_take_the_event_loop_either():
+    def count(connection, frames):
+        decoded[connection.name] += len(frames)
+        take(connection, frames)
+
+    with steps_take(1_000):
+        async with shared_port() as (handler, connect):
+            decoded, take, handler.take_frames = Counter[str](), handler.take_frames, count
+            (await connect("own")).send(encode_frame(FrameType.REQUEST, bytes(1_024)) * 200)
+            for _ in range(3):
+                await echo(await connect("own"), b"served")
+            assert decoded["c0"] <= STEP_BYTES // 1_024
+
+
+@pytest.mark.parametrize(("elapsed_s", "delay_s"), [(0.2, 0.7), (3_600, 1.9)])
+async def test_a_party_pays_for_the_event_loop_of_a_busy_machine_but_not_for_a_suspension(elapsed_s, delay_s):
+    channel = Channel(b"")
+    channel.quota = quotas.InputQuota(SimpleNamespace(now_ms=lambda: 0))
+    channel.charge(0.01, elapsed_s)
+    assert (channel.quota.time.delay_s, channel.costs.current[b""].seconds) == (pytest.approx(delay_s), 0.01)
+
+
+async def test_an_admin_request_costs_its_own_steps_and_its_work_in_threads():
+    async def work() -> None:
+        spend(1)
+        await anyio.to_thread.run_sync(quotas.charged(spend), 20)
+        is_waiting.set()
+        try:
+            await anyio.sleep_forever()
+        finally:
+            spend(300)
+
+    def spend(seconds: int) -> None:
+        clock.seconds += seconds
+
+    clock, costs, is_waiting = SimpleNamespace(seconds=0), list[float](), anyio.Event()
+    with patch.object(quotas, "thread_time", lambda: clock.seconds):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(quotas.InputQuota(SystemClock()).perform, int, work, lambda cpu_s, _: costs.append(cpu_s))
+            await is_waiting.wait()
+            spend(4_000)  # another task
+            tasks.cancel_scope.cancel()
+    assert costs[-1] == 20
+    assert sum(costs) in (321, 341)  # this clock is shared, so the thread's time may also fall into a step
+
+
+async def test_a_party_without_time_gets_no_admin_request_served():
+    async def work() -> None:
+        served.append(True)
+
+    quota, served = quotas.InputQuota(SystemClock()), list[bool]()
+    async with anyio.create_task_group() as tasks:
+        for _ in range(2):
+            tasks.start_soon(quota.perform, int, work, lambda *times: quota.time.charge(1_000))
+            await anyio.wait_all_tasks_blocked()
+        tasks.cancel_scope.cancel()
+    assert served == [True]
 
 
 async def test_throttled_connections_lose_nothing():

@@ -1,10 +1,10 @@
-"""The protections against a hostile organization, broken on purpose (decision 0120)."""
+"""The protections against a hostile organization, broken on purpose (decisions 0120 and 0136)."""
 
 from bftkit.client.admin_messages import GetBlocks
 from tests.client import test_admin_queries
+from tests.core import test_fair_share
 from tests.host.network import test_quotas
 from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
-from tests.node.frontend import test_local_reads
 from tests.trust import test_hostile_organization as hostile, test_many_names as names
 
 MUTANTS = (
@@ -95,8 +95,8 @@ MUTANTS = (
     Mutant(
         "isolation: input takes unlimited time",
         "More connections give an authority no more of the event loop.",
-        "bftkit.host.network.quotas:InputQuota._run",
-        rewriting("thread_time() - began", "0"),
+        "bftkit.host.network.connection:FramedConnection._decode_some",
+        rewriting("thread_time() - began_cpu", "0"),
         fails(test_quotas.test_more_connections_get_no_more_time),
     ),
     Mutant(
@@ -121,11 +121,18 @@ MUTANTS = (
         fails(test_quotas.test_another_organization_leaves_handshake_slots_for_new_addresses),
     ),
     Mutant(
-        "isolation: all queries cost the same",
-        "Authorities share the time for queries.",
-        "bftkit.node.frontend.local_reads:LocalReads._run_some",
-        rewriting("+ took_s", "+ 1"),
-        fails(test_local_reads.test_authorities_share_the_time_for_queries),
+        "isolation: admin requests ignore the quota",
+        "A party pays for the time of its admin requests.",
+        "bftkit.host.network.quotas:InputQuota.perform",
+        rewriting("await anyio.sleep(delay_s)", "pass"),
+        fails(test_quotas.test_a_party_without_time_gets_no_admin_request_served),
+    ),
+    Mutant(
+        "isolation: reads lose their turn",
+        "A read that did not fit into a call runs first in the next one.",
+        "bftkit.core.fair_share:FairQueue.put_back",
+        rewriting("self._queues.move_to_end(authority, last=False)", "pass"),
+        fails(test_fair_share.test_items_that_are_put_back_are_served_next),
     ),
     Mutant(
         "isolation: a client keeps huge block lists",

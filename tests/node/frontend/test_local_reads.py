@@ -196,14 +196,15 @@ async def test_a_client_that_does_not_read_gets_no_further_answers(monkeypatch):
     assert [outcome.refusal for outcome in rig.outcomes] == [None, *[OVERLOADED] * (MAX_READS_PER_CALL - 1), None]
 
 
-async def test_authorities_share_the_time_for_queries():
+@pytest.mark.parametrize("hostile", [[b"evil/%d" % number for number in range(300)], [b"good/evil"] * 300])
+async def test_a_read_waits_for_one_expensive_query_of_each_other_party(hostile):
     def query(request):
         took_ms.append(int(request))
         return b""
 
     rig, took_ms = Rig(), list[int]()
     rig.machine.query = query
-    for holder, cost in [(b"evil/%d" % number, b"100") for number in range(300)] + [(b"good/shop", b"1")] * 150:
+    for holder, cost in [(holder, b"100") for holder in hostile] + [(b"good/shop", b"1")] * 150:
         rig.stage.read(cost, rig.outcomes.append, Read(None, holder))
     with patch.object(local_reads, "perf_counter", lambda: sum(took_ms) / 1_000):
         async with anyio.create_task_group() as tasks:
@@ -211,7 +212,7 @@ async def test_authorities_share_the_time_for_queries():
             rig.release()
             await rig.until(450)
             tasks.cancel_scope.cancel()
-    assert took_ms[:152].count(1) == 150
+    assert took_ms[:300].count(1) == 150
 
 
 async def test_readers_behind_a_slow_query_are_sent_elsewhere_and_do_not_run():
@@ -232,7 +233,9 @@ async def test_readers_behind_a_slow_query_are_sent_elsewhere_and_do_not_run():
         rig.release()
         await anyio.wait_all_tasks_blocked()
         tasks.cancel_scope.cancel()
-    assert (notices, [outcome.refusal for outcome in rig.outcomes]) == (["a", "b", "a", "a"], [OVERLOADED, None])
+    refused, answered = (outcome.refusal for outcome in rig.outcomes)
+    assert (notices, refused.code, answered) == (["a", "b", "a", "a"], OVERLOADED.code, None)
+    assert not refused.counts_against_client
 
 
 # --- On a node -------------------------------------------------------------------------------------------------------

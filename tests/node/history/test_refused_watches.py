@@ -8,8 +8,8 @@ from unittest.mock import patch
 import anyio
 import pytest
 
-from bftkit import Cluster, Overloaded
-from bftkit.app.execution.requests import OVERLOADED
+from bftkit import Cluster, NotReady, Overloaded
+from bftkit.app.execution.requests import OVERLOADED, QUERY_TOO_SLOW
 from bftkit.client.admin_messages import AdminRequest, AdminResponse, AwaitChange
 from bftkit.client.admin_queries import AdminQueries
 from bftkit.core.quorum import FaultModel, Quorum
@@ -94,3 +94,10 @@ async def test_f_members_cannot_end_a_watch(full, is_refused):
         except Overloaded:
             has_raised = True
     assert has_raised == is_refused
+
+
+async def test_a_watch_whose_query_is_interrupted_raises():
+    async with Cluster.in_memory(1, Diary, engine="raft") as cluster:
+        interrupts = patch("bftkit.node.frontend.local_reads.answer_problem", return_value=QUERY_TOO_SLOW)
+        with interrupts, pytest.raises(NotReady, match=QUERY_TOO_SLOW.text):
+            await take(cluster.nodes[0].watch(Diary.page, "sky"), 1)

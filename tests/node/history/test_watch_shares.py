@@ -1,4 +1,4 @@
-"""Watches share the application's thread, whatever they cost. Time is virtual."""
+"""Expensive watches delay other watches, but stop neither them nor the application's thread. Time is virtual."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -56,11 +56,11 @@ def contend(hostile: list[bytes], cost_s: float, honest: bytes) -> tuple[float, 
     return max(waits), sum(costs)
 
 
-@pytest.mark.parametrize(("authorities", "names", "cost_s"), [(1, 1, 5), (3, 2, 1)])
-def test_expensive_watches_delay_other_authorities_only_while_they_run(authorities: int, names: int, cost_s: float):
+@pytest.mark.parametrize(("authorities", "names", "cost_s"), [(1, 1, 0.5), (3, 20, 0.2)])
+def test_expensive_watches_leave_turns_to_other_authorities(authorities: int, names: int, cost_s: float):
     hostile = [b"evil%d/%d" % (authority, name) for authority in range(authorities) for name in range(names)]
     waited_s, used_s = contend(hostile, cost_s, b"good/shop")
-    assert waited_s <= 1.1 + 2 * authorities * cost_s
+    assert waited_s <= 1.1 + 10 * (authorities + 1) * cost_s
     assert used_s <= HORIZON_S / 10 + 2 * authorities * cost_s
 
 

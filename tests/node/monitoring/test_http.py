@@ -180,7 +180,10 @@ async def test_the_page_has_every_documented_metric(tmp_path) -> None:
     for name in ("commands_total", "sync_seconds_count", "event_loop_pause_seconds_count"):
         assert values[f"bftkit_{name}"] >= 1, name
     documented = re.findall(r"^\| `(\w+)` \| (\w+) ", tables.metrics(), re.MULTILINE)
-    assert set(documented) == set(re.findall(r"^# TYPE ((?!process_)\w+) (\w+)$", page, re.MULTILINE))
+    # These have no series until a remote client has been served; see `test_client_costs.py`.
+    assert {each for each in documented if not each[0].startswith("bftkit_client_")} == set(
+        re.findall(r"^# TYPE ((?!process_)\w+) (\w+)$", page, re.MULTILINE)
+    )
     assert ("process_resident_memory_bytes" in page) == (sys.platform == "linux")
     days = (values["bftkit_certificate_expiry_timestamp_seconds"] - time.time()) / 86_400
     assert CERTIFICATE_DAYS - 1 < days <= CERTIFICATE_DAYS

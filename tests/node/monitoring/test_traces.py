@@ -21,7 +21,7 @@ from bftkit.client.spans import Spans
 from bftkit.client.tracing import find_spans
 from bftkit.core.batch import make_batch
 from bftkit.core.ids import canonical
-from bftkit.node.monitoring.traces import ALL_CLIENTS_RATE, CLIENT_RATE, LIFETIME_MS, MEMBER_RATE, MemberTraces
+from bftkit.node.monitoring.traces import CLIENTS_RATE, LIFETIME_MS, MEMBER_RATE, MemberTraces
 from bftkit.protocol.wire.trace_note import TraceContext, TraceNote, encode_note
 from bftkit.replication.member.effects import TraceReceived
 from bftkit.replication.replica.outputs import Append
@@ -229,29 +229,27 @@ class Stage:
         run_in_virtual_time(look)
 
 
-def test_each_sender_has_a_rate_of_its_own():
+def test_the_clients_have_one_rate_and_each_member_has_its_own():
     stage = Stage()
     stage.from_client("greedy", 1_000)
-    assert stage.traces.depth == CLIENT_RATE
-    for name in "abc":
-        stage.from_client(name, CLIENT_RATE)
-    assert stage.traces.depth == ALL_CLIENTS_RATE
+    stage.from_client("other", 1)
+    assert stage.traces.depth == CLIENTS_RATE
     stage.from_member("n1", 1_000)
     stage.from_member("n2", 1)
-    assert stage.traces.depth == ALL_CLIENTS_RATE + MEMBER_RATE + 1
+    assert stage.traces.depth == CLIENTS_RATE + MEMBER_RATE + 1
     stage.now += 1_000
     stage.from_client("greedy", 1)
-    assert stage.traces.depth == ALL_CLIENTS_RATE + MEMBER_RATE + 2
+    assert stage.traces.depth == CLIENTS_RATE + MEMBER_RATE + 2
 
 
 def test_a_client_cannot_make_its_member_flood_the_others():
     stage = Stage()
     for _ in range(5):
-        stage.from_client("patient", CLIENT_RATE)
+        stage.from_client("patient", CLIENTS_RATE // 2)
         stage.now += 1_000
     for number in range(1, 5):
         stage.store_batch(number)
-    assert list(stage.sent.values()) == [ALL_CLIENTS_RATE] * 3
+    assert list(stage.sent.values()) == [CLIENTS_RATE] * 3
 
 
 def test_notes_that_lead_nowhere_are_forgotten():

@@ -207,6 +207,15 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         """Return whether a retry, on this replica or another, may succeed."""
         return self.code not in _FINAL
 
+    @property
+    def counts_against_client(self) -> bool:
+        """Return whether the request was invalid or beyond a limit, rather than sent at a bad time."""
+        return self is OVERLOADED or self.code in (
+            RefusalCode.INVALID,
+            RefusalCode.TOO_LONG,
+            RefusalCode.QUERY_TOO_SLOW,
+        )
+
 
 # UNKNOWN_SESSION is not final: the replica may lag behind the one that opened the session.
 _FINAL = (

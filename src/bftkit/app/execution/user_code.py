@@ -148,6 +148,11 @@ class CommandRunner:
         """The reconfiguration requests made in the last block, or None if that block had no `GroupView`."""
         self.running_query: RunningQuery | None = None
         """The query that is being executed, if any. Any thread may read this attribute."""
+        self.serving: str | bytes = ""
+        """The name or, for an ordered read, the public key of the client whose code is running. Any thread may read it.
+
+        The caller of `query` sets it. It is empty while a hook runs.
+        """
         self.pauses_queries: bool = False
         """Whether no further query should begin, because they have delayed commands for too long."""
         self.hooks_run: int = 0
@@ -213,6 +218,7 @@ class CommandRunner:
         Raises:
             ApplicationError: The state machine raised an exception that requires this node to stop.
         """
+        self.serving = ""
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
         if self.emitted.events or self.emitted.transactions:
             self.emitted = BlockEvents(self._running_index)
@@ -243,10 +249,12 @@ class CommandRunner:
         for client, holder, commands, room in runs:
             set_context(CommandContext(client, version, limits, holder, self.cluster_id))
             setcontext(_DECIMALS.copy())
+            self.serving = holder
             if self._apply_batch is None:
                 self._run_each(commands, room, height, limits, results)
             else:
                 self._run_portions(self._apply_batch, commands, room, height, limits, results)
+        self.serving = ""
         hooks.after_commands()
         for hook in hooks.at_end:
             self._run_hook(hook, height, version, limits)
@@ -377,6 +385,7 @@ class CommandRunner:
                     answer = query(request)
                 finally:
                     running.thread = self.running_query = None
+                    self.serving = ""
             if running.is_interrupted:  # the query may have caught the exception and returned a partial answer
                 raise QueryInterrupted
             if type(answer) is not bytes:

@@ -6,11 +6,12 @@ With a fixed timeout, a slow read would never succeed.
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TypeVar
 
 import anyio
 
+from bftkit.client.replies import QUERY_INTERRUPTED
 from bftkit.errors import NotReady, Overloaded
 
 T = TypeVar("T")
@@ -57,9 +58,17 @@ class ReadTimeout:
             self._next_s = max(least_s, min(2 * (anyio.current_time() - began), LONGEST_S))
 
     async def repeat(self, read: Callable[[float], Awaitable[T]], require_open: Callable[[], object]) -> T:
-        """Call `read(timeout)`, retrying on NotReady and Overloaded until it succeeds or `require_open` raises."""
+        """Call `read(timeout)`, retrying on NotReady and Overloaded until it succeeds or `require_open` raises.
+
+        Raises:
+            NotReady: The members have interrupted the query itself, so a retry would only occupy them again.
+        """
         while True:
             require_open()
-            with suppress(NotReady, Overloaded), self.attempt() as seconds:
-                return await read(seconds)
+            try:
+                with self.attempt() as seconds:
+                    return await read(seconds)
+            except (NotReady, Overloaded) as error:
+                if isinstance(error, NotReady) and error.activity is QUERY_INTERRUPTED:
+                    raise
             await anyio.sleep(PAUSE_S)

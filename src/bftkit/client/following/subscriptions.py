@@ -243,6 +243,7 @@ class Subscriptions(SchemaChecked, ABC):
             TypeError: `method` is not a query, or the arguments do not match its signature.
             Rejected: The query was rejected.
             CommandFailed: The query raised an exception other than `Rejected`.
+            NotReady: The members interrupted the query because it was too slow.
             Overloaded: The members have no room for another watch of this client's certificate.
         """
         procedure = procedure_of(method)

@@ -5,6 +5,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from time import perf_counter, thread_time
 from typing import Final
 
 import anyio
@@ -17,7 +18,7 @@ from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.embedding.ticks import to_next_tick_s
 from bftkit.host.network.addresses.record import RECORDS, AddressRecord
 from bftkit.host.network.outbox import OUTBOX_BYTES, OUTBOX_MESSAGES, WRITE_BYTES, Outbox
-from bftkit.host.network.quotas import InputQuota
+from bftkit.host.network.quotas import Charge, InputQuota
 from bftkit.host.network.tls_stream import CONNECTION_ERRORS, ByteStream, linger
 from bftkit.protocol.wire.framing import Frame, FrameDecoder, FrameType, frame_header
 from bftkit.protocol.wire.handshake import Handshake, PeerIdentity, refuse_frame
@@ -44,7 +45,7 @@ Large frames cost more because decoding them can take milliseconds.
 MAX_SIGNAL_PAUSE_S: Final = 1.0
 """Maximum pause, in seconds, after a read that contains PING, PONG or ADDRESSES frames."""
 STEP_BYTES: Final = 16 * 1024
-"""Number of bytes that a connection with a quota decodes in one turn."""
+"""Number of bytes that a connection with a quota decodes in one turn, after the rest of a partial frame."""
 FAREWELL_TIMEOUT_S: Final = 0.5
 """Timeout, in seconds, for sending the final frames before closing a connection."""
 _PING: Final = (frame_header(FrameType.PING, 0),)
@@ -169,6 +170,7 @@ class FramedConnection:
         self._unread = b""
         """Bytes that the stream delivered after reading stopped."""
         self._quota: InputQuota | None = None
+        self._charge_time: Charge = _ignore_time
         self._held_bytes = 0
         """The memory that is charged to the quota."""
         self._largest_bytes = 0
@@ -205,9 +207,9 @@ class FramedConnection:
         failure = self._handshake.failure
         return (failure.key or "") if isinstance(failure, HandshakeRefused) else ""
 
-    def use_quota(self, quota: InputQuota) -> None:
-        """Charge the input of this connection to `quota`. Call this method before `run`."""
-        self._quota = quota
+    def use_quota(self, quota: InputQuota, charge_time: Charge) -> None:
+        """Decode input only within `quota`, and pass its times to `charge_time`. Call this method before `run`."""
+        self._quota, self._charge_time = quota, charge_time
         self._charge_memory()
 
     def push_back(self, frames: list[Frame]) -> None:
@@ -355,7 +357,7 @@ class FramedConnection:
             # This has an effect only if the task was cancelled. Otherwise the connection has its reason already.
             self.close("this side has stopped")
             # The callbacks refer to this connection. The cycle would keep its TLS buffers until a garbage collection.
-            self._on_frames, self._on_addresses = lambda frames: None, None
+            self._on_frames, self._on_addresses, self._charge_time = lambda frames: None, None, _ignore_time
             with anyio.CancelScope(shield=True):
                 await self._close_stream()
         if self._failure is not None:
@@ -413,9 +415,13 @@ class FramedConnection:
             now = self._uptime.now_ms()
             self._extend_reading(now - self._stopped_at)
             self._stopped_at = now
-        data, self._unread = self._unread[:STEP_BYTES], self._unread[STEP_BYTES:]
+        size = STEP_BYTES if self._frame_began is None else STEP_BYTES + self._decoder.missing_bytes
+        data, self._unread = self._unread[:size], self._unread[size:]
+        began_cpu, began = thread_time(), perf_counter()
         self._on_bytes(data, has_turn=True)
-        self._charge_memory()
+        self._charge_time(thread_time() - began_cpu, perf_counter() - began)
+        if self._held_bytes or self._unread or self._frame_began is not None:
+            self._charge_memory()
         return bool(self._unread)
 
     def _charge_memory(self) -> None:
@@ -426,7 +432,7 @@ class FramedConnection:
         self._largest_bytes = max(self._largest_bytes, reserved)
         self._held_bytes = len(self._unread) + (reserved if self._resumed is None else self._largest_bytes)
         if not self._quota.hold(self._held_bytes - before):
-            self.close("the clients of this authority have too much unprocessed input", tell=True)
+            self.close("this client or its organization has too much unprocessed input", tell=True)
 
     def _on_bytes(self, data: bytes, has_turn: bool = False) -> None:
         """Decrypt and decode received bytes, and deliver the resulting frames.
@@ -554,6 +560,10 @@ class FramedConnection:
                 await self._stream.send(self._farewell)
                 await linger(self._stream)
         await close_stream(self._stream)
+
+
+def _ignore_time(cpu_s: float, elapsed_s: float) -> None:
+    """The `Charge` of a connection without a quota."""
 
 
 def _start_in_scope(tasks: TaskGroup, function: Callable[[], Awaitable[None]]) -> anyio.CancelScope:

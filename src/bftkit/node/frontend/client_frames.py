@@ -7,13 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol
-from weakref import WeakValueDictionary
-
-import anyio
 
 from bftkit.app.execution.requests import OVERLOADED
-from bftkit.client.admin_messages import CONFIRMATION, AdminRequest, AdminResponse, AnyQuery, AwaitChange, Listen
-from bftkit.core.fair_share import authority_of
+from bftkit.client.admin_messages import CONFIRMATION, AdminRequest, AdminResponse, AnyQuery, Listen
 from bftkit.core.ids import canonical
 from bftkit.node.frontend.client_listener import ClientConnection, reply_frame
 from bftkit.node.monitoring.traces import MemberTraces
@@ -24,20 +20,6 @@ from bftkit.replication.replica.outputs import SendConfirmation
 
 Reply = Callable[[AdminResponse], None]
 """A callback that receives the response to an admin request."""
-
-
-CONCURRENT_REQUESTS = 8
-"""Maximum number of admin requests of one type that are in progress for a holder; an authority may have twice as many.
-
-Such requests wait in order for the disk or the application's thread, so this bounds how long they delay other parties.
-"""
-
-
-class _Slots:
-    """A semaphore that can be referenced weakly, so that it exists only while requests use it."""
-
-    def __init__(self, count: int) -> None:
-        self.semaphore = anyio.Semaphore(count)
 
 
 class Administration(Protocol):
@@ -76,7 +58,6 @@ class ClientFrames:
         self._wake = wake
         self._admin = admin
         self._start_task = start_task
-        self._slots = WeakValueDictionary[tuple[bytes, type, int], _Slots]()
         self._pauses = Counter[Any]()
         """Number of outstanding pause requests for each connection.
 
@@ -90,7 +71,7 @@ class ClientFrames:
     def performers(self) -> dict[type[Any], Callable[[Any], None]]:
         """Return the handlers for the member's client-related effects, by effect type."""
         return {
-            Respond: lambda effect: effect.connection.send(effect.frames),
+            Respond: _respond,
             SendConfirmation: _send_confirmation,
             PauseClient: lambda effect: self._pause(effect.connection, is_paused=effect.is_paused),
             Disconnect: lambda effect: effect.connection.close(effect.reason),
@@ -122,6 +103,7 @@ class ClientFrames:
         Raises:
             WireError: A frame is malformed. The caller must close the connection.
         """
+        connection.costs.current[connection.holder].requests += len(frames)
         if connection.is_backlogged:
             self._pause(connection, is_paused=True)
             self._start_task(self._answer, connection, [])
@@ -154,20 +136,15 @@ class ClientFrames:
         for ask in asks:
             if connection.reason is not None:
                 break
-            await self._take_in_turn(connection, ask)
+            await connection.quota.perform(
+                type(ask.operation), partial(self._take_admin, connection, ask), connection.charge
+            )
             await connection.wait_for_reader()
         self._pause(connection, is_paused=False)
 
-    async def _take_in_turn(self, connection: ClientConnection, ask: AdminRequest) -> None:
-        take, kind = partial(self._admin.take_admin, ask, partial(_reply, connection), connection), type(ask.operation)
-        if kind is AwaitChange:  # only registers the watch; watches take turns when they run
-            await take()
-            return
-        limits = (connection.holder, CONCURRENT_REQUESTS), (authority_of(connection.holder), 2 * CONCURRENT_REQUESTS)
-        own, shared = (self._slots.setdefault((name, kind, count), _Slots(count)) for name, count in limits)
-        async with own.semaphore, shared.semaphore:
-            if connection.reason is None:
-                await take()
+    async def _take_admin(self, connection: ClientConnection, ask: AdminRequest) -> None:
+        if connection.reason is None:
+            await self._admin.take_admin(ask, partial(_reply, connection), connection)
 
     def _pause(self, connection: Any, *, is_paused: bool) -> None:
         self._pauses[connection] += 1 if is_paused else -1
@@ -178,6 +155,13 @@ class ClientFrames:
             connection.resume_reading()
 
 
+def _respond(effect: Any) -> None:
+    connection = effect.connection
+    connection.send(effect.frames)
+    if effect.refusals and isinstance(connection, ClientConnection):
+        connection.costs.current[connection.holder].refusals += effect.refusals
+
+
 def _send_confirmation(effect: SendConfirmation) -> None:
     if (connection := effect.requester()) is not None:
         connection.send(
@@ -186,6 +170,8 @@ def _send_confirmation(effect: SendConfirmation) -> None:
 
 
 def _reply(connection: ClientConnection, answer: AdminResponse) -> None:
+    if answer.refusal is not None and answer.refusal.counts_against_client:
+        connection.costs.current[connection.holder].refusals += 1
     if not connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)]):
         # Clients retry admin requests only after a response, so send a short refusal instead.
         connection.notify(reply_frame(FrameType.ADMIN_REPLY, AdminResponse(answer.id, refusal=OVERLOADED)))

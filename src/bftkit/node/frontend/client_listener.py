@@ -3,7 +3,6 @@
 Each connection has its own bounded outbox.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
@@ -14,10 +13,10 @@ from anyio import TASK_STATUS_IGNORED
 from anyio.abc import TaskStatus
 
 from bftkit.app.execution.requests import Reason
-from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse, AnyQuery
+from bftkit.client.admin_messages import ADMIN_REQUESTS, AdminRequest, AdminResponse
 from bftkit.core.authority import Grant
 from bftkit.core.channel import CLIENTS
-from bftkit.core.fair_share import Usage
+from bftkit.core.fair_share import Usage, authority_of
 from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.node_schema import MAX_CLIENTS
 from bftkit.host.network.addresses.exchange import AddressExchange
@@ -25,7 +24,8 @@ from bftkit.host.network.authenticator import Authenticator, HelloFactory
 from bftkit.host.network.connection import FramedConnection, NetworkTuning
 from bftkit.host.network.credentials import CredentialFiles
 from bftkit.host.network.listener import Listener, OnRefused, Refusals, host_and_port
-from bftkit.host.network.quotas import InputQuota
+from bftkit.host.network.quotas import LONGEST_STEP_S, OWN_SHARE, SHARE, InputQuota
+from bftkit.node.monitoring.client_costs import PERIOD_MS, ClientCosts
 from bftkit.node.safety.data_dir import client_limit
 from bftkit.protocol.wire.framing import Frame, FrameType, message_header
 from bftkit.protocol.wire.handshake import REVOKED, PeerIdentity, peer_trust_problem, revocation_problem
@@ -58,8 +58,6 @@ The capacity exceeds `CLIENT_UNREAD_BYTES` plus the largest possible reply.
 """
 UNREAD_STEP_BYTES: Final = 256 * 1024
 """Growth of one outbox after which the total size of all outboxes is checked."""
-ADMIN_REQUEST_S: Final = 0.000_05
-"""Time charged to a quota for each admin request that a task answers later, where the quota cannot measure it."""
 EXPIRY_CHECK_S: Final = 10.0
 """Interval at which connections with expired certificates are closed."""
 
@@ -81,14 +79,15 @@ class ClientConnection:
         "__weakref__",
         "_connection",
         "_on_backlog",
-        "_quota",
         "address",
         "authority",
+        "costs",
         "grant",
         "holder",
         "name",
         "peer",
         "public_key",
+        "quota",
         "role",
         "sender_role",
     )
@@ -97,6 +96,7 @@ class ClientConnection:
         self,
         connection: FramedConnection,
         on_backlog: Callable[[], None] = lambda: None,
+        costs: ClientCosts | None = None,
         quota: InputQuota | None = None,
         *,
         is_foreign: bool = False,
@@ -108,9 +108,11 @@ class ClientConnection:
         """
         self._connection = connection
         self._on_backlog = on_backlog
-        self._quota = quota
+        self.costs: ClientCosts = costs or ClientCosts()
+        self.quota: InputQuota = quota or InputQuota(SystemClock())
+        """The quota of the client's party. It limits the input only if it was passed to the constructor."""
         if quota is not None:
-            connection.use_quota(quota)
+            connection.use_quota(quota, self.charge)
         self.role: str = connection.peer.role
         """The role of the remote side.
 
@@ -159,6 +161,12 @@ class ClientConnection:
         """Whether the client has so many unread replies that the node applies backpressure."""
         return self._connection.outbox.waiting_bytes >= CLIENT_BACKLOG_BYTES
 
+    def charge(self, cpu_s: float, elapsed_s: float) -> None:
+        """Charge a piece of work to the client's quota, and add its CPU time to the client's costs."""
+        # If the process gets only a part of a core, CPU time alone would never exhaust the quota.
+        self.quota.time.charge(max(cpu_s, min(elapsed_s, LONGEST_STEP_S)))
+        self.costs.current[self.holder].seconds += cpu_s
+
     def authorized_requests(self, frames: Iterable[Frame]) -> Iterator[AdminRequest]:
         """Decode ADMIN frames and yield the requests that this connection's role may send.
 
@@ -169,11 +177,10 @@ class ClientConnection:
         """
         for frame in frames:
             request = ADMIN_REQUESTS.decode(frame.payload)
-            if self._quota is not None and not isinstance(request.operation, AnyQuery):
-                self._quota.time.charge(ADMIN_REQUEST_S)
             if (asked := (self.sender_role, type(request.operation).__name__)) in ALLOWED:
                 yield request
             else:
+                self.costs.current[self.holder].refusals += 1
                 refusal = AdminResponse(request.id, refusal=Reason.invalid(denial(*asked)))
                 self.send([reply_frame(FrameType.ADMIN_REPLY, refusal)])
 
@@ -307,7 +314,9 @@ class ClientListener:
         self._counted: dict[ClientConnection, None] = {}
         """The connections that count towards the limits, oldest first."""
         self._usage = {role: Usage() for role in CLIENT_ROLES}
-        self._quotas = defaultdict[bytes, InputQuota](partial(InputQuota, self._endpoint.clock))
+        self._quotas: dict[bytes, InputQuota] = {}
+        """The quota of each party: another organization, a client of the own one, or all clients without TLS."""
+        self.costs: ClientCosts = ClientCosts()
         self._announcements: dict[int, bytes] = {}
 
     @property
@@ -351,6 +360,7 @@ class ClientListener:
         task_status.started()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._close_expired)
+            tasks.start_soon(self._rank_clients)
             await self._listener.run(partial(self._serve, handler, observers, on_refused), on_refused)
 
     async def _close_expired(self) -> None:
@@ -361,6 +371,16 @@ class ClientListener:
             for client in self.connections:
                 if client.grant is not None and client.grant.expires_ms < now_ms:
                     client.close(f"the certificate of {client.grant.holder} has expired")
+
+    async def _rank_clients(self) -> None:
+        while True:
+            await anyio.sleep(PERIOD_MS / 1_000)
+            if self.costs.current:
+                self.costs.end_period(self._endpoint.hello().name, self._endpoint.clock.now_ms())
+
+    def holder_of(self, public_key: bytes) -> bytes:
+        """Return the name of a connected client with this key, or empty bytes if there is none."""
+        return next((each.holder for each in self.connections if each.public_key == public_key), b"")
 
     def broadcast(self, news: AdminResponse) -> None:
         """Send an unsolicited notification, such as a new epoch, to all connections except observers."""
@@ -409,9 +429,14 @@ class ClientListener:
         on_refused: OnRefused,
         connection: FramedConnection,
     ) -> None:
-        authority = b"" if connection.peer.grant is None else connection.peer.grant.authority.encode()
-        quota = self._quotas[authority] if self._endpoint.is_foreign(authority) else None
-        client = ClientConnection(connection, self._limit_unread, quota, is_foreign=quota is not None)
+        party = b"" if connection.peer.grant is None else connection.peer.holder.encode()
+        if is_foreign := self._endpoint.is_foreign(authority_of(party)):
+            party = authority_of(party)
+        if party not in self._quotas:
+            self._quotas[party] = InputQuota(SystemClock(), SHARE if is_foreign else OWN_SHARE)
+        client = ClientConnection(
+            connection, self._limit_unread, self.costs, self._quotas[party], is_foreign=is_foreign
+        )
         # The grant may have become invalid during the handshake.
         fault = revocation_problem(self._revoked, client.grant)
         if is_observer := client.role == "observer":
@@ -422,6 +447,7 @@ class ClientListener:
         if fault is not None:
             host = host_and_port(connection.address)[0]
             self.refusals.note(host, fault)
+            self.costs.current[client.holder].refusals += 1
             on_refused(host, fault)
             # `run` only sends the reason now, and closes the stream.
             connection.close(fault, tell=True)
@@ -458,6 +484,7 @@ class ClientListener:
             slowest = max((each for each in unread if each.holder == holder), key=unread.__getitem__)
             usage.add(slowest.holder, -unread.pop(slowest))
             slowest.close("the client is reading replies too slowly")
+            self.costs.current[slowest.holder].refusals += 1
             self._uncount(slowest)
 
     def _make_room(self, client: ClientConnection) -> str | None:
@@ -483,6 +510,7 @@ class ClientListener:
             return problem
         newest = next(each for each in reversed(self._counted) if (each.role, each.holder) == (client.role, holder))
         newest.close(problem)
+        self.costs.current[holder].refusals += 1
         self._uncount(newest)
         return None
 

@@ -1,10 +1,10 @@
 """Serve reads without a log entry.
 
-The member determines when the state is recent enough for each read. Authorities then share the time of the
-application's thread equally, so expensive queries mainly delay the authority that sends them.
+The member determines when the state is recent enough for each read. Clients then take turns in the application's
+thread, so a read waits for a bounded number of other queries.
 """
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from time import perf_counter
@@ -19,7 +19,7 @@ from bftkit.app.execution.state_machine import READY_QUERY
 from bftkit.app.execution.user_code import near_fixed_depth
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.replies import answer_in, read_error
-from bftkit.core.fair_share import FairQueue, authority_of
+from bftkit.core.fair_share import FairQueue
 from bftkit.errors import NotReady
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.replication.member.effects import Queried, RefuseRead, RunQueries, StillReading
@@ -60,7 +60,8 @@ class ReadOutcome(msgspec.Struct, frozen=True, gc=False):
 
 Done = Callable[[ReadOutcome], None]
 
-_REFUSED = ReadOutcome(refusal=OVERLOADED)
+_BACKLOGGED = ReadOutcome(refusal=OVERLOADED)
+_BEHIND_SLOW_QUERY = ReadOutcome(refusal=Reason(RefusalCode.OVERLOADED, "the node is busy with a slow query"))
 
 
 def query_state(executor: Executor, request: bytes) -> ReadOutcome:
@@ -92,17 +93,6 @@ class _Reader(msgspec.Struct, eq=False):
     is_known_to_member: bool = True
 
 
-class _DueReaders:
-    """The readers of one authority that are ready to run."""
-
-    def __init__(self) -> None:
-        self.queue = FairQueue[_Reader]((), b"")
-        self.chosen: list[_Reader] = []
-        """The readers that have left `queue` for the next call."""
-        self.start_s = 0.0
-        """The virtual start time of the next call (start-time fair queueing: Goyal et al., SIGCOMM 1996)."""
-
-
 class LocalReads:
     """Serves a node's reads.
 
@@ -117,8 +107,7 @@ class LocalReads:
         self._application = application
         self._wait, self._done = wait, done
         self._open: dict[_Reader, None] = {}
-        self._due = defaultdict[bytes, _DueReaders](_DueReaders)
-        self._virtual_s = 0.0
+        self._due = FairQueue[_Reader]((), b"")
         self._running: _Reader | None = None
         """The reader whose query is currently running in the application's thread."""
         self._noticed: _Reader | None = None
@@ -217,7 +206,7 @@ class LocalReads:
     def on_due(self, effect: RunQueries) -> None:
         """Queue the reads that are now ready to run."""
         for reader in effect.readers:
-            self._due[authority_of(reader.holder)].queue.append(reader)
+            self._due.append(reader)
         self._wake.set()
 
     def on_refused(self, effect: RefuseRead) -> None:
@@ -234,7 +223,7 @@ class LocalReads:
         for reader in effect.readers if running is not None else ():
             if reader in self._open and reader.remote is not None:
                 if is_slow and reader is not running and not reader.has_run:
-                    self._finish(reader, _REFUSED)
+                    self._finish(reader, _BEHIND_SLOW_QUERY)
                 else:
                     reader.remote.notify()
 
@@ -248,26 +237,22 @@ class LocalReads:
         while True:
             await self._wake.wait()
             self._wake = anyio.Event()
-            while self._closed is None and (busy := [each for each in self._due.values() if each.chosen or each.queue]):
+            while self._closed is None and self._due:
                 if self._application.executor.runner.pauses_queries:
                     await anyio.sleep(CALL_S)
                 else:
-                    await self._run_some(min(busy, key=lambda each: each.start_s))
+                    await self._run_some()
 
-    async def _run_some(self, due: _DueReaders) -> None:
-        """Make one call into the application's thread, and charge its duration to the authority."""
-        readers = due.chosen
-        while due.queue and len(readers) < MAX_READS_PER_CALL:
-            readers.append(due.queue.popleft())
-        # A client that is refused before its query has run loses nothing: it asks again.
-        for reader in readers:
+    async def _run_some(self) -> None:
+        """Make one call into the application's thread."""
+        readers: list[_Reader] = []
+        while self._due and len(readers) < MAX_READS_PER_CALL:
+            readers.append(reader := self._due.popleft())
+            # A client that is refused before its query has run loses nothing: it asks again.
             if reader.remote is not None and reader.remote.is_backlogged():
-                self._finish(reader, _REFUSED)
-        count, took_s = await self._application.call(
-            partial(near_fixed_depth, room=_QUERY_FRAMES), self._answer, readers
-        )
-        self._virtual_s = max(self._virtual_s, due.start_s)  # an idle authority saves no time for later
-        due.start_s, due.chosen = self._virtual_s + took_s, readers[count:]
+                self._finish(reader, _BACKLOGGED)
+        count = await self._application.call(partial(near_fixed_depth, room=_QUERY_FRAMES), self._answer, readers)
+        self._due.put_back(readers[count:])
         self._done(Queried([reader for reader in readers[:count] if reader.is_known_to_member]))
         self.deliver()
 
@@ -278,19 +263,20 @@ class LocalReads:
             self.count += reader.is_known_to_member
             self._finish(reader, outcome)
 
-    def _answer(self, readers: list[_Reader]) -> tuple[int, float]:
-        """Run queries in order, up to `MAX_ANSWERS_BYTES` or `CALL_S`, and return their number and duration."""
+    def _answer(self, readers: list[_Reader]) -> int:
+        """Run queries in order, up to `MAX_ANSWERS_BYTES` or `CALL_S`, and return their number."""
         count, room, began = 0, MAX_ANSWERS_BYTES, perf_counter()
         for reader in readers:
             self._running, reader.has_run, count = reader, True, count + 1
             if reader in self._open:
+                self._application.executor.runner.serving = reader.holder.decode()
                 outcome = query_state(self._application.executor, reader.request)
                 self._answered.append((reader, outcome))
                 room -= len(outcome.body)
                 if room <= 0 or outcome.refusal or perf_counter() - began >= CALL_S:
                     break
         self._running = None
-        return count, perf_counter() - began
+        return count
 
     def close(self, reason: str) -> None:
         """Refuse all pending and future reads.

@@ -16,6 +16,7 @@ from bftkit.core.epoch import Genesis
 from bftkit.core.ids import DIGEST_BYTES
 from bftkit.core.limits import excess, longest_reply
 from bftkit.errors import NotReady, Rejected, StorageError
+from bftkit.host.network.quotas import charged
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.body_cache import BodyCache
 from bftkit.node.state.in_database import StateInDatabase
@@ -107,8 +108,8 @@ class Prover:
             raise Rejected(f"unqualified table name: a table in a nested part requires its full name, `App.{name}`")
         signed = self._signed_roots(request.height)
         try:
-            steps = await self._apply_loop.call(state.prove, signed.checkpoint, request.row)
-            schema = await self._apply_loop.call(state.prove, signed.checkpoint, schema_row_of(request.row))
+            steps = await self._apply_loop.call(charged(state.prove), signed.checkpoint, request.row)
+            schema = await self._apply_loop.call(charged(state.prove), signed.checkpoint, schema_row_of(request.row))
         except StorageError as error:
             raise NotReady(f"cannot read the node's state: {error}") from error
         if steps is None or schema is None:

@@ -3,7 +3,8 @@
 Queries share a thread with commands. A member keeps voting while that thread is busy, but only up to the end of its
 proposal window, which advances with executed checkpoints. Queries must therefore give way before the window is full.
 
-The application's thread is sampled, so queries need no timer, and a suspended process interrupts nothing.
+The application's thread is sampled, so queries need no timer, and a suspended process interrupts nothing. The
+samples also show which clients keep that thread busy.
 """
 
 import sys
@@ -86,6 +87,8 @@ class SlowCodeMonitor:
         try:
             while True:
                 self.sample()
+                if self._port is not None:
+                    self._attribute(self._port)
                 if self.overdue is not None:
                     self._interrupt(self.overdue)
                 await anyio.sleep(to_next_tick_s(CHECK_MS / 1_000))
@@ -98,6 +101,13 @@ class SlowCodeMonitor:
                     await anyio.sleep(STOP_POLL_S)
                     if (query := self._runner.running_query) is not None:
                         self._interrupt(query)
+
+    def _attribute(self, port: ClientListener) -> None:
+        """Add the last `CHECK_MS` to the costs of the client whose command or query is running."""
+        runner = self._runner
+        client = runner.serving if runner.running_query or runner.running else ""
+        if holder := client.encode() if isinstance(client, str) else port.holder_of(client):
+            port.costs.current[holder].seconds += CHECK_MS / 1_000
 
     def _interrupt(self, query: RunningQuery) -> None:
         # Only a typed class has rows. Nothing ensures that a byte-level query leaves its state intact if it ends early.

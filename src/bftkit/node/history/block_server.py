@@ -19,6 +19,7 @@ from bftkit.client.admin_messages import (
     GetBodies,
 )
 from bftkit.errors import NotReady
+from bftkit.host.network.quotas import charged
 from bftkit.node.history.store import BlockStore
 from bftkit.node.history.transaction_server import TransactionServer
 from bftkit.node.history.waiting import Waiter, Waiting
@@ -96,7 +97,7 @@ class BlockServer:
         self._require_state()
         history = self._history
         return history.in_memory(height, MAX_SUMMARIES) or await anyio.to_thread.run_sync(
-            history.read, height, MAX_SUMMARIES, limiter=self._reading
+            charged(history.read), height, MAX_SUMMARIES, limiter=self._reading
         )
 
     def on_applied(self) -> None:

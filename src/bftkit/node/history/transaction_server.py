@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from time import thread_time
 from typing import TypeVar
 
 import anyio
@@ -13,6 +12,7 @@ from bftkit.app.typed.machine import typed_machine_in
 from bftkit.client.admin_messages import FOUND_TRANSACTIONS, FindTransaction, FoundTransaction
 from bftkit.errors import NotReady
 from bftkit.host.embedding.ticks import to_next_tick_s
+from bftkit.host.network.quotas import charged
 from bftkit.node.history.store import BlockStore
 from bftkit.node.history.transaction_index import TransactionIndex
 from bftkit.replication.member.history.backfill import Backfill
@@ -23,7 +23,7 @@ CHECK_S = 1.0
 """Interval between checks for segments to index."""
 
 PAUSE_FACTOR = 3
-"""Pause after each job, as a multiple of its CPU time. Anonymous users can cause lookups."""
+"""Pause after each indexed segment, as a multiple of its duration, because indexing competes with votes for the GIL."""
 
 
 class TransactionServer:
@@ -32,8 +32,7 @@ class TransactionServer:
     def __init__(self, history: BlockStore, executor: Executor, backfill: Backfill) -> None:
         self._executor, self._backfill = executor, backfill
         self._index, self._is_on_disk = TransactionIndex(history), history.is_on_disk
-        self._turn, self._thread = anyio.Lock(), anyio.CapacityLimiter(1)
-        self._resume_at = 0.0
+        self._thread = anyio.CapacityLimiter(1)
 
     @property
     def _is_needed(self) -> bool:
@@ -58,22 +57,7 @@ class TransactionServer:
         return b""
 
     async def _work(self, job: Callable[[], T]) -> T:
-        spent_s = 0.0
-
-        def measured() -> T:
-            nonlocal spent_s
-            began = thread_time()
-            try:
-                return job()
-            finally:
-                spent_s = thread_time() - began
-
-        async with self._turn:
-            await anyio.sleep_until(self._resume_at)
-            try:
-                return await anyio.to_thread.run_sync(measured, limiter=self._thread)
-            finally:
-                self._resume_at = anyio.current_time() + PAUSE_FACTOR * spent_s
+        return await anyio.to_thread.run_sync(charged(job), limiter=self._thread)
 
     async def run(self) -> None:
         """Index the segments on disk until cancelled, and then close the index."""
@@ -81,9 +65,12 @@ class TransactionServer:
             return
         try:
             while True:
+                began = anyio.current_time()
                 if self._index.is_current or not await self._work(self._index.update):
                     await anyio.sleep(to_next_tick_s(CHECK_S))
+                else:
+                    await anyio.sleep(PAUSE_FACTOR * (anyio.current_time() - began))
         finally:
             with anyio.CancelScope(shield=True):
-                async with self._turn:
+                async with self._thread:
                     self._index.close()

@@ -5,9 +5,8 @@ one of its dependencies changes: a row, the set of keys, or the current block.
 """
 
 import math
-from collections import defaultdict, deque
+from collections import deque
 from hashlib import sha256
-from operator import attrgetter
 from time import perf_counter
 
 import anyio
@@ -15,7 +14,7 @@ import anyio
 from bftkit.app.execution.blocks import BlockUse, after_block
 from bftkit.app.execution.executor import Executor
 from bftkit.client.admin_messages import AwaitChange
-from bftkit.core.fair_share import authority_of, fair_choice
+from bftkit.core.fair_share import fair_choice
 from bftkit.node.apply_loop import ApplyLoop
 from bftkit.node.history.waiting import Waiter, Waiting
 
@@ -25,9 +24,9 @@ MAX_ROWS = 64
 A query that reads more rows is rerun after every block.
 """
 ROUND_S = 0.005
-"""The time budget for one round of watch queries, and also the minimum delay between an authority's rounds."""
+"""The time budget for one round of watch queries, and also the minimum delay between rounds."""
 TIME_SHARE = 0.1
-"""The share of the application thread's time for watches, which busy authorities divide equally."""
+"""The share of the application thread's time for watches."""
 MAX_QUERIES_PER_ROUND = 256
 """Maximum number of watch queries run in one call into the application thread."""
 
@@ -47,24 +46,6 @@ class _RowsRead(set[bytes | None]):
             super().add(key)
 
 
-class _Share:
-    """The watches of one authority that must be rerun.
-
-    Each authority pauses separately, so it does not pay for the expensive queries of another.
-    """
-
-    def __init__(self) -> None:
-        self.due: dict[Waiter, None] = {}
-        self.resume_at = -math.inf
-        self.served_at: dict[bytes, float] = {}
-        """The time of each holder's latest turn."""
-
-    def next_round(self) -> list[Waiter]:
-        """Choose the watches to run, starting with the holder whose latest turn is the oldest."""
-        self.served_at = {each.holder: self.served_at.get(each.holder, -math.inf) for each in self.due}
-        return fair_choice(sorted(self.due, key=lambda each: self.served_at[each.holder]), MAX_QUERIES_PER_ROUND, b"")
-
-
 class Watches:
     """Serves `AwaitChange` requests, which wait until a query's result changes."""
 
@@ -73,7 +54,11 @@ class Watches:
         self._executor = application.executor
         self.waiting: Waiting = Waiting(self._forget)
         self._requests: dict[Waiter, AwaitChange] = {}
-        self._shares = defaultdict[bytes, _Share](_Share)
+        self._due: dict[Waiter, None] = {}
+        """The watches that must be rerun."""
+        self._served_at: dict[bytes, float] = {}
+        """The value of `queries` after each holder's latest turn."""
+        self._served_last = b""
         self._is_running = False
         self._sources: dict[Waiter, list[Source]] = {}
         self._readers: dict[Source, dict[Waiter, None]] = {}
@@ -90,12 +75,12 @@ class Watches:
 
     def _schedule(self, waiter: Waiter) -> None:
         self._unlink(waiter)
-        self._shares[authority_of(waiter.holder)].due[waiter] = None
+        self._due[waiter] = None
         self._wake.set()
 
     def _forget(self, waiter: Waiter) -> None:
         del self._requests[waiter]
-        self._shares[authority_of(waiter.holder)].due.pop(waiter, None)
+        self._due.pop(waiter, None)
         self._unlink(waiter)
 
     def _unlink(self, waiter: Waiter) -> None:
@@ -115,27 +100,28 @@ class Watches:
         """Rerun the queries whose dependencies have changed, until cancelled."""
         while True:
             self._find_due()
-            share = min((each for each in self._shares.values() if each.due), key=attrgetter("resume_at"), default=None)
-            if share is None or anyio.current_time() < share.resume_at:
+            if not self._due:
                 self._wake = anyio.Event()
-                with anyio.CancelScope(deadline=math.inf if share is None else share.resume_at):
-                    await self._wake.wait()
+                await self._wake.wait()
             elif self._executor.runner.pauses_queries:
                 await anyio.sleep(ROUND_S)
             else:
-                await self._run_round(share)
+                took_s = await self._run_round()
+                await anyio.sleep(max(ROUND_S, took_s / TIME_SHARE - took_s))
 
-    async def _run_round(self, share: _Share) -> None:
-        waiters, began, self._is_running = share.next_round(), anyio.current_time(), True
-        requests = [self._requests[waiter] for waiter in waiters]
+    async def _run_round(self) -> float:
+        """Run some of the due queries, starting with the holder whose latest turn is the oldest. Return their time."""
+        served_at = self._served_at = {each.holder: self._served_at.get(each.holder, -math.inf) for each in self._due}
+        due = sorted(self._due, key=lambda each: served_at[each.holder])
+        waiters, self._is_running = fair_choice(due, MAX_QUERIES_PER_ROUND, self._served_last), True
+        requests = [(waiter.holder, self._requests[waiter]) for waiter in waiters]
         outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
         self.queries += len(outcomes)
         for waiter, sources in zip(waiters, outcomes, strict=False):
-            share.served_at[waiter.holder] = began
+            served_at[waiter.holder], self._served_last = self.queries, waiter.holder
             self._settle(waiter, sources)
-        busy = sum(each is share or bool(each.due) or each.resume_at > began for each in self._shares.values())
-        share.resume_at = anyio.current_time() + max(ROUND_S, busy * took_s / TIME_SHARE - took_s)
         self._is_running = False
+        return float(took_s)
 
     def _find_due(self) -> None:
         for source in self._take_changes():
@@ -161,20 +147,23 @@ class Watches:
         if sources is None:
             self.waiting.answer(waiter)
         elif waiter in self._requests:
-            del self._shares[authority_of(waiter.holder)].due[waiter]
+            del self._due[waiter]
             self._sources[waiter] = sources
             for source in sources:
                 self._readers.setdefault(source, {})[waiter] = None
 
 
-def _run_queries(executor: Executor, requests: list[AwaitChange]) -> tuple[list[list[Source] | None], float]:
+def _run_queries(
+    executor: Executor, requests: list[tuple[bytes, AwaitChange]]
+) -> tuple[list[list[Source] | None], float]:
     """Run watch queries until all have finished or `ROUND_S` has elapsed.
 
     Returns:
         The `_sources_of` result for each query that ran, and the elapsed time in seconds.
     """
     began, outcomes = perf_counter(), []
-    for request in requests:
+    for holder, request in requests:
+        executor.runner.serving = holder.decode()
         outcomes.append(_sources_of(executor, request))
         if perf_counter() - began >= ROUND_S:
             break

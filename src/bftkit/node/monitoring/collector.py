@@ -14,6 +14,7 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from bftkit.errors import ConfigurationError
+from bftkit.node.monitoring.client_costs import COST_METRICS, ClientCosts
 from bftkit.node.monitoring.exposition import metric_family, page_of_process
 from bftkit.node.monitoring.metrics import LIVE, METRICS, NODE_LABELS, NodeMetric
 from bftkit.node.monitoring.metrics_source import MetricsSource, MetricValues
@@ -112,14 +113,17 @@ def page_of(source: MetricsSource) -> Callable[[], bytes]:
     return partial(generate_latest, registry)
 
 
-def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]]) -> bytes:
+def page_of_observer(labels: dict[str, str], values: list[tuple[str, str, float]], costs: ClientCosts) -> bytes:
     """Render observer and process metrics.
 
     `values` holds each metric's name, help text and value.
     """
-    return page_of_process(
-        metric_family(
-            name, "counter" if name.endswith("_total") else "gauge", text, [*labels], [([*labels.values()], value)]
-        )
+    names, own = [*labels], [*labels.values()]
+    families = [
+        metric_family(name, "counter" if name.endswith("_total") else "gauge", text, names, [(own, value)])
         for name, text, value in values
-    )
+    ]
+    for name, text, field in COST_METRICS:
+        series = [([*own, *client], value) for client, value in costs.totals(field).items()]
+        families.append(metric_family(f"bftkit_observer_{name}", "counter", text, [*names, "client"], series))
+    return page_of_process(families)

@@ -11,6 +11,7 @@ import msgspec
 
 from bftkit.app.execution.requests import RefusalCode
 from bftkit.host.network.transport import LinkStatistics
+from bftkit.node.monitoring.client_costs import COST_METRICS
 from bftkit.node.monitoring.histograms import Distribution, Histogram
 from bftkit.node.monitoring.stages import stages_of
 from bftkit.node.monitoring.versions import own_versions
@@ -87,6 +88,10 @@ def _of_stages(name: str, kind: Literal["counter", "gauge"], text: str, field: s
         return {(stage,): value / per_unit for stage, value in values.items() if value is not None}
 
     return NodeMetric(name, kind, text, read, ("stage",))
+
+
+def _of_clients(name: str, text: str, field: str) -> NodeMetric:
+    return NodeMetric(f"bftkit_{name}", "counter", text, lambda node: node.client_costs.totals(field), ("client",))
 
 
 def _shard_messages(node: NodeView) -> Series:
@@ -237,6 +242,7 @@ _CLIENTS = (
         lambda node: node.replica.mempool.known_commands,
     ),
     NodeMetric("bftkit_refusals_total", "counter", "Requests refused before ordering.", _refusals, ("reason",)),
+    *(_of_clients(*metric) for metric in COST_METRICS),
     _counter(
         "bftkit_refused_connections_total", "Connections that either side refused.", lambda node: node.audit.refusals
     ),

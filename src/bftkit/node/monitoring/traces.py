@@ -33,16 +33,13 @@ from bftkit.replication.replica.replica import Replica
 if TYPE_CHECKING:
     from bftkit.client.spans import Spans
 
-CLIENT_RATE = 100
-"""Maximum number of TRACE frames accepted per second from clients that share a name."""
-
-ALL_CLIENTS_RATE = 200
+CLIENTS_RATE = 200
 """Maximum number of TRACE frames accepted per second from all clients combined.
 
 The same limit applies to the frames that this member forwards to its peers.
 """
 
-MEMBER_RATE = 2 * ALL_CLIENTS_RATE
+MEMBER_RATE = 2 * CLIENTS_RATE
 """Maximum number of TRACE frames accepted per second from a peer.
 
 This is twice the sending limit, because one local rate window may overlap two of the peer's windows.
@@ -115,7 +112,7 @@ class MemberTraces:
         self._unanswered: dict[bytes, set[_Call]] = {}
         """Executed calls that await a reply, keyed by the client's public key."""
         self._second = 0
-        self._taken = Counter[bytes | str | None]()
+        self._taken = Counter[str | None]()
         """Number of trace notes accepted in the current second, by sender.
 
         A key is a client name (bytes), a member name (str), or None for all clients combined.
@@ -150,23 +147,22 @@ class MemberTraces:
 
     def on_client_note(self, connection: Connection, payload: bytes | memoryview) -> None:
         """Handle the payload of a client's TRACE frame."""
-        is_taken = self._admits({connection.holder: CLIENT_RATE, None: ALL_CLIENTS_RATE})
-        if is_taken and (note := decode_note(payload)) is not None:
+        if self._admits(None, CLIENTS_RATE) and (note := decode_note(payload)) is not None:
             new = _Request(self._clock.now_ms() + LIFETIME_MS, connection.public_key)
             self._requests.setdefault(note.subject, new).calls.setdefault(note.context, time_ns())
 
     def _on_member_note(self, effect: TraceReceived) -> None:
-        if self._admits({effect.peer: MEMBER_RATE}) and (note := decode_note(effect.payload)) is not None:
+        if self._admits(effect.peer, MEMBER_RATE) and (note := decode_note(effect.payload)) is not None:
             self._batch(note.subject).calls.setdefault(note.context, _Call(note.client))
 
-    def _admits(self, rates: dict[bytes | str | None, int]) -> bool:
-        """Return whether a trace note is within all the given rate limits, and count the note if so."""
+    def _admits(self, sender: str | None, rate: int) -> bool:
+        """Count a trace note of a member, or of any client if `sender` is None. Return whether it is within `rate`."""
         now = self._clock.now_ms()
         if now // 1_000 != self._second:
             self._second = now // 1_000
             self._taken.clear()
-        if all(self._taken[sender] < rate for sender, rate in rates.items()):
-            self._taken.update(rates.keys())
+        if self._taken[sender] < rate:
+            self._taken[sender] += 1
             return True
         self._warn("too many calls are sampled")
         return False
@@ -191,7 +187,7 @@ class MemberTraces:
                 for context, arrived_ns in request.calls.items():
                     # A client may resend a request or accumulate notes for it. Each note counts against our rate limit
                     # at the peers.
-                    if not self._admits({settings.name: ALL_CLIENTS_RATE}):
+                    if not self._admits(settings.name, CLIENTS_RATE):
                         break
                     self._batch(ref.digest).calls[context] = _Call(request.client, arrived_ns)
                     frames.append(note_frame(encode_note(TraceNote(ref.digest, context, request.client))))

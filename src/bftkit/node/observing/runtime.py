@@ -193,7 +193,7 @@ class ObserverRuntime(NodeTasks):
         labels = {"cluster_id": self.parts.first.config.cluster, "observer": self.name}
 
         def page() -> bytes:
-            return page_of_observer(labels, metrics_of(self.status()))
+            return page_of_observer(labels, metrics_of(self.status()), self.parts.port.costs)
 
         return MonitoringServer(self.parts.file.metrics.address, page, lambda: "", self.why_not_ready, self.name)
 

@@ -227,6 +227,11 @@ class FrameDecoder:
         """Return the size of the buffer for the incomplete frame."""
         return len(self._buffer or b"")
 
+    @property
+    def missing_bytes(self) -> int:
+        """Return how many bytes of the incomplete frame's payload have not arrived yet."""
+        return 0 if self._buffer is None else len(self._buffer) - self._filled
+
     def accept(self, accepted: Iterable[FrameType]) -> list[Frame]:
         """Set the allowed frame types, and return the frames that arrived after the handshake."""
         self._kinds = _kinds_of(frozenset(accepted))

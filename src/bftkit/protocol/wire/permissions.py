@@ -75,7 +75,7 @@ PERMISSIONS = (
         _ANY_ORGANIZATION,
         ("GetStatus", "GetMachine", "GetExplanation", "GetEpochs", "IsChangeClosed"),
     ),
-    Permission("look up a transaction", _CLIENTS, ("FindTransaction",), "a rate limit"),
+    Permission("look up a transaction", _CLIENTS, ("FindTransaction",)),
     Permission("read blocks and proofs", _READERS, ("GetBlocks", "GetBodies", "ProveBatch", "ProveRow")),
     Permission(
         "deliver a signed reconfiguration", _ANY_ORGANIZATION, ("SubmitChange",), "the signatures of enough operators"

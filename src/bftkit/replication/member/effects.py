@@ -87,6 +87,8 @@ class Respond(msgspec.Struct, frozen=True):
 
     connection: Connection
     frames: list[bytes]
+    refusals: int = 0
+    """How many of the frames are refusals that count against the client."""
 
 
 class PauseClient(msgspec.Struct, frozen=True):

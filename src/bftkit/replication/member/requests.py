@@ -115,6 +115,7 @@ class ConnectedClient:
         "is_paused",
         "one_suffices",
         "public_key",
+        "refusals",
         "reply_bytes",
         "requests",
         "role",
@@ -141,6 +142,8 @@ class ConnectedClient:
         self.requests: deque[bytes | memoryview] = deque()
         self.reply_bytes: int = 0
         """Total size of the replies queued for this client since the last flush."""
+        self.refusals: int = 0
+        """Number of those replies that are refusals which count against the client."""
         self.is_paused: bool = False
         self.ticket: Ticket | None = None
         """Tracks the queued requests after they have been submitted to the worker pipeline."""
@@ -385,6 +388,7 @@ class ClientRequests(ABC):
 
     def _refuse(self, client: ConnectedClient, place: "RequestId", reason: Reason, retry_after_ms: int) -> None:
         self.refusals[reason.code] += 1
+        client.refusals += reason.counts_against_client
         self.replies.setdefault(client, []).append(self._frame(place.busy(reason, retry_after_ms)))
 
     def on_refuse(self, refuse: Refuse) -> None:
@@ -405,9 +409,9 @@ class ClientRequests(ABC):
         """Flush the queued replies, with one write per client."""
         replies, self.replies = self.replies, {}
         for client, frames in replies.items():
-            client.reply_bytes = 0
             if client.connection is not None:
-                self._context.effects.append(Respond(client.connection, frames))
+                self._context.effects.append(Respond(client.connection, frames, client.refusals))
+            client.reply_bytes = client.refusals = 0
 
 
 class Requests(ClientRequests):
