@@ -100,6 +100,7 @@ def run_node(path: str | Path, *, adapt: CustomizeComponents | None = None, cloc
     Raises:
         ConfigurationError: The node's files are invalid, or `adapt` or `clock` was passed for an observer.
     """
+    parse_failpoints(os.environ.get(VARIABLE, ""))  # validate early
     settings = _load_settings(Path(path))
     _warn_of_misspelled_variables(settings)
     if isinstance(settings, ObserverFile):
