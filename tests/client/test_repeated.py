@@ -9,7 +9,7 @@ from bftkit.batteries.counter import Counter
 from bftkit.client.config import ClientSettings
 from bftkit.client.repeated import EarlierSession, RepeatedCommand, require_session_in_backup
 from bftkit.client.runtime import ClientRuntime
-from bftkit.client.session import NoAnswer
+from bftkit.client.session import NoAnswer, RunExecuted
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT, GENERATION_SPAN
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import FaultModel, Quorum
@@ -54,7 +54,7 @@ def test_a_repeated_command_gets_its_result_from_a_larger_envelope():
     run = earlier.repeat(original.command_id(1), b"b")
     world.connect()
     world.settle()
-    assert run.outcome.results == original.outcome.results[1:2]
+    assert run.outcome == RunExecuted(original.outcome.height, original.outcome.results[1:2])
 
 
 @pytest.mark.anyio

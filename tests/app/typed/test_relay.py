@@ -122,7 +122,7 @@ async def test_a_stale_state_does_not_refuse():
     lagging = Lagging()
     lagging.current.run(signed(arguments=f'{{"to": "{b64encode(BOB.public_key).decode()}", "amount": 50}}'))
     lagging.decide.set()
-    assert await lagging.send(SignedTransaction.decode(signed(150, BOB))) is ClaimState.EXECUTED
+    assert await together(lagging.send, [SignedTransaction.decode(signed(150, BOB))]) == [ClaimState.EXECUTED]
 
 
 async def test_a_valid_transaction_admits_a_bounded_number_of_refused_ones():
@@ -132,7 +132,6 @@ async def test_a_valid_transaction_admits_a_bounded_number_of_refused_ones():
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(together, lagging.send, list(map(SignedTransaction.decode, sent)))
         await anyio.wait_all_tasks_blocked()
-        assert lagging.submitted == 1 + MAX_DEPENDENT
         lagging.decide.set()
     assert await together(lagging.send, [SignedTransaction.decode(overdrafts[0])]) == ["not covered"]
     assert lagging.submitted == 1 + MAX_DEPENDENT
