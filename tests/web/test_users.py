@@ -12,9 +12,8 @@ pytestmark = pytest.mark.anyio
 
 
 async def compute(seconds):
-    end = time.thread_time() + seconds
-    while time.thread_time() < end:
-        pass
+    """Hold the event loop without using the CPU, as on a machine whose cores are busy."""
+    time.sleep(seconds)
 
 
 async def test_a_user_is_charged_for_its_own_steps_and_can_be_cancelled():

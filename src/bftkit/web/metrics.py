@@ -147,7 +147,7 @@ GATEWAY_METRICS = (
     GatewayMetric(
         "bftkit_gateway_user_cpu_seconds_total",
         "counter",
-        "CPU time spent on each user's requests, streams and watches.",
+        "Time that the event loop has spent on each user's requests, streams and watches.",
         lambda it: {(name,): user.cpu_s for name, user in it.users.items()},
         ("user",),
     ),

@@ -70,18 +70,21 @@ class User:
 
     @types.coroutine
     def charged(self, work: Awaitable[None]) -> Generator[Any, Any, None]:
-        """Await `work`, and charge the user for the CPU time that it takes between its suspensions."""
+        """Await `work`, and charge the user for the time that it runs between its suspensions.
+
+        The measure is elapsed time, which the other users lose even if the gateway gets only part of a core.
+        """
         steps = work.__await__()
         resume: Any = steps.send
         value: Any = None
         while True:
-            began, began_cpu = time.monotonic(), time.thread_time()
+            began = time.monotonic()
             try:
                 suspension = resume(value)
             except StopIteration:
                 return
             finally:
-                spent_s = time.thread_time() - began_cpu
+                spent_s = time.monotonic() - began
                 self.cpu_s += spent_s
                 self._cpu_paid_at = max(self._cpu_paid_at, began) + spent_s / CPU_SHARE
             try:
