@@ -4,6 +4,7 @@ import json
 import signal
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 
 import anyio
 import httpx
@@ -96,7 +97,7 @@ async def test_an_unread_response_counts_as_a_call_until_its_peer_is_cut_off(cli
                         peer.recv(65_536)
                     await anyio.lowlevel.checkpoint()
             await until(lambda: not calls.taken)
-    assert gateway._guard.users["eve"].limited["reading"] == 1
+    assert gateway._guard.users["eve"].limited["slow_reader"] == 1
 
 
 async def test_the_calls_and_streams_of_an_expensive_token_wait_until_it_is_withdrawn(directory, client, monkeypatch):
@@ -111,6 +112,26 @@ async def test_the_calls_and_streams_of_an_expensive_token_wait_until_it_is_with
         await until(lambda: site.gateway._guard.users["expensive"].limited["cpu"])
         tokens.withdraw("expensive")
         assert [each["type"] async for each in messages] == ["problem"]
+
+
+async def test_the_reads_of_one_token_wait_at_the_gateway_and_not_ahead_of_others(directory, client, monkeypatch):
+    async def read(request, *, timeout, original=client.read):
+        if b"hostile" in request:
+            at_members.append(request)
+            await answered.wait()
+        return await original(request, timeout=timeout)
+
+    at_members, answered = [], anyio.Event()
+    hostile = bearer(Tokens.of_client(directory).add("flooding"))
+    monkeypatch.setattr(client, "read", read)
+    async with site_of(directory, client) as site, anyio.create_task_group() as tasks:
+        for _ in range(20):
+            tasks.start_soon(partial(site.http.get, "/queries/balance?name=hostile", headers=hostile))
+        await until(lambda: (user := site.gateway._guard.users.get("flooding")) and user.limited["reads"] == 4)
+        assert (await site.http.get("/queries/balance?name=victim")).json()["result"] == 0
+        assert len(at_members) == users.READS
+        answered.set()
+    assert len(at_members) == 20
 
 
 async def test_a_stop_answers_the_calls_in_flight_and_ends_the_streams(tmp_path, monkeypatch):

@@ -138,14 +138,14 @@ class CallRoutes:
         text, timeout = request.path_params["hash"], self._settings.timeout_s
         if not re.fullmatch(HASH_PATTERN, text):
             raise HttpProblem(ProblemCode.MALFORMED, "the hash must be 64 lowercase hexadecimal digits")
-        found = await self._client.find_transaction(bytes.fromhex(text), timeout=timeout)
+        async with admission.user.reading(timeout):
+            found = await self._client.find_transaction(bytes.fromhex(text), timeout=timeout)
         if found is None:
             raise HttpProblem(
                 ProblemCode.NOT_FOUND, "unknown transaction: it has not been executed, or its block is no longer kept"
             )
         signed = found.transaction
         schema = await ClientInternals(self._client).schema_check.schema(timeout)
-        await admission.user.await_cpu()
         command = self._documents.command(schema, signed.signer, signed.encode(), found.result)
         return json_response({"height": found.height, "time": found.time, "command": command})
 
@@ -165,8 +165,8 @@ class CallRoutes:
         check_call_size(call, self._client)
         with self._traced(request):
             await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
-            found = await self._client.read(call, timeout=self._settings.timeout_s)
-        await admission.user.await_cpu()
+            async with admission.user.reading(self._settings.timeout_s):
+                found = await self._client.read(call, timeout=self._settings.timeout_s)
         return json_response({"result": result_json(calls.procedure, found.answer), "height": found.height})
 
     async def block(self, request: Request) -> Response:
@@ -178,16 +178,17 @@ class CallRoutes:
         height = int(text)
         ClientInternals(self._client).feed().refuse_later_generation(height - 1)
         if height > self._newest:
-            self._newest = max(await self._client.newest_height(timeout=timeout), self._newest)
+            async with admission.user.reading(timeout):
+                self._newest = max(await self._client.newest_height(timeout=timeout), self._newest)
         if height > self._newest:
             raise HttpProblem(
                 ProblemCode.NOT_FOUND,
                 f"block {height} does not exist yet; the newest block is at height {self._newest}",
             )
         try:
-            block = await self._client.block_at(height, timeout=timeout)
-            schema = await ClientInternals(self._client).schema_check.schema(timeout)
-            await admission.user.await_cpu()
+            async with admission.user.reading(timeout):
+                block = await self._client.block_at(height, timeout=timeout)
+                schema = await ClientInternals(self._client).schema_check.schema(timeout)
             return json_response(self._documents.block(block, schema))
         except ClientError as error:
             raise block_problem(error) from None
@@ -206,10 +207,10 @@ class CallRoutes:
         except (Rejected, OverflowError, TypeError, ValueError, RecursionError) as error:
             raise HttpProblem(ProblemCode.MALFORMED, str(error)) from None
         try:
-            evidence = await ClientInternals(self._client).prove_row(row, self._settings.timeout_s)
+            async with admission.user.reading(self._settings.timeout_s):
+                evidence = await ClientInternals(self._client).prove_row(row, self._settings.timeout_s)
         except ClientError as error:
             raise block_problem(error) from None
-        await admission.user.await_cpu()
         data, height = evidence.value(), evidence.checkpoint.checkpoint.height
         if problem := evidence.schema_problem(field):
             raise Rejected(problem)

@@ -245,7 +245,7 @@ class Gateway:
                 with anyio.fail_after(STALL_TIMEOUTS * self.settings.timeout_s):
                     await send({"type": "http.response.body", "body": part, "more_body": has_more})
             except (TimeoutError, HttpProblem):
-                admission.user.report("reading")
+                admission.user.report("slow_reader")
                 return
 
 

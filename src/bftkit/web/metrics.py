@@ -154,8 +154,8 @@ GATEWAY_METRICS = (
     GatewayMetric(
         "bftkit_gateway_user_limited_total",
         "counter",
-        "How often a user was refused for its `rate` or a resource, delayed for its `cpu` time, or dropped for slow "
-        "`reading`.",
+        "How often a user was refused for its `rate` or a resource, delayed for its `cpu` time or its `reads`, or "
+        "dropped as a `slow_reader`.",
         lambda it: {(name, limit): count for name, user in it.users.items() for limit, count in user.limited.items()},
         ("user", "limit"),
     ),

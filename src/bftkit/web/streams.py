@@ -250,8 +250,8 @@ class StreamRoutes:
         A client that keeps reconnecting, as an EventSource does, thereby falls back to polling.
         """
         await ClientInternals(self._client).schema_check.require(procedure, query, self._timeout_s)
-        found = await self._client.read(query, timeout=self._timeout_s)
-        await reader.admission.user.await_cpu()
+        async with reader.admission.user.reading(self._timeout_s):
+            found = await self._client.read(query, timeout=self._timeout_s)
         await self._end(reader, refusal, answer_message(procedure, found.answer, found.height or 0))
 
     async def _push(self, reader: _Reader, upstream: Upstream, backlog: Backlog) -> None:
@@ -308,7 +308,7 @@ class StreamRoutes:
         """End a stream with an optional last message and an error, unless its reader stalls."""
         self._problems[problem.code] += 1
         if problem.code is ProblemCode.TOO_SLOW:
-            reader.admission.user.report("reading")
+            reader.admission.user.report("slow_reader")
         seconds = CLOSE_S if self._is_closed else FAREWELL_TIMEOUTS * self._timeout_s
         with anyio.move_on_after(seconds) as scope, suppress(OSError):
             self._farewells.add(scope)

@@ -342,12 +342,12 @@ class WatchUpstream(Upstream):
         if self._refusal is not None:
             raise self._refusal
         client, internals = self._client, ClientInternals(self._client)
-        with retry_deadline(self._timeout_s):
-            await self._timeout.repeat(
-                partial(internals.schema_check.require, self._procedure, self._query), internals.feed
-            )
-            found = await self._timeout.repeat(lambda wait_s: client.read(self._query, timeout=wait_s), internals.feed)
-        await self._payer.await_cpu()
+        async with self._payer.reading(RETRY_TIMEOUTS * self._timeout_s):
+            with retry_deadline(self._timeout_s):
+                await self._timeout.repeat(
+                    partial(internals.schema_check.require, self._procedure, self._query), internals.feed
+                )
+                found = await self._timeout.repeat(lambda wait: client.read(self._query, timeout=wait), internals.feed)
         if found.answer != last:
             height = max(found.height or 0, self._backlog.top[0] + 1)
             self._backlog.replace(height, answer_message(self._procedure, found.answer, height))

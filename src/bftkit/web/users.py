@@ -8,7 +8,8 @@ import logging
 import time
 import types
 from collections import Counter
-from collections.abc import Awaitable, Generator
+from collections.abc import AsyncIterator, Awaitable, Generator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import anyio
@@ -21,6 +22,11 @@ LOOPBACK, ANONYMOUS = "(loopback)", "(anonymous)"
 CPU_SHARE, CPU_BURST_S = 0.5, 1.0
 """The fraction of the event loop's time that one user may take, and the length of a burst in seconds."""
 RATE_BURST_S = 2.0
+READS = 16
+"""Maximum number of one user's reads that are at the members.
+
+All users read through one connection, which a member serves in order, so further reads must wait at the gateway.
+"""
 PAGES = 8
 """Maximum number of pages of old blocks that are being fetched or sent for one user."""
 WARN_S = 60.0
@@ -39,6 +45,7 @@ class User:
         self.limited: Counter[str] = Counter()
         """How often each limit has refused or delayed the user."""
         self.pages: anyio.Semaphore = anyio.Semaphore(PAGES, fast_acquire=True)
+        self._reads = anyio.Semaphore(READS, fast_acquire=True)
         self._rate_paid_at = self._cpu_paid_at = 0.0
         """The times at which the user may start a full burst again."""
         self._cpu_queue = anyio.Lock(fast_acquire=True)
@@ -98,6 +105,27 @@ class User:
             self.report("cpu")
             async with self._cpu_queue:
                 await anyio.sleep(max(0.0, self._cpu_paid_at - time.monotonic() - CPU_BURST_S))
+
+    @asynccontextmanager
+    async def reading(self, timeout_s: float) -> AsyncIterator[None]:
+        """Hold one of the user's `READS` during an `async with` block, and until its answer may be decoded.
+
+        Raises:
+            HttpProblem: None became free within `timeout_s` seconds.
+        """
+        if self._reads.value:
+            self._reads.acquire_nowait()
+        else:
+            self.report("reads")
+            with anyio.move_on_after(timeout_s) as wait:
+                await self._reads.acquire()
+            if wait.cancelled_caught:
+                raise HttpProblem(ProblemCode.TOO_MANY, f"{self} has too many slow reads; retry later", retry_after=1)
+        try:
+            yield
+            await self.await_cpu()
+        finally:
+            self._reads.release()
 
 
 class Quota:
