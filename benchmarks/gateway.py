@@ -40,6 +40,8 @@ P = TypeVar("P", bound=Protocol)
 ROOT = Path(__file__).resolve().parents[1]
 TOKENS = 8
 """Number of API tokens: enough that the gateway's CPU, not the limits of one token, is the bottleneck."""
+DRAIN_S = 60
+"""Seconds for which the readers wait for the last event."""
 SOCKET_BYTES = 65_536
 """Write buffer size at which requests for a connection are skipped."""
 
@@ -182,8 +184,13 @@ async def follow(running: Processes, count: int, rate: float, seconds: float) ->
         sent.append(time.monotonic())
         sender.transport.write(post(running.tokens[0], f'{{"number": {number}}}'))
         await sleep(began + (number + 1) / rate - time.monotonic())
+    # A gateway that has fallen behind must show its delay, and not lose the last events.
+    deadline, last = time.monotonic() + DRAIN_S, b'"number":%d}' % (len(sent) - 1)
+    while time.monotonic() < deadline and not all(
+        any(last in payload for _, payload in reader.arrivals[-3:]) for reader in readers
+    ):
+        await sleep(0.2)
     members_s, gateway_s = processor_s(running.members) - members_s, processor_s([running.gateway]) - gateway_s
-    await sleep(2)
     memory, times = resident_mib(running.gateway), [list[float]() for _ in sent]
     sender.transport.abort()
     for reader in readers:
