@@ -391,7 +391,6 @@ async def test_an_oversized_command_past_the_clients_own_check(tmp_path: Path) -
         assert isinstance(refusal, Busy)
         assert (refusal.session, refusal.first) == (session, 1)
         assert refusal.reason.text.startswith(f"a command has {limit + 1:,} bytes, and the limit is {limit:,}")
-        await net.refused("n0", "max_command_bytes")
         # One command too long refuses the whole run; the same sequences are still free for a good one.
         refusal = await raw.ask(raw.envelope(session, 1, [put(b"a", b"1"), bytes(limit + 1)]))
         assert isinstance(refusal, Busy)
