@@ -57,7 +57,7 @@ def test_a_new_cluster_and_each_of_its_directories_is_fine(net):
         ("n2/bftkit.toml", 'skip = ""', 'skip = "7/0"', 'node.skip: n2 has "7/0", and n0, n1, n3 ""'),
         ("n2/bftkit.toml", 'name = "n2"', 'name = "n1"', "also configures n1"),
         ("client/client.toml", "insecure = false", "insecure = true", "has true, and n0, n1, n2, n3 false"),
-        ("client/genesis.toml", "group = 0", "group = 1", "has 1, and n0, n1, n2, n3 0"),
+        ("client/genesis.toml", 'id = "testnet"', 'id = "other"', 'has "other", and n0, n1, n2, n3 "testnet"'),
     ],
 )
 def test_a_setting_that_differs(net, file, old, new, message):
@@ -137,7 +137,7 @@ def test_the_version_of_a_chain_comes_before_its_unknown_keys(tmp_path):
 @pytest.mark.parametrize("name", ["", "signer.toml"])
 def test_the_file_of_a_signer_is_checked(tmp_path, name):
     file = tmp_path / "signer.toml"
-    file.write_text('[service]\nmember = "n0"\ngroups = [0]\nlisten = "db:1"\n')
+    file.write_text('[service]\nmember = "n0"\nlisten = "db:1"\n')
     assert check_cluster_files([tmp_path / name], {}) == []
     file.write_text(file.read_text().replace("db:1", "db"))
     assert [problem.key for problem in check_cluster_files([tmp_path / name], {})] == ["service.listen"]

@@ -35,7 +35,6 @@ NOT_GENERATED = {
     "ReplayWindow": "a member writes it itself, and the sessions root covers it",
     "ReplyHead": "it is another view of a Reply",
     "SnapshotManifest": "a node writes it itself, from parts that are generated",
-    "_SavedGroups": "it only lists the backups in a directory",
     "_AuthorityFile": "an organization writes it itself, next to its private key",
     "Durable": "the solo engine has no peer",
 }

@@ -139,7 +139,7 @@ def test_only_invalid_files_keep_a_node_down(systemd, kind):
     until(lambda: systemd.logged(name, '"reloaded"') == 2)
     fed = systemd.show(name, "WatchdogTimestampMonotonic")
     until(lambda: systemd.show(name, "WatchdogTimestampMonotonic") != fed)
-    assert (systemd.show(name, "MainPID"), systemd.logged(name, "worker_ended")) == (pid, 0)
+    assert systemd.show(name, "MainPID") == pid
 
     systemd(f"kill -s STOP {unit}")
     until(lambda: systemd.logged(name, '"ready"') == 3)

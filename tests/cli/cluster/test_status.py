@@ -90,7 +90,6 @@ def answer_with(monkeypatch, statuses):
         )
 
     monkeypatch.setattr(Client, "open", connected)
-    monkeypatch.setattr("bftkit.cli.cluster.status.groups_in", lambda directory: range(0))
 
 
 def test_a_cluster_without_replicas_is_unreachable(tmp_path, capsys, monkeypatch):

@@ -46,7 +46,7 @@ def _samples(registry: CollectorRegistry, *kinds: str) -> dict[tuple[str, ...], 
 
 
 def _live(registry: CollectorRegistry) -> dict[str, float]:
-    return {key[3]: value for key, value in _samples(registry).items() if key[0] == "bftkit_live"}
+    return {key[2]: value for key, value in _samples(registry).items() if key[0] == "bftkit_live"}
 
 
 @pytest.mark.anyio
@@ -81,11 +81,11 @@ async def test_only_the_series_that_names_the_engine_ends_at_a_swap():
         series, sums = _samples(registry), _samples(registry, "counter", "histogram")
         await swap_engine(node, "hotstuff")
         after = _samples(registry)
-    ended = {key[:1] + key[4:5] for key in series.keys() - after.keys() if not key[0].startswith("bftkit_peer_")}
+    ended = {key[:1] + key[3:4] for key in series.keys() - after.keys() if not key[0].startswith("bftkit_peer_")}
     assert ended == {("bftkit_engine_info", "pbft")}
-    assert [key[4] for key in after if key[0] == "bftkit_engine_info"] == ["hotstuff"]
-    assert after["bftkit_epoch", "in-memory", "0", "n0"] == 1
-    assert sums["consensus_head_finality_delay_seconds_count", "in-memory", "0", "n0"] >= 2
+    assert [key[3] for key in after if key[0] == "bftkit_engine_info"] == ["hotstuff"]
+    assert after["bftkit_epoch", "in-memory", "n0"] == 1
+    assert sums["consensus_head_finality_delay_seconds_count", "in-memory", "n0"] >= 2
     assert [key for key, value in sums.items() if after[key] < value] == []
 
 
@@ -108,7 +108,7 @@ async def test_a_clock_that_is_ahead_has_a_positive_offset_in_seconds():
         with anyio.fail_after(60):
             while len(offsets) < 3:
                 await anyio.sleep(0.05)
-                offsets |= {key[4]: value for key, value in _samples(registry).items() if "offset" in key[0]}
+                offsets |= {key[3]: value for key, value in _samples(registry).items() if "offset" in key[0]}
         assert offsets == pytest.approx({"n0": 0, "n1": 0, "n3": 3_600}, abs=60)
 
 
@@ -154,7 +154,7 @@ async def test_a_node_whose_event_loop_is_blocked_shows_only_that_it_is_not_live
     async with Cluster.in_memory(1, Counter, engine="raft") as cluster:
         cluster.nodes[0].export_metrics(registry)
         with ThreadPoolExecutor() as threads:
-            assert threads.submit(_samples, registry).result() == {("bftkit_live", "in-memory", "0", "n0"): 0}
+            assert threads.submit(_samples, registry).result() == {("bftkit_live", "in-memory", "n0"): 0}
         await cluster.call(Counter.add, 1)
         assert _live(registry) == {"n0": 1}
 
