@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import patch
 
 import anyio
@@ -92,7 +93,7 @@ async def test_a_client_of_the_own_organization_cannot_take_the_event_loop_eithe
 
 @pytest.mark.parametrize(("elapsed_s", "delay_s"), [(0.2, 0.7), (3_600, 1.9)])
 async def test_a_party_pays_for_the_event_loop_of_a_busy_machine_but_not_for_a_suspension(elapsed_s, delay_s):
-    channel = Channel(b"")
+    channel: Any = Channel(b"")
     channel.quota = quotas.InputQuota(SimpleNamespace(now_ms=lambda: 0))
     channel.charge(0.01, elapsed_s)
     assert (channel.quota.time.delay_s, channel.costs.current[b""].seconds) == (pytest.approx(delay_s), 0.01)

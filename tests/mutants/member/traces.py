@@ -10,7 +10,7 @@ MUTANTS = (
         "A client or member may fill a node's memory with trace contexts.",
         "bftkit.node.monitoring.traces:MemberTraces._admits",
         answering(True),
-        fails(test_traces.test_each_sender_has_a_rate_of_its_own),
+        fails(test_traces.test_the_clients_have_one_rate_and_each_member_has_its_own),
     ),
     Mutant(
         "traces: notes are passed on at any rate",
