@@ -4,8 +4,8 @@ import pytest
 from starlette.requests import HTTPConnection
 
 from bftkit import ConfigurationError
-from bftkit.web import GatewaySettings, Right, Tokens
-from bftkit.web.guard import Guard, check_head
+from bftkit.web import GatewaySettings, Right, Tokens, guard as checks
+from bftkit.web.guard import Guard
 from bftkit.web.problems import HttpProblem
 
 
@@ -17,7 +17,7 @@ def outcome(guard, peer="127.0.0.1", query="", **headers):
     ]
     scope = {"type": "http", "path": "/", "client": (peer, 1), "headers": pairs, "query_string": query.encode()}
     try:
-        check_head(scope)
+        checks.check_head(scope)
         admission = guard.admit(HTTPConnection(scope))
     except HttpProblem as problem:
         return problem.code.status

@@ -49,6 +49,16 @@ async def test_health_checks_pass_with_any_host_and_beyond_the_rate_limit(direct
         assert (await site.http.get(f"{site.url}/readyz", headers={"Host": "backend"})).status_code == 200
 
 
+async def test_a_stranger_cannot_have_names_converted_for_a_probe_or_a_cross_origin_check(directory, client):
+    name = (bytes(range(0xE0, 0xF7)) + b"\xbc\xbd\xbe" * 80)[:240].decode("latin-1") + "@127.0.0.1"
+    async with site_of(directory, client, origins=("https://shop.example",)) as site:
+        for line, status in [(f"GET /livez?{'%&' * 7_600}", 413), ("GET /livez", 400), ("OPTIONS /metrics", 400)]:
+            headers = f"Host: localhost\r\nOrigin: http://{name}\r\nAccess-Control-Request-Method: GET\r\n"
+            async with sent(site.url, f"{line} HTTP/1.1\r\n{headers}\r\n") as peer:
+                assert b"application/problem+json" in (head := await peer.receive_until(b"\r\n\r\n", 999))
+                assert int(head.split()[1]) == status
+
+
 async def test_the_server_leaves_signals_and_forwarded_addresses_alone(directory, client):
     handler = signal.getsignal(signal.SIGTERM)
     async with site_of(directory, client) as site:

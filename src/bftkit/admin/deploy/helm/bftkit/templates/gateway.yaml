@@ -89,7 +89,7 @@ spec:
             - sh
             - -c
             - |
-              trap 'kill -QUIT $!; wait $!; exit' TERM
+              trap 'kill -QUIT $!; wait $!; exit $?' TERM
               nginx -c /config/nginx.conf -g 'daemon off; pid /var/lib/nginx/pid;' &
               wait $!
           ports:
