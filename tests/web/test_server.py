@@ -116,10 +116,10 @@ async def test_the_calls_and_streams_of_an_expensive_token_wait_until_it_is_with
     async with site_of(directory, client) as site, site.stream("/events", **hostile) as messages:
         await anext(messages)
         with monkeypatch.context() as patch:
-            patch.setattr(users, "CPU_SHARE", 1e-9)
+            patch.setattr(users, "TIME_SHARE", 1e-9)
             await site.http.get("/nothing", headers=hostile)
         await site.deposit("progress")
-        await until(lambda: site.gateway._guard.users["expensive"].limited["cpu"])
+        await until(lambda: site.gateway._guard.users["expensive"].limited["time"])
         tokens.withdraw("expensive")
         assert [each["type"] async for each in messages] == ["problem"]
 

@@ -1,4 +1,4 @@
-"""The CPU time of the gateway's users."""
+"""The time of the gateway's users."""
 
 import time
 
@@ -12,6 +12,12 @@ pytestmark = pytest.mark.anyio
 
 
 async def compute(seconds):
+    until = time.thread_time() + seconds
+    while time.thread_time() < until:
+        pass
+
+
+async def hold(seconds):
     """Hold the event loop without using the CPU, as on a machine whose cores are busy."""
     time.sleep(seconds)
 
@@ -25,31 +31,31 @@ async def test_a_user_is_charged_for_its_own_steps_and_can_be_cancelled():
             await compute(0.01)
 
     async def charged():
-        await user.charged(work())
+        await user.pay_for(work())
 
     user = User("eve")
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(charged)
         await anyio.wait_all_tasks_blocked()
-        before = user.cpu_s
+        before = user.seconds
         await compute(0.01)
-        assert user.cpu_s == before >= 0.01
+        assert user.seconds == before >= 0.01
         tasks.cancel_scope.cancel()
-    assert user.cpu_s >= before + 0.01
+    assert user.seconds >= before + 0.01
 
 
-async def test_a_user_beyond_its_cpu_time_waits_and_others_do_not():
+async def test_a_user_beyond_its_time_waits_and_others_do_not():
     async def request(user):
-        await user.await_cpu()
+        await user.await_time()
         served.append(user.name)
-        await user.charged(compute(0.001))
+        await user.pay_for(hold(0.001))
 
     hostile, victim, served = User("hostile"), User("victim"), []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(users, "CPU_SHARE", 1e-6)  # a millisecond costs a quarter of an hour
+        patch.setattr(users, "TIME_SHARE", 1e-6)  # a millisecond costs a quarter of an hour
         async with anyio.create_task_group() as tasks:
             for user in (hostile, hostile, hostile, victim):
                 tasks.start_soon(request, user)
             await anyio.wait_all_tasks_blocked()
             tasks.cancel_scope.cancel()
-    assert (served, hostile.limited, victim.limited) == (["hostile", "victim"], {"cpu": 2}, {})
+    assert (served, hostile.limited, victim.limited) == (["hostile", "victim"], {"time": 2}, {})

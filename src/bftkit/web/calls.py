@@ -98,7 +98,7 @@ class CallRoutes:
         check_call_size(call, self._client)
         with self._traced(request):
             receipt = await self.clients.submit(token, call)
-        await admission.user.await_cpu()
+        await admission.user.await_time()
         return _command_response(calls, decode_outcome(receipt.result, receipt.height))
 
     async def relay(self, request: Request) -> Response:
@@ -129,7 +129,7 @@ class CallRoutes:
             )
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise Rejected(REFUSALS[outcome.state])
-        await admission.user.await_cpu()
+        await admission.user.await_time()
         return _command_response(calls, outcome, hash=transaction.hash.hex())
 
     async def transaction(self, request: Request) -> Response:
@@ -239,7 +239,7 @@ class CallRoutes:
                 ProblemCode.TOO_SLOW, f"timed out after {timeout_s:g} s waiting for the request body"
             ) from None
         admission: Admission = request.scope[ADMISSION]
-        await admission.user.await_cpu()
+        await admission.user.await_time()
         admission.check_token()
         return bytes(body)
 

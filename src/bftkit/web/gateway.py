@@ -228,8 +228,8 @@ class Gateway:
                 await send(message)
 
         try:
-            await admission.user.await_cpu()
-            await admission.user.charged(self._routes(scope, receive, send_whole))
+            await admission.user.await_time()
+            await admission.user.pay_for(self._routes(scope, receive, send_whole))
         finally:
             admission.end()
 

@@ -145,16 +145,16 @@ GATEWAY_METRICS = (
         ("user",),
     ),
     GatewayMetric(
-        "bftkit_gateway_user_cpu_seconds_total",
+        "bftkit_gateway_user_seconds_total",
         "counter",
         "Time that the event loop has spent on each user's requests, streams and watches.",
-        lambda it: {(name,): user.cpu_s for name, user in it.users.items()},
+        lambda it: {(name,): user.seconds for name, user in it.users.items()},
         ("user",),
     ),
     GatewayMetric(
         "bftkit_gateway_user_limited_total",
         "counter",
-        "How often a user was refused for its `rate` or a resource, delayed for its `cpu` time or its `reads`, or "
+        "How often a user was refused for its `rate` or a resource, delayed for its `time` or its `reads`, or "
         "dropped as a `slow_reader`.",
         lambda it: {(name, limit): count for name, user in it.users.items() for limit, count in user.limited.items()},
         ("user", "limit"),

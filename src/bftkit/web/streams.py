@@ -218,7 +218,7 @@ class StreamRoutes:
             reader.cursor = cursor or backlog.top
             while reader.cursor < backlog.floor and isinstance(upstream, BlockUpstream):
                 async with admission.user.pages:
-                    await admission.user.await_cpu()
+                    await admission.user.await_time()
                     if reader.cursor < backlog.floor:
                         await reader.push(*await upstream.page(name, reader.cursor), self._tick)
             await self._push(reader, upstream, backlog)
@@ -261,7 +261,7 @@ class StreamRoutes:
             HttpProblem: The subscription failed, or the reader fell behind.
         """
         while True:
-            await reader.admission.user.await_cpu()
+            await reader.admission.user.await_time()
             news = backlog.news
             if reader.cursor < backlog.floor:
                 raise HttpProblem(

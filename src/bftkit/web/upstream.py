@@ -307,7 +307,7 @@ class WatchUpstream(Upstream):
         return self._backlog
 
     async def _follow(self) -> None:
-        await self._payer.charged(self._read_changes())
+        await self._payer.pay_for(self._read_changes())
 
     async def _read_changes(self) -> None:
         last, pause, waiting = None, FIRST_PAUSE_S, anyio.CancelScope()

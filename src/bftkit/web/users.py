@@ -6,20 +6,19 @@ another. No user gets more than half of a resource, so a hostile token leaves th
 
 import logging
 import time
-import types
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Generator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
-from typing import Any
 
 import anyio
 
+from bftkit.host.network.quotas import blocked_s, measured
 from bftkit.web.problems import HttpProblem, ProblemCode
 
 LOOPBACK, ANONYMOUS = "(loopback)", "(anonymous)"
 """Names of the users without a token. No token can have such a name."""
 
-CPU_SHARE, CPU_BURST_S = 0.5, 1.0
+TIME_SHARE, TIME_BURST_S = 0.5, 1.0
 """The fraction of the event loop's time that one user may take, and the length of a burst in seconds."""
 RATE_BURST_S = 2.0
 READS = 16
@@ -36,19 +35,20 @@ _log = logging.getLogger("bftkit")
 
 
 class User:
-    """The accounts of one user."""
+    """What one user has used, and its limits."""
 
     def __init__(self, name: str) -> None:
         self.name: str = name
         self.requests: int = 0
-        self.cpu_s: float = 0.0
+        self.seconds: float = 0.0
+        """The CPU time spent for the user."""
         self.limited: Counter[str] = Counter()
         """How often each limit has refused or delayed the user."""
         self.pages: anyio.Semaphore = anyio.Semaphore(PAGES, fast_acquire=True)
         self._reads = anyio.Semaphore(READS, fast_acquire=True)
-        self._rate_paid_at = self._cpu_paid_at = 0.0
+        self._rate_paid_at = self._time_paid_at = 0.0
         """The times at which the user may start a full burst again."""
-        self._cpu_queue = anyio.Lock(fast_acquire=True)
+        self._time_queue = anyio.Lock(fast_acquire=True)
         self._warn_at: dict[str, float] = {}
 
     def __str__(self) -> str:
@@ -75,36 +75,21 @@ class User:
             raise HttpProblem(ProblemCode.TOO_MANY, detail, retry_after=early_s)
         self._rate_paid_at = max(self._rate_paid_at, now) + 1 / rate
 
-    @types.coroutine
-    def charged(self, work: Awaitable[None]) -> Generator[Any, Any, None]:
-        """Await `work`, and charge the user for the time that it runs between its suspensions.
+    async def pay_for(self, work: Awaitable[None]) -> None:
+        """Await `work`, and charge the user for the time that it runs between its suspensions."""
+        await measured(work, self._charge)
 
-        The measure is elapsed time, which the other users lose even if the gateway gets only part of a core.
-        """
-        steps = work.__await__()
-        resume: Any = steps.send
-        value: Any = None
-        while True:
-            began = time.monotonic()
-            try:
-                suspension = resume(value)
-            except StopIteration:
-                return
-            finally:
-                spent_s = time.monotonic() - began
-                self.cpu_s += spent_s
-                self._cpu_paid_at = max(self._cpu_paid_at, began) + spent_s / CPU_SHARE
-            try:
-                resume, value = steps.send, (yield suspension)
-            except BaseException as error:  # a cancellation, which `work` must handle
-                resume, value = steps.throw, error
+    def _charge(self, cpu_s: float, elapsed_s: float) -> None:
+        self.seconds += cpu_s
+        spent_s = blocked_s(cpu_s, elapsed_s)
+        self._time_paid_at = max(self._time_paid_at, time.monotonic() - spent_s) + spent_s / TIME_SHARE
 
-    async def await_cpu(self) -> None:
-        """Wait until the user is within its share of CPU time. Call this before each step that may be expensive."""
-        if self._cpu_queue.locked() or self._cpu_paid_at > time.monotonic() + CPU_BURST_S:
-            self.report("cpu")
-            async with self._cpu_queue:
-                await anyio.sleep(max(0.0, self._cpu_paid_at - time.monotonic() - CPU_BURST_S))
+    async def await_time(self) -> None:
+        """Wait until the user is within its share of the event loop. Call this before each expensive step."""
+        if self._time_queue.locked() or self._time_paid_at > time.monotonic() + TIME_BURST_S:
+            self.report("time")
+            async with self._time_queue:
+                await anyio.sleep(max(0.0, self._time_paid_at - time.monotonic() - TIME_BURST_S))
 
     @asynccontextmanager
     async def reading(self, timeout_s: float) -> AsyncIterator[None]:
@@ -123,7 +108,7 @@ class User:
                 raise HttpProblem(ProblemCode.TOO_MANY, f"{self} has too many slow reads; retry later", retry_after=1)
         try:
             yield
-            await self.await_cpu()
+            await self.await_time()
         finally:
             self._reads.release()
 

@@ -7,7 +7,13 @@ import anyio
 import pytest
 
 from tests.mutants.runner import Mutant, fails, rewriting
-from tests.web import test_guard as guard, test_server as server, test_streams as streams, test_users as users
+from tests.web import (
+    test_frame_limit as frames,
+    test_guard as guard,
+    test_server as server,
+    test_streams as streams,
+    test_users as users,
+)
 
 _ADMIT = "bftkit.web.guard:Guard.admit"
 _LOCAL = fails(guard.test_only_this_machine_reads_without_a_token_and_never_writes)
@@ -34,11 +40,18 @@ MUTANTS = (
         fails(guard.test_a_head_that_is_expensive_to_decode_is_refused_before_it_is_decoded),
     ),
     Mutant(
-        "gateway: CPU time is free",
+        "gateway: time is free",
         "An expensive token leaves half of the event loop to the others.",
-        "bftkit.web.users:User.await_cpu",
-        rewriting("self._cpu_paid_at > time.monotonic() + CPU_BURST_S", "False"),
-        fails(anyio.run, users.test_a_user_beyond_its_cpu_time_waits_and_others_do_not),
+        "bftkit.web.users:User.await_time",
+        rewriting("self._time_paid_at > time.monotonic() + TIME_BURST_S", "False"),
+        fails(anyio.run, users.test_a_user_beyond_its_time_waits_and_others_do_not),
+    ),
+    Mutant(
+        "gateway: pings are free",
+        "A reader cannot fill the memory with pongs that it does not read.",
+        "bftkit.web.frame_limit:FRAME_RATE",
+        lambda original: float("inf"),
+        fails(frames.test_a_burst_of_pings_passes_however_it_is_split_and_a_longer_one_does_not),
     ),
     Mutant(
         "gateway: closing does not wait for calls",

@@ -7,7 +7,7 @@ issue itself any number of names.
 
 import types
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import ContextVar
 from functools import partial
 from time import perf_counter, thread_time
@@ -122,10 +122,15 @@ class InputQuota:
                 await anyio.sleep(delay_s)
             token = _thread_seconds.set(in_threads := list[float]())
             try:
-                await _measured(work(), charge)
+                await measured(work(), charge)
             finally:
                 _thread_seconds.reset(token)
                 charge(sum(in_threads), 0.0)
+
+
+def blocked_s(cpu_s: float, elapsed_s: float) -> float:
+    """Return the time to charge to a quota. With only a part of a core, CPU time alone would never exhaust it."""
+    return max(cpu_s, min(elapsed_s, LONGEST_STEP_S))
 
 
 def charged(function: Callable[P, T]) -> Callable[P, T]:
@@ -144,9 +149,10 @@ def charged(function: Callable[P, T]) -> Callable[P, T]:
 
 
 @types.coroutine
-def _measured(work: Coroutine[Any, Any, None], charge: Charge) -> Generator[Any, Any, None]:
+def measured(work: Awaitable[None], charge: Charge) -> Generator[Any, Any, None]:
     """Await `work`, and charge each of its steps, but not the time between them, in which other tasks run."""
-    resume: Callable[[Any], Any] = work.send
+    steps = work.__await__()
+    resume: Callable[[Any], Any] = steps.send
     value = None
     while True:
         began_cpu, began = thread_time(), perf_counter()
@@ -157,6 +163,6 @@ def _measured(work: Coroutine[Any, Any, None], charge: Charge) -> Generator[Any,
         finally:
             charge(thread_time() - began_cpu, perf_counter() - began)
         try:
-            resume, value = work.send, (yield awaited)
+            resume, value = steps.send, (yield awaited)
         except BaseException as error:  # a cancellation, which `work` must see
-            resume, value = work.throw, error
+            resume, value = steps.throw, error

@@ -24,7 +24,7 @@ from bftkit.host.network.authenticator import Authenticator, HelloFactory
 from bftkit.host.network.connection import FramedConnection, NetworkTuning
 from bftkit.host.network.credentials import CredentialFiles
 from bftkit.host.network.listener import Listener, OnRefused, Refusals, host_and_port
-from bftkit.host.network.quotas import LONGEST_STEP_S, OWN_SHARE, SHARE, InputQuota
+from bftkit.host.network.quotas import OWN_SHARE, SHARE, InputQuota, blocked_s
 from bftkit.node.monitoring.client_costs import PERIOD_MS, ClientCosts
 from bftkit.node.safety.data_dir import client_limit
 from bftkit.protocol.wire.framing import Frame, FrameType, message_header
@@ -163,8 +163,7 @@ class ClientConnection:
 
     def charge(self, cpu_s: float, elapsed_s: float) -> None:
         """Charge a piece of work to the client's quota, and add its CPU time to the client's costs."""
-        # If the process gets only a part of a core, CPU time alone would never exhaust the quota.
-        self.quota.time.charge(max(cpu_s, min(elapsed_s, LONGEST_STEP_S)))
+        self.quota.time.charge(blocked_s(cpu_s, elapsed_s))
         self.costs.current[self.holder].seconds += cpu_s
 
     def authorized_requests(self, frames: Iterable[Frame]) -> Iterator[AdminRequest]:
