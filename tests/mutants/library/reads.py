@@ -343,8 +343,8 @@ MUTANTS = (
     Mutant(
         "reads: the oldest watch runs first",
         "The watches of other clients expire before their turn.",
-        "bftkit.node.history.watches:_Share.next_round",
-        rewriting("self.served_at[each.holder]", "0"),
+        "bftkit.node.history.watches:Watches._run_round",
+        rewriting("each: served_at[each.holder]", "each: 0"),
         fails(test_watch_shares.test_a_holder_with_older_watches_does_not_starve_the_others_of_its_authority),
     ),
     Mutant(

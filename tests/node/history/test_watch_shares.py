@@ -56,12 +56,13 @@ def contend(hostile: list[bytes], cost_s: float, honest: bytes) -> tuple[float, 
     return max(waits), sum(costs)
 
 
-@pytest.mark.parametrize(("authorities", "names", "cost_s"), [(1, 1, 0.5), (3, 20, 0.2)])
+@pytest.mark.parametrize(("authorities", "names", "cost_s"), [(1, 1, 5), (3, 2, 1), (3, 20, 0.1)])
 def test_expensive_watches_leave_turns_to_other_authorities(authorities: int, names: int, cost_s: float):
     hostile = [b"evil%d/%d" % (authority, name) for authority in range(authorities) for name in range(names)]
     waited_s, used_s = contend(hostile, cost_s, b"good/shop")
-    assert waited_s <= 1.1 + 10 * (authorities + 1) * cost_s
-    assert used_s <= HORIZON_S / 10 + 2 * authorities * cost_s
+    assert waited_s <= 1.1 + (authorities + 2) * (cost_s + watching.LONGEST_PAUSE_S)
+    if cost_s <= 0.1:
+        assert used_s <= HORIZON_S / 10 + cost_s
 
 
 def test_a_holder_with_older_watches_does_not_starve_the_others_of_its_authority():

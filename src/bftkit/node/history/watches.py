@@ -27,6 +27,8 @@ ROUND_S = 0.005
 """The time budget for one round of watch queries, and also the minimum delay between rounds."""
 TIME_SHARE = 0.1
 """The share of the application thread's time for watches."""
+LONGEST_PAUSE_S = 1.0
+"""Maximum delay between rounds, so that a slow query delays other watches by little more than its own duration."""
 MAX_QUERIES_PER_ROUND = 256
 """Maximum number of watch queries run in one call into the application thread."""
 
@@ -107,7 +109,7 @@ class Watches:
                 await anyio.sleep(ROUND_S)
             else:
                 took_s = await self._run_round()
-                await anyio.sleep(max(ROUND_S, took_s / TIME_SHARE - took_s))
+                await anyio.sleep(min(max(ROUND_S, took_s / TIME_SHARE - took_s), LONGEST_PAUSE_S))
 
     async def _run_round(self) -> float:
         """Run some of the due queries, starting with the holder whose latest turn is the oldest. Return their time."""
