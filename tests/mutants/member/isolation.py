@@ -5,6 +5,7 @@ from tests.client import test_admin_queries
 from tests.core import test_fair_share
 from tests.host.network import test_quotas
 from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
+from tests.node.monitoring import test_client_costs
 from tests.trust import test_hostile_organization as hostile, test_many_names as names
 
 MUTANTS = (
@@ -126,6 +127,20 @@ MUTANTS = (
         "bftkit.host.network.quotas:InputQuota.perform",
         rewriting("await anyio.sleep(delay_s)", "pass"),
         fails(test_quotas.test_a_party_without_time_gets_no_admin_request_served),
+    ),
+    Mutant(
+        "isolation: own clients have no quota",
+        "A client of the node's own organization cannot take the event loop.",
+        "bftkit.node.frontend.client_listener:OWN_SHARE",
+        lambda original: 1e12,
+        fails(test_quotas.test_a_client_of_the_own_organization_cannot_take_the_event_loop_either),
+    ),
+    Mutant(
+        "isolation: every client name stays in the metrics",
+        "An authority cannot fill a node's memory with names.",
+        "bftkit.node.monitoring.client_costs:ClientCosts.end_period",
+        rewriting("items())[-NAMED_CLIENTS:])", "items()))"),
+        fails(test_client_costs.test_many_names_take_bounded_space),
     ),
     Mutant(
         "isolation: reads lose their turn",

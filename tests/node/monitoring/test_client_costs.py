@@ -32,7 +32,16 @@ class Gate(Replicated):
         RELEASED.wait(TIMEOUT_S)
 
 
-def test_many_names_take_bounded_space_and_hide_neither_their_authority_nor_an_offender(caplog):
+def test_many_names_take_bounded_space():
+    costs = ClientCosts()
+    for period in range(3):
+        for number in range(100):
+            costs.current[b"evil/%d-%d" % (period, number)].requests += 1
+        costs.end_period("n0", 0)
+    assert len(costs.totals("requests")) == NAMED_CLIENTS + 1
+
+
+def test_many_names_hide_neither_their_authority_nor_an_offender(caplog):
     costs = ClientCosts()
     caplog.set_level(logging.INFO, "bftkit.node")
     for period in range(3):
@@ -41,7 +50,6 @@ def test_many_names_take_bounded_space_and_hide_neither_their_authority_nor_an_o
         costs.current[b"acme/eve"].refusals += NOTABLE.refusals
         costs.current[b"good/shop"].requests += 1
         costs.end_period("n0", period * LOG_MS // 2)
-    assert len(costs.totals("requests")) == NAMED_CLIENTS + 2
     assert costs.totals("refusals")["acme/eve",] == 3 * NOTABLE.refusals
     assert costs.totals("requests")["evil/*",] > 29_000
     lines = [(each.levelname, each.client.partition("-")[0]) for each in caplog.records]

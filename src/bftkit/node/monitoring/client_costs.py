@@ -1,6 +1,6 @@
 """Count what each client costs a node, and name the most expensive clients in the metrics and the log.
 
-A node does not give hostile clients equal shares. It tells its operator whom to revoke (decision 0136).
+A node does not give hostile clients equal shares. Its operator finds them here, and revokes them (decision 0136).
 """
 
 import logging

@@ -90,7 +90,8 @@ def test_a_removed_member_stays_while_only_a_faulty_member_has_the_handoff(engin
 
     net.lose, cut_off = is_lost, {faulty, leaving}
     net.change(config=without_member(net.genesis.config, f"n{leaving}"))
-    assert net[leaving].replica.next_epoch.removal
+    assert net[leaving].replica.next_epoch._is_removed
+    assert net[leaving].replica.next_epoch.proven
     net[leaving].now += 3_600_000
     net.tick(3)
     assert sum(net.epochs) == 1

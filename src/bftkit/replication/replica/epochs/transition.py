@@ -113,11 +113,6 @@ class NextEpoch:
         """Return the certified transitions after this epoch, from peers or from the operator."""
         return max(self.proven, later_transitions(self._context.settings, self._supplied), key=len)
 
-    @property
-    def removal(self) -> tuple[EpochTransition, ...]:
-        """Return the certified transitions after this epoch if they remove this replica, or an empty tuple."""
-        return self.proven if self._is_removed else ()
-
     def on_timer(self) -> None:
         """Resend the votes for the current reconfiguration phase, in case they were lost."""
         self._context.disarm(EPOCH_TIMER)
