@@ -16,8 +16,10 @@ from bftkit import (
     Table,
     caller,
     command,
+    emit,
     encode_call,
     now,
+    query,
     schedule,
 )
 from bftkit.app.execution.requests import CommandFailure
@@ -253,3 +255,24 @@ def test_a_simulated_state_machine_of_bytes_is_checked_too():
     outcome = simulate(SmallSum, faults=Profile(clients=1, envelopes=8), commands=lambda random: b"2")
     assert outcome.ok, outcome.violations
     assert outcome.raised["Rejected"]
+
+
+def test_a_check_cannot_emit_events_but_its_command_can():
+    class Loud(Replicated):
+        @command
+        def shout(self, in_check: bool) -> None:
+            emit(b"command")
+
+        @shout.check
+        def whisper(self, in_check: bool) -> None:
+            if in_check:
+                emit(b"check")
+
+    runner, calls = CommandRunner(TypedMachine(Loud())), [encode_call(Loud.shout, each) for each in (True, False)]
+    refused, _ = runner.run(CommittedBatch(0, 1, calls))
+    assert (refused.kind, len(runner.emitted.events)) == ("RuntimeError", 1)
+
+
+def test_a_query_has_no_check():
+    with pytest.raises(ConfigurationError, match="only a command has checks"):
+        query(lambda self: None).check(lambda self: None)

@@ -407,7 +407,12 @@ class CommandRunner:
 
 def run_check(check: Callable[..., object], /, *arguments: Any, **options: Any) -> None:
     """Call a check, and fail if it returns a verdict instead of raising, which would otherwise be ignored."""
-    if check(*arguments, **options) is not None:
+    events = current_events.set(None)  # a relay runs the same check as a query, which cannot emit events either
+    try:
+        verdict = check(*arguments, **options)
+    finally:
+        current_events.reset(events)
+    if verdict is not None:
         raise TypeError("a check must return None: it refuses a call by raising `Rejected`")
 
 

@@ -33,11 +33,11 @@ def emit(event: object) -> None:
     Raises:
         TypeError: The event's class is not declared, or its attributes do not match their annotations.
         Rejected: The call's events would exceed 1 MiB, or a client command would take the block's over 16 MiB.
-        RuntimeError: No command or hook is being executed.
+        RuntimeError: No command or hook is being executed, or a check is.
     """
     events = current_events.get()
     if events is None:
-        raise RuntimeError("cannot emit events outside a command or hook that runs in a block")
+        raise RuntimeError("cannot emit events outside a command or hook that runs in a block, or in a check")
     if type(event) is bytes:
         events.add("", event)
         return

@@ -157,6 +157,10 @@ def query(method: Callable[..., Any] | None = None, /, *, renamed_from: str = ""
     return partial(_marked, mark) if method is None else _marked(mark, method)
 
 
+def _refuse_check(name: str, method: object) -> None:
+    raise ConfigurationError(f"invalid check of {name}: only a command has checks; a query raises `Rejected` itself")
+
+
 def _marked(mark: _Mark, method: F) -> F:
     """Wrap a method so that a direct call runs as a transaction, just like a call from the node."""
     is_command, name = mark.kind == "command", mark.former_name or method.__name__
@@ -200,6 +204,8 @@ def _marked(mark: _Mark, method: F) -> F:
     setattr(call, _MARK, mark)
     if is_command:
         vars(call)["check"] = partial(declare_check, name)
+    else:
+        vars(call)["check"] = partial(_refuse_check, name)
     return cast(F, call)
 
 
