@@ -202,11 +202,11 @@ class ClientReads:
         self._send = send
         self._new_nonce = new_nonce
         self._clock = SystemClock()
-        self._closed = False
+        self._closed = ""
 
-    def close(self) -> None:
+    def close(self, reason: str) -> None:
         """Raise `NotReady` in every task that is waiting for a read."""
-        self._closed = True
+        self._closed = reason
         self.ordered.close()
 
     async def read(self, request: bytes | None, timeout: float, took_s: float = 0) -> QueryResult:
@@ -265,4 +265,4 @@ class ClientReads:
                         raise read_error(problem)
                     case Busy(reason=refusal):
                         raise Rejected(refusal.text)
-        raise NotReady("the client was closed" if self._closed else reason)
+        raise NotReady(self._closed or reason)

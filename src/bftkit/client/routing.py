@@ -12,7 +12,7 @@ from anyio.abc import TaskStatus
 
 from bftkit.client.client import Client
 from bftkit.core.shard_router import ShardKey, ShardRouter
-from bftkit.errors import ConfigurationError, NotReady
+from bftkit.errors import ClientError, ConfigurationError, NotReady
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.host.embedding.home import Home
 from bftkit.host.embedding.lifetime import Openable
@@ -127,9 +127,14 @@ class RoutingClient(Openable):
             The method's return value.
 
         Raises:
-            ClientError: Any error that `client` or `Client.call` raises.
+            ClientError: Any error that `client` or `Client.call` raises. A note on it names the cluster.
         """
-        return await (await self.client(self.index_of(key))).call(method, *args, **kwargs)
+        client = await self.client(index := self.index_of(key))
+        try:
+            return await client.call(method, *args, **kwargs)
+        except ClientError as error:
+            error.add_note(f"in cluster {index} ({self._directories[index]})")
+            raise
 
     async def client(self, index: int) -> Client:
         """Return the client of one cluster, and connect first if necessary.

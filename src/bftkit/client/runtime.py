@@ -288,7 +288,7 @@ class ClientRuntime:
             self._is_closed, self._refusal = True, reason
             self.commands.close(reason)
             self._queries.close()
-            self._reads.close()
+            self._reads.close(reason)
 
     async def end_sessions(self) -> None:
         """Ask the replicas to close the sessions, and wait briefly as long as a quorum is connected.
