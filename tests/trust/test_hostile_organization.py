@@ -59,7 +59,7 @@ from bftkit.core.authority import CertificateRole, Grant
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.ids import canonical
 from bftkit.core.statement import statement_bytes
-from bftkit.errors import HandshakeRefused
+from bftkit.errors import HandshakeRefused, NotReady
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.genesis_schema import LimitsSection
 from bftkit.host.network.credentials import issue, read_authority, read_credentials, write_credentials
@@ -138,6 +138,10 @@ class Attack:
         own: Any = self.member.apply_loop.executor
         execute = own.execute
         own.execute = lambda *batch, is_verified: execute(*batch)
+
+    async def stop_member(self) -> None:
+        self.member.stop()
+        await self.member.ended.wait()
 
     async def client_of(self, organization: str) -> Client:
         return await self._stack.enter_async_context(Client.open(self.root / organization, open_timeout_s=TIMEOUT_S))
@@ -354,7 +358,15 @@ async def test_its_operator_cannot_harm_the_nodes_of_others():
         assert lines[3].startswith("dune-1: pbft")
         assert lines[-1].endswith("if the members of the other organizations are ready too")
 
+        # Without its own member, it learns at once that the others will not serve it.
+        await attack.stop_member()
+        with pytest.raises(NotReady, match=r"only the members of your own organization .* dune-1: "):
+            await save_backup(attack.root / "dune", attack.root / "backup", BackupOptions(timeout_s=TIMEOUT_S))
+        async with Operator.open(attack.root / "dune", timeout=TIMEOUT_S) as operator:
+            tried = await try_change(operator, replace(change, allow_missing=True), None)
+        assert "no member has tried" in dry_run_text(tried)
+
         # An honest organization still saves a backup, and compacts its own member.
         await save_backup(attack.root / "acme", attack.root / "backup", options)
-        await compact_members(attack.root / "acme", options, print)
+        assert (await compact_members(attack.root / "acme", options, print))[1] == ["bolt-1", "cora-1", "dune-1"]
         assert [each.replica.log_budget._unwanted > 0 for each in attack.honest] == [True, False, False]

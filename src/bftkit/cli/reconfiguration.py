@@ -120,7 +120,7 @@ change_timeout_option: Decorator = click.option(
 )
 
 _OPTIONS = (
-    click.option("--dry-run", is_flag=True, help="Check that every replica is ready, without changing anything."),
+    click.option("--dry-run", is_flag=True, help="Check that your members are ready, without changing anything."),
     click.option("--allow-missing", is_flag=True, help="Proceed even if up to f replicas are not ready."),
     change_timeout_option,
     click.option(
@@ -265,8 +265,10 @@ def dry_run_text(document: dict[str, Any]) -> str:
     if document["possible"]:
         lines += [f"afterwards: {line}" for line in msgspec.convert(document["tolerance"], Tolerance).sentences()]
         pause_ms = document["predicted_pause_ms"]
-        verdict = "possible" if pause_ms is None else f"possible, with a pause of about {pause_ms} ms"
-        if not all(answer["problem"] or "engine" in answer for answer in document["replicas"]):
+        verdict = f"possible, with a pause of about {pause_ms} ms"
+        if pause_ms is None:
+            verdict = "enough members respond, but no member has tried the change"
+        elif not all(answer["problem"] or "engine" in answer for answer in document["replicas"]):
             verdict += ", if the members of the other organizations are ready too"
         return "\n".join([*lines, verdict])
     return "\n".join([*lines, "not possible now"])

@@ -21,7 +21,7 @@ from bftkit.protocol.wire.sanitize import printable
 _ACTIVITIES = {CompactionStage.LOG: "trimming its log", CompactionStage.DATABASE: "rewriting its database"}
 
 
-async def compact_members(where: Path, options: BackupOptions, report: Callable[[str], None]) -> int:
+async def compact_members(where: Path, options: BackupOptions, report: Callable[[str], None]) -> tuple[int, list[str]]:
     """Erase the commands acknowledged so far, and the data that they deleted, from the members' disks.
 
     If the group has several authorities, only the members of the operator's own organization are compacted.
@@ -32,7 +32,7 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
         report: Called with a description of the remaining work whenever it changes.
 
     Returns:
-        The height up to which these members have erased the data.
+        The height up to which these members have erased the data, and the members of other organizations.
 
     Raises:
         ConfigurationError: The directory has no operator key, or the operator's organization has no member.
@@ -60,7 +60,7 @@ async def compact_members(where: Path, options: BackupOptions, report: Callable[
             if not (remaining := _remaining(stages)):
                 await chain.refresh()
                 _require_all(chain.genesis.config, done)
-                return request.height
+                return request.height, others
             if anyio.current_time() >= deadline:
                 raise NotReady(f"compaction is incomplete after {options.wait_s:g} s: {remaining}")
             if remaining != reported:

@@ -194,6 +194,8 @@ class _Members:
 
     async def save_current_state(self) -> SavedBackup:
         lists = await self._lists(0)
+        if self._own is not None and not lists:
+            await self._require_own_member(self._own)
         for attempt in range(ATTEMPTS):
             if attempt:
                 await self._open_session()  # a new height, so that all members take a new snapshot
@@ -207,6 +209,16 @@ class _Members:
             if saved is not None:
                 return msgspec.structs.replace(saved, is_complete=True)
         raise NotReady(f"cannot download a certified state from any member: {self._described_problems()}")
+
+    async def _require_own_member(self, own: list[str]) -> None:
+        """Raise NotReady unless a member of the operator's organization responds."""
+        deadline = anyio.current_time() + self._options.timeout_s
+        answers = await self._admin.ask_until(own, self._request_for(0), deadline)
+        if all(self._list_in(name, answer) is None for name, answer in answers.items()):
+            raise NotReady(
+                f"only the members of your own organization serve backups, and none does: {self._described_problems()}"
+                ". Start a member, or use --from-dir with its directory"
+            )
 
     async def _save_from_height(self, height: int) -> SavedBackup | None:
         """Save a snapshot taken at or above `height`.

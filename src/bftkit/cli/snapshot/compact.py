@@ -14,19 +14,21 @@ from bftkit.cli.options import SECONDS, emit, json_option, print_progress, timeo
 @timeout_option
 @json_option
 def compact(*, wait: float, cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
-    """Erase deleted values from the log, snapshots and database of every member.
+    """Erase deleted values from the log, snapshots and database of your members.
 
-    The cluster remains available. Its directory must contain an operator key. History files, observers and backups,
+    The members of other organizations keep their data. The cluster remains available.
+    Its directory must contain an operator key. History files, observers and backups,
     including each member's start.backup, are not affected.
     """
     from bftkit.admin.backup.compact import compact_members
     from bftkit.admin.backup.from_members import BackupOptions
 
     options = BackupOptions(address=cluster.address, timeout_s=timeout, wait_s=wait)
-    height = anyio.run(compact_members, cluster.directory, options, print_progress)
+    height, others = anyio.run(compact_members, cluster.directory, options, print_progress)
     text = (
-        f"all members have erased the data deleted up to height {height}\n"
-        "not erased: history files, observers, exports and backups, including any member's start.backup"
+        f"{'the members of your organization' if others else 'all members'} have erased the data deleted up to height "
+        f"{height}\nnot erased: {''.join(f'{name}, ' for name in others)}"
+        "history files, observers, exports and backups, including any member's start.backup"
     )
-    emit({"height": height}, text, as_json=as_json)
+    emit({"height": height, "skipped": others}, text, as_json=as_json)
     return FINE
