@@ -50,7 +50,7 @@ class Bank(Replicated, name="transfers"):
     @command
     def receive(self, transfer: Transfer, proof: bytes) -> bool:
         """Credit a transfer that is in its source's `outbox`; return False if it was already credited."""
-        self.peers.require_row(transfer.source, Bank.outbox, transfer, proof)
+        self.peers.require_row(transfer.source, Bank.outbox, (transfer.target, transfer.number), transfer, proof)
         if (transfer.source, transfer.number) in self.received:
             return False
         self.balances[transfer.receiver] = self.balance(transfer.receiver) + transfer.amount
@@ -59,7 +59,7 @@ class Bank(Replicated, name="transfers"):
 
     @command
     def settle(self, transfer: Transfer, proof: bytes) -> None:
-        self.peers.require_row(transfer.target, Bank.received, transfer, proof)
+        self.peers.require_row(transfer.target, Bank.received, (transfer.source, transfer.number), transfer, proof)
         if self.outbox.get((transfer.target, transfer.number)) == transfer:
             del self.outbox[transfer.target, transfer.number]
 

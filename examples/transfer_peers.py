@@ -30,11 +30,12 @@ class Peers(Replicated):
             raise Rejected(f"cluster {cluster} is not trusted")
         return self.anchors[cluster]
 
-    def require_row(self, cluster: int, table: Table[Any, Any], row: object, proof: bytes) -> None:
-        """Raise Rejected unless the proof shows `row` in a table of a trusted cluster."""
+    def require_row(self, cluster: int, table: Table[Any, Any], key: object, row: object, proof: bytes) -> None:
+        """Raise Rejected unless the proof shows `row` at `key` in a table of a trusted cluster."""
         try:
-            proved = RowProof.decode(proof, table).verify(self.anchor(cluster))
+            decoded = RowProof.decode(proof, table)
+            proved = decoded.verify(self.anchor(cluster))
         except NotProved:
             raise Rejected("the proof is not valid, or is outdated") from None
-        if proved != row:
+        if (decoded.key, proved) != (key, row):
             raise Rejected("the proof does not show this row")
