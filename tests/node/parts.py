@@ -46,7 +46,7 @@ class Channel:
 
     sender_role = SenderRole.OPERATOR
     authorized_requests = ClientConnection.authorized_requests
-    charge = ClientConnection.charge
+    charge, meter = ClientConnection.charge, ClientConnection.meter
 
     def __init__(self, public_key: bytes) -> None:
         self.public_key = public_key

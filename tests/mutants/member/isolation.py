@@ -1,12 +1,26 @@
 """The protections against a hostile organization, broken on purpose (decisions 0120 and 0136)."""
 
+import anyio
+
+from bftkit import Cluster
 from bftkit.client.admin_messages import GetBlocks
+from bftkit.testing.sim.workload import Sum
 from tests.client import test_admin_queries
 from tests.core import test_fair_share
 from tests.host.network import test_quotas
 from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
+from tests.node.frontend import test_client_frames
 from tests.node.monitoring import test_client_costs
 from tests.trust import test_hostile_organization as hostile, test_many_names as names
+
+
+def _on_a_node(test):
+    async def run() -> None:
+        async with Cluster.in_memory(1, Sum, engine="solo") as cluster:
+            await test(cluster.nodes[0].runtime)
+
+    anyio.run(run)
+
 
 MUTANTS = (
     Mutant(
@@ -127,6 +141,13 @@ MUTANTS = (
         "bftkit.host.network.quotas:InputQuota.perform",
         rewriting("await anyio.sleep(delay_s)", "pass"),
         fails(test_quotas.test_a_party_without_time_gets_no_admin_request_served),
+    ),
+    Mutant(
+        "isolation: signatures are verified for free",
+        "A party pays for the validation of its requests.",
+        "bftkit.replication.member.requests:ClientRequests._take_turns",
+        rewriting("client.meter is None", "True"),
+        fails(_on_a_node, test_client_frames.test_a_client_pays_for_the_validation_of_its_requests),
     ),
     Mutant(
         "isolation: own clients have no quota",

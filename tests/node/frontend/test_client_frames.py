@@ -1,5 +1,8 @@
 """The frames of clients: requests go to the member, and a connection is not read while it has work waiting."""
 
+from types import SimpleNamespace
+from unittest.mock import patch
+
 import anyio
 import pytest
 from msgspec.structs import replace
@@ -8,6 +11,7 @@ from bftkit.client.admin_messages import AdminRequest, AdminResponse, GetExplana
 from bftkit.core.ids import canonical
 from bftkit.errors import WireError
 from bftkit.node.cluster import Cluster
+from bftkit.node.frontend import client_listener
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import Frame, FrameType
 from bftkit.replication.member.requests import PER_TURN
@@ -92,3 +96,18 @@ async def test_only_client_and_admin_requests_are_accepted(runtime):
     for kind, payload in ((FrameType.VOTE, b""), (FrameType.ADMIN, b"junk"), (FrameType.ADMIN, canonical((4, (99,))))):
         with pytest.raises(WireError):
             runtime.clients.take_frames(connected(runtime), [Frame(kind, payload)])
+
+
+async def test_a_client_pays_for_the_validation_of_its_requests(runtime):
+    def verify(*claim) -> bool:
+        spent.append(1)
+        return False
+
+    channel, spent = connected(runtime), list[int]()
+    with (
+        patch.object(runtime.member.requests, "_verifier", SimpleNamespace(verify=verify)),
+        patch.object(client_listener, "thread_time", lambda: len(spent)),
+    ):
+        runtime.clients.take_frames(channel, [Frame(FrameType.REQUEST, canonical(read_request()))] * 20)
+        await wait_for(lambda: len(channel.replies) == 20)
+    assert channel.costs.current[b""].seconds == 20

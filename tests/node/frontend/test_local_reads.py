@@ -215,7 +215,7 @@ async def test_a_read_waits_for_one_expensive_query_of_each_other_party(hostile)
     assert took_ms[:300].count(1) == 150
 
 
-async def test_readers_behind_a_slow_query_are_sent_elsewhere_and_do_not_run():
+async def test_readers_behind_a_slow_query_get_no_notice_but_keep_their_turn():
     rig, notices = Rig(), []
     for name in "ab":
         rig.stage.read(b"1", rig.outcomes.append, remote=RemoteReader(partial(notices.append, name), lambda: False))
@@ -233,9 +233,7 @@ async def test_readers_behind_a_slow_query_are_sent_elsewhere_and_do_not_run():
         rig.release()
         await anyio.wait_all_tasks_blocked()
         tasks.cancel_scope.cancel()
-    refused, answered = (outcome.refusal for outcome in rig.outcomes)
-    assert (notices, refused.code, answered) == (["a", "b", "a", "a"], OVERLOADED.code, None)
-    assert not refused.counts_against_client
+    assert (notices[:5], [outcome.refusal for outcome in rig.outcomes]) == (["a", "b", "a", "a", "a"], [None, None])
 
 
 # --- On a node -------------------------------------------------------------------------------------------------------

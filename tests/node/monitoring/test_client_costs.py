@@ -2,13 +2,14 @@
 
 import logging
 import threading
+import time
 from contextlib import suppress
 from unittest.mock import patch
 
 import anyio
 import pytest
 
-from bftkit import BftkitError, Client, Node, Replicated, command, encode_call, query
+from bftkit import BftkitError, Client, Node, Replicated, command, encode_call, now, query, schedule
 from bftkit.admin.clients import add_client
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.client.admin_messages import GetBlocks
@@ -25,11 +26,19 @@ RELEASED = threading.Event()
 class Gate(Replicated):
     @command
     def hold(self) -> None:
-        RELEASED.wait(TIMEOUT_S)
+        time.sleep(0.002)
+
+    @command
+    def hold_later(self) -> None:
+        schedule(now(), Gate.hold_long)
+
+    @command
+    def hold_long(self) -> None:
+        time.sleep(0.3)
 
     @query
     def peek(self) -> None:
-        RELEASED.wait(TIMEOUT_S)
+        time.sleep(0.3)
 
 
 def test_many_names_take_bounded_space():
@@ -59,12 +68,14 @@ def test_many_names_hide_neither_their_authority_nor_an_offender(caplog):
 
 @pytest.mark.anyio
 @pytest.mark.network
-@pytest.mark.parametrize("work", ["command", "query", "ordered read", "forbidden requests", "invalid reads"])
+@pytest.mark.parametrize("work", ["command", "timer", "query", "ordered read", "forbidden requests", "invalid reads"])
 async def test_the_offender_is_named(work, tmp_path, caplog):
     async def offend() -> None:
         match work:
             case "command":
-                await eve.within(TIMEOUT_S).call(Gate.hold)
+                await eve.submit_many([encode_call(Gate.hold)] * 150, timeout=TIMEOUT_S)
+            case "timer":
+                await eve.within(TIMEOUT_S).call(Gate.hold_later)
             case "query":
                 await eve.query(encode_call(Gate.peek), timeout=TIMEOUT_S)
             case "ordered read":

@@ -67,7 +67,7 @@ class OrderedQueries:
             if reply is None and read.request is not None and (room <= 0 or self._runner.pauses_queries):
                 reply = ReadReply(read.nonce, height, b"", CROWDED)
             elif reply is None:
-                self._runner.serving = read.public_key
+                self._runner.reader = read.public_key
                 answer, problem = self._ask(read.request, height, limits)
                 # An oversized answer is withheld but still charged, because it was expensive to compute.
                 reply, size = ReadReply(read.nonce, height, b"" if problem else answer, problem), len(answer)

@@ -7,6 +7,7 @@ exhaustion, disk failure or process exit.
 
 import errno
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
@@ -148,11 +149,15 @@ class CommandRunner:
         """The reconfiguration requests made in the last block, or None if that block had no `GroupView`."""
         self.running_query: RunningQuery | None = None
         """The query that is being executed, if any. Any thread may read this attribute."""
-        self.serving: str | bytes = ""
-        """The name or, for an ordered read, the public key of the client whose code is running. Any thread may read it.
+        self.timer: Callable[[], float] | None = None
+        """Returns the time in seconds, if the driver wants to know `spent_s`. It has no effect on any result."""
+        self.spent_s: defaultdict[str | bytes, float] = defaultdict(float)
+        """The time in application code by client name or, for timers and ordered reads, by public key.
 
-        The caller of `query` sets it. It is empty while a hook runs.
+        The driver must replace it regularly.
         """
+        self.reader: str | bytes = ""
+        """The client whose query runs next. The caller of `query` sets it."""
         self.pauses_queries: bool = False
         """Whether no further query should begin, because they have delayed commands for too long."""
         self.hooks_run: int = 0
@@ -218,7 +223,6 @@ class CommandRunner:
         Raises:
             ApplicationError: The state machine raised an exception that requires this node to stop.
         """
-        self.serving = ""
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
         if self.emitted.events or self.emitted.transactions:
             self.emitted = BlockEvents(self._running_index)
@@ -249,12 +253,13 @@ class CommandRunner:
         for client, holder, commands, room in runs:
             set_context(CommandContext(client, version, limits, holder, self.cluster_id))
             setcontext(_DECIMALS.copy())
-            self.serving = holder
+            began = self.timer() if self.timer else 0
             if self._apply_batch is None:
                 self._run_each(commands, room, height, limits, results)
             else:
                 self._run_portions(self._apply_batch, commands, room, height, limits, results)
-        self.serving = ""
+            if self.timer:
+                self.spent_s[holder] += self.timer() - began
         hooks.after_commands()
         for hook in hooks.at_end:
             self._run_hook(hook, height, version, limits)
@@ -266,7 +271,7 @@ class CommandRunner:
             self.hook_failures.append(SKIPPED)
             return
         set_context(CommandContext(hook.client, version, limits))
-        self._hook = index
+        self._hook, began = index, self.timer() if self.timer else 0
         try:
             with localcontext(_DECIMALS):
                 hook.call()
@@ -274,6 +279,8 @@ class CommandRunner:
             self.hook_failures.append(self._failure(error, height, index))
         finally:
             self._hook = None
+            if self.timer:
+                self.spent_s[hook.client] += self.timer() - began
 
     def _run_each(
         self, commands: Sequence[bytes], room: int, height: int, limits: Limits, results: list[Result]
@@ -377,7 +384,7 @@ class CommandRunner:
         if request[:_LABEL_BYTES] == TRANSACTION_LABEL and schema_of(self._machine) is not None:
             query = self._check_transaction
         # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
-        running = RunningQuery()
+        running, began = RunningQuery(), self.timer() if self.timer else 0
         try:
             with localcontext(_DECIMALS):
                 try:
@@ -385,7 +392,9 @@ class CommandRunner:
                     answer = query(request)
                 finally:
                     running.thread = self.running_query = None
-                    self.serving = ""
+                    if self.timer:
+                        self.spent_s[self.reader] += self.timer() - began
+                    self.reader = ""
             if running.is_interrupted:  # the query may have caught the exception and returned a partial answer
                 raise QueryInterrupted
             if type(answer) is not bytes:

@@ -153,6 +153,8 @@ class FramedConnection:
         """The peer's network address, for logs and errors."""
         self.reason: str | None = None
         """Why the connection ended, or None while it is open."""
+        self.has_misbehaved: bool = False
+        """Whether the connection ended because the peer sent malformed input."""
         self.outbox: Outbox = Outbox(tuning.outbox_bytes, tuning.outbox_messages, tuning.write_bytes)
         """The send queue.
 
@@ -467,6 +469,7 @@ class FramedConnection:
             if frames:
                 self._on_frames(frames)
         except WireError as error:
+            self.has_misbehaved = True
             self.close(str(error), tell=True)
         except BaseException as error:
             # The event loop would only log it.

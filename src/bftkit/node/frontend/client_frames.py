@@ -66,7 +66,7 @@ class ClientFrames:
 
     def connect(self, connection: ClientConnection) -> None:
         """Register the connection of a remote client."""
-        self.requests.connect(connection, connection.sender_role)
+        self.requests.connect(connection, connection.sender_role, connection.meter)
 
     def performers(self) -> dict[type[Any], Callable[[Any], None]]:
         """Return the handlers for the member's client-related effects, by effect type."""
@@ -74,7 +74,7 @@ class ClientFrames:
             Respond: _respond,
             SendConfirmation: _send_confirmation,
             PauseClient: lambda effect: self._pause(effect.connection, is_paused=effect.is_paused),
-            Disconnect: lambda effect: effect.connection.close(effect.reason),
+            Disconnect: _disconnect,
         }
 
     def disconnect(self, connection: Connection) -> None:
@@ -156,10 +156,19 @@ class ClientFrames:
 
 
 def _respond(effect: Any) -> None:
-    connection = effect.connection
-    connection.send(effect.frames)
-    if effect.refusals and isinstance(connection, ClientConnection):
-        connection.costs.current[connection.holder].refusals += effect.refusals
+    effect.connection.send(effect.frames)
+    if effect.refusals:
+        _count_refusals(effect.connection, effect.refusals)
+
+
+def _disconnect(effect: Any) -> None:
+    effect.connection.close(effect.reason)
+    _count_refusals(effect.connection, 1)
+
+
+def _count_refusals(connection: Connection, count: int) -> None:
+    if isinstance(connection, ClientConnection):  # otherwise it belongs to the embedding program
+        connection.costs.current[connection.holder].refusals += count
 
 
 def _send_confirmation(effect: SendConfirmation) -> None:
@@ -171,7 +180,7 @@ def _send_confirmation(effect: SendConfirmation) -> None:
 
 def _reply(connection: ClientConnection, answer: AdminResponse) -> None:
     if answer.refusal is not None and answer.refusal.counts_against_client:
-        connection.costs.current[connection.holder].refusals += 1
+        _count_refusals(connection, 1)
     if not connection.send([reply_frame(FrameType.ADMIN_REPLY, answer)]):
         # Clients retry admin requests only after a response, so send a short refusal instead.
         connection.notify(reply_frame(FrameType.ADMIN_REPLY, AdminResponse(answer.id, refusal=OVERLOADED)))

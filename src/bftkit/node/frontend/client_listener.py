@@ -5,6 +5,7 @@ Each connection has its own bounded outbox.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from time import perf_counter, thread_time
 from typing import Final, Protocol
 
 import anyio
@@ -165,6 +166,12 @@ class ClientConnection:
         """Charge a piece of work to the client's quota, and add its CPU time to the client's costs."""
         self.quota.time.charge(blocked_s(cpu_s, elapsed_s))
         self.costs.current[self.holder].seconds += cpu_s
+
+    def meter(self, work: Callable[[], None]) -> None:
+        """Call `work`, and charge its time to the client."""
+        began_cpu, began = thread_time(), perf_counter()
+        work()
+        self.charge(thread_time() - began_cpu, perf_counter() - began)
 
     def authorized_requests(self, frames: Iterable[Frame]) -> Iterator[AdminRequest]:
         """Decode ADMIN frames and yield the requests that this connection's role may send.
@@ -377,10 +384,6 @@ class ClientListener:
             if self.costs.current:
                 self.costs.end_period(self._endpoint.hello().name, self._endpoint.clock.now_ms())
 
-    def holder_of(self, public_key: bytes) -> bytes:
-        """Return the name of a connected client with this key, or empty bytes if there is none."""
-        return next((each.holder for each in self.connections if each.public_key == public_key), b"")
-
     def broadcast(self, news: AdminResponse) -> None:
         """Send an unsolicited notification, such as a new epoch, to all connections except observers."""
         frame = reply_frame(FrameType.ADMIN_REPLY, news)
@@ -455,6 +458,7 @@ class ClientListener:
         if self._addresses is not None and not is_observer:
             self._addresses.greet(connection)
         self.connections.append(client)
+        self.costs.note_key(client.public_key, client.holder)
         self._counted[client] = None
         self._usage[client.role].add(client.holder)
         handler.connect(client)
@@ -464,6 +468,8 @@ class ClientListener:
             await connection.run(partial(handler.take_frames, client))
         finally:
             self.connections.remove(client)
+            if connection.has_misbehaved:
+                self.costs.current[client.holder].refusals += 1
             self._uncount(client)
             handler.disconnect(client)
 

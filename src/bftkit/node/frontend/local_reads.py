@@ -61,7 +61,6 @@ class ReadOutcome(msgspec.Struct, frozen=True, gc=False):
 Done = Callable[[ReadOutcome], None]
 
 _BACKLOGGED = ReadOutcome(refusal=OVERLOADED)
-_BEHIND_SLOW_QUERY = ReadOutcome(refusal=Reason(RefusalCode.OVERLOADED, "the node is busy with a slow query"))
 
 
 def query_state(executor: Executor, request: bytes) -> ReadOutcome:
@@ -216,16 +215,14 @@ class LocalReads:
     def on_still_reading(self, effect: StillReading) -> None:
         """Notify clients that their queries are in progress.
 
-        Reads that are queued after a slow query are refused, so that their clients try another member.
+        Reads that are queued after a slow query keep their turn but get no notice, so their clients also try another
+        member.
         """
         running = self._running
         is_slow, self._noticed = running is self._noticed, running
         for reader in effect.readers if running is not None else ():
-            if reader in self._open and reader.remote is not None:
-                if is_slow and reader is not running and not reader.has_run:
-                    self._finish(reader, _BEHIND_SLOW_QUERY)
-                else:
-                    reader.remote.notify()
+            if reader in self._open and reader.remote is not None and (reader.has_run or not is_slow):
+                reader.remote.notify()
 
     def _finish(self, reader: _Reader, outcome: ReadOutcome) -> None:
         if reader in self._open:  # otherwise it has already been answered
@@ -269,7 +266,7 @@ class LocalReads:
         for reader in readers:
             self._running, reader.has_run, count = reader, True, count + 1
             if reader in self._open:
-                self._application.executor.runner.serving = reader.holder.decode()
+                self._application.executor.runner.reader = reader.holder.decode()
                 outcome = query_state(self._application.executor, reader.request)
                 self._answered.append((reader, outcome))
                 room -= len(outcome.body)

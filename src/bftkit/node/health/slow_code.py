@@ -3,12 +3,13 @@
 Queries share a thread with commands. A member keeps voting while that thread is busy, but only up to the end of its
 proposal window, which advances with executed checkpoints. Queries must therefore give way before the window is full.
 
-The application's thread is sampled, so queries need no timer, and a suspended process interrupts nothing. The
-samples also show which clients keep that thread busy.
+The application's thread is sampled, so queries need no alarm, and a suspended process interrupts nothing.
 """
 
 import sys
+from collections import defaultdict
 from collections.abc import Callable
+from time import perf_counter
 
 import anyio
 
@@ -64,6 +65,7 @@ class SlowCodeMonitor:
             is_window_filling: Returns whether so many decisions await execution that voting will soon stop.
         """
         self._loop, self._runner, self._port = loop, loop.executor.runner, port
+        self._runner.timer = None if port is None else perf_counter
         self._timeout_ms, self._deliver, self._is_window_filling = 1_000 * timeout_s, deliver, is_window_filling
         self._query: RunningQuery | None = None
         self._query_ms = self._delayed_ms = self._busy_ms = 0
@@ -103,11 +105,12 @@ class SlowCodeMonitor:
                         self._interrupt(query)
 
     def _attribute(self, port: ClientListener) -> None:
-        """Add the last `CHECK_MS` to the costs of the client whose command or query is running."""
-        runner = self._runner
-        client = runner.serving if runner.running_query or runner.running else ""
-        if holder := client.encode() if isinstance(client, str) else port.holder_of(client):
-            port.costs.current[holder].seconds += CHECK_MS / 1_000
+        """Add the time that clients have spent in application code to their costs."""
+        spent_s, self._runner.spent_s = self._runner.spent_s, defaultdict(float)
+        for client, seconds in list(spent_s.items()):
+            if client:
+                holder = client.encode() if isinstance(client, str) else port.costs.holder_of(client)
+                port.costs.current[holder].seconds += seconds
 
     def _interrupt(self, query: RunningQuery) -> None:
         # Only a typed class has rows. Nothing ensures that a byte-level query leaves its state intact if it ends early.

@@ -165,7 +165,7 @@ def _run_queries(
     """
     began, outcomes = perf_counter(), []
     for holder, request in requests:
-        executor.runner.serving = holder.decode()
+        executor.runner.reader = holder.decode()
         outcomes.append(_sources_of(executor, request))
         if perf_counter() - began >= ROUND_S:
             break

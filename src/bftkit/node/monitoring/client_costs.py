@@ -4,7 +4,7 @@ A node does not give hostile clients equal shares. Its operator finds them here,
 """
 
 import logging
-from collections import defaultdict
+from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
 
 import msgspec
@@ -20,13 +20,15 @@ LOG_MS = 60_000
 """Minimum interval between two log lines of one level about the clients of one authority."""
 NAMED_CLIENTS = 32
 """Maximum number of clients with their own series. The others of each authority are summed as ``AUTHORITY/*``."""
+KEYS_KEPT = 8_192
+"""Number of recent connections whose public key is kept with the name in their certificate."""
 
 
 class Cost(msgspec.Struct, gc=False):
     """What a client has caused at a node."""
 
     seconds: float = 0.0
-    """The time spent on its input and admin requests, and in application code."""
+    """The time spent on its input and requests, and in application code."""
     requests: int = 0
     refusals: int = 0
     """The requests and connections that were invalid, forbidden or beyond a limit."""
@@ -64,7 +66,19 @@ class ClientCosts:
         """The totals of the clients that were most recently among the expensive ones, which come last."""
         self._others = defaultdict[bytes, Cost](Cost)
         """The totals of all other clients, by authority."""
+        self._holders = OrderedDict[bytes, bytes]()
         self._logged_at: dict[tuple[bytes, int], int] = {}
+
+    def note_key(self, public_key: bytes, holder: bytes) -> None:
+        """Record the name under which a key has connected. Timers and ordered reads carry only the key."""
+        self._holders.pop(public_key, None)
+        self._holders[public_key] = holder
+        if len(self._holders) > KEYS_KEPT:
+            self._holders.popitem(last=False)
+
+    def holder_of(self, public_key: bytes) -> bytes:
+        """Return the name under which a key last connected, or else the key in hexadecimal."""
+        return self._holders.get(public_key) or public_key.hex().encode()
 
     def totals(self, field: str) -> dict[tuple[str, ...], float]:
         """Return one measure of the completed periods, by the label of its series."""

@@ -6,8 +6,9 @@ reason. Clients are served round robin with a limit per turn, so a flood of requ
 
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import starmap
 from typing import Any
 
@@ -102,6 +103,9 @@ For larger requests, hashing costs more than verification.
 """
 
 
+Meter = Callable[[Callable[[], None]], None]
+"""A function of the driver that calls its argument, and charges the time to a client."""
+
 _encode_reply = Codec[Any](AnyReply).encode
 
 
@@ -113,6 +117,7 @@ class ConnectedClient:
         "holder",
         "is_observer",
         "is_paused",
+        "meter",
         "one_suffices",
         "public_key",
         "refusals",
@@ -137,6 +142,7 @@ class ConnectedClient:
         """
         self.public_key: bytes = b"" if self.is_observer else connection.public_key
         self.holder: bytes = connection.holder
+        self.meter: Meter | None = None
         self.tag: bytes | None = None
         self.one_suffices: bool = False
         self.requests: deque[bytes | memoryview] = deque()
@@ -197,12 +203,14 @@ class ClientRequests(ABC):
 
     # -- connections ------------------------------------------------------------------------------
 
-    def connect(self, connection: Connection, role: SenderRole = SenderRole.CLIENT) -> None:
+    def connect(self, connection: Connection, role: SenderRole = SenderRole.CLIENT, meter: Meter | None = None) -> None:
         """Register a client connection.
 
-        The connection receives all replies for its public key until `listen` sets a filter.
+        The connection receives all replies for its public key until `listen` sets a filter. Its requests are
+        validated within `meter`.
         """
         self._clients[connection] = client = ConnectedClient(connection, role)
+        client.meter = meter
         self._add_listener(client)
 
     def listen(self, connection: Connection, tag: bytes | None, *, one_suffices: bool) -> None:
@@ -217,7 +225,7 @@ class ClientRequests(ABC):
         client = self._clients.pop(connection)
         self._remove_listener(client)
         self.waiting.pop(client, None)
-        client.connection = None
+        client.connection = client.meter = None
         client.requests.clear()
 
     def _add_listener(self, client: ConnectedClient) -> None:
@@ -267,7 +275,10 @@ class ClientRequests(ABC):
             self._served_last = client.holder
             count = min(PER_CLIENT, len(client.requests))
             left -= count
-            self._check_some(client, count, accepted)
+            if client.meter is None:
+                self._check_some(client, count, accepted)
+            else:
+                client.meter(partial(self._check_some, client, count, accepted))
             del waiting[client]
             if client.requests:
                 waiting[client] = None
