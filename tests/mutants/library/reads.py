@@ -341,6 +341,13 @@ MUTANTS = (
         fails(test_mempool.test_a_late_read_comes_first_in_its_share_of_the_batches, [b"acme/evil"] * 8),
     ),
     Mutant(
+        "reads: a watch expires although it is due",
+        "The watch loses its place again and again, and its client keeps an old value.",
+        "bftkit.node.history.waiting:Waiting.run",
+        rewriting("self._may_have_news(oldest)", "False"),
+        fails(test_watch_shares.test_a_watch_whose_turn_does_not_come_in_time_tells_its_client_to_read),
+    ),
+    Mutant(
         "reads: the oldest watch runs first",
         "The watches of other clients expire before their turn.",
         "bftkit.node.history.watches:Watches._run_round",

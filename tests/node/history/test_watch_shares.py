@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from bftkit.client.admin_messages import AdminResponse, AwaitChange
 from bftkit.node.history import watches as watching
-from bftkit.node.history.waiting import Waiter
+from bftkit.node.history.waiting import WAIT_S, Waiter
 
 HORIZON_S = 100
 
@@ -68,3 +68,8 @@ def test_expensive_watches_leave_turns_to_other_authorities(authorities: int, na
 def test_a_holder_with_older_watches_does_not_starve_the_others_of_its_authority():
     waited_s, _ = contend([b"acme/evil"], 0.5, b"acme/shop")
     assert waited_s <= 10
+
+
+def test_a_watch_whose_turn_does_not_come_in_time_tells_its_client_to_read():
+    waited_s, _ = contend([b"acme/gateway"] * 10, 0.5, b"acme/gateway")
+    assert waited_s <= 2 + WAIT_S

@@ -42,12 +42,15 @@ class Waiter(msgspec.Struct, eq=False):
 class Waiting:
     """The pending long-poll requests of one kind, oldest first."""
 
-    def __init__(self, forget: Callable[[Waiter], None]) -> None:
+    def __init__(
+        self, forget: Callable[[Waiter], None], may_have_news: Callable[[Waiter], bool] = lambda _: False
+    ) -> None:
         """Initialize the queue.
 
-        `forget` is called whenever a pending request is answered or refused.
+        `forget` is called whenever a pending request is answered or refused. A request that expires while
+        `may_have_news` is true gets an empty answer instead of a refusal, so that its client looks for itself.
         """
-        self._forget = forget
+        self._forget, self._may_have_news = forget, may_have_news
         self._waiters: dict[Waiter, None] = {}
         self._by_asker: dict[Hashable, dict[int, Waiter]] = {}
         """The latest pending request with each id, by connection."""
@@ -105,4 +108,4 @@ class Waiting:
             elif (oldest := next(iter(self._waiters))).deadline > anyio.current_time():
                 await anyio.sleep_until(oldest.deadline)
             else:
-                self.answer(oldest, refusal=NOTHING_NEW)
+                self.answer(oldest, refusal=None if self._may_have_news(oldest) else NOTHING_NEW)

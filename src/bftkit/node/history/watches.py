@@ -54,7 +54,7 @@ class Watches:
     def __init__(self, application: ApplyLoop) -> None:
         self._application = application
         self._executor = application.executor
-        self.waiting: Waiting = Waiting(self._forget)
+        self.waiting: Waiting = Waiting(self._forget, lambda waiter: waiter in self._due)
         self._requests: dict[Waiter, AwaitChange] = {}
         self._due: dict[Waiter, None] = {}
         """The watches that must be rerun."""
