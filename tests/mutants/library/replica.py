@@ -52,11 +52,11 @@ def _body_without_barrier(original: Any) -> Any:
 
 def _admitting(original: Any) -> Any:
     def admit(self: Any, now: int, submission: Any) -> Any:
-        held, self._collecting.size = self._collecting.size, 0
+        held, self.unbatched.size = self.unbatched.size, 0
         try:
             return original(self, now, submission)
         finally:
-            self._collecting.size += held
+            self.unbatched.size += held
 
     return admit
 

@@ -101,9 +101,9 @@ def make_batches(node) -> None:
 def take_requests(node) -> None:
     mempool = node.replica.mempool
     for number in range(100):
-        mempool._collecting.size = 0
+        mempool.unbatched.size = 0
         mempool.admit(0, Submission(number, b"%d" % number, bytes(100), 1))
-    mempool._collecting.size = sum(len(one.data) for one in mempool._collecting)
+    mempool.unbatched.size = sum(len(one.data) for one in mempool.unbatched)
 
 
 def open_sessions(node) -> None:

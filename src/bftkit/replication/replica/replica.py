@@ -437,7 +437,7 @@ class Replica:
                     self.confirmations.renew()  # the confirmations travel while the new batch is being ordered
                 self.dissemination.inform_engine()
                 self.decisions.execute_ready()
-            if self.mempool.waiting_requests:
+            if self.mempool.unbatched.count:
                 # Any decision or execution may have made room for another batch from this replica.
                 self.dissemination.close_batches()
             if not (self.dissemination.has_news or (self.host.inputs and self.host.deliver())):

@@ -41,7 +41,7 @@ def idle_commands(number: int, count: int) -> bytes:
 
 def keep_backlog(node: SimulatedNode, data: bytes, count: int, requests: int) -> None:
     """Fill a member's mempool to `requests` entries with copies of a request that has `count` commands."""
-    missing, name = requests - node.replica.mempool.waiting_requests, (node.incarnation, node.context.events.taken)
+    missing, name = requests - node.replica.mempool.unbatched.count, (node.incarnation, node.context.events.taken)
     if missing > 0:
         submissions = tuple(Submission(0, canonical((*name, place)), data, count) for place in range(missing))
         node.turn(Submitted(node.clock.now_ms(), submissions))

@@ -50,7 +50,7 @@ class SessionFlood:
     def act(self) -> None:
         """Refill the member's mempool."""
         node = self._node
-        requests = [self._request() for _ in range(BURST - node.replica.mempool.waiting_requests)]
+        requests = [self._request() for _ in range(BURST - node.replica.mempool.unbatched.count)]
         submissions = tuple(
             Submission(0, self._random.randbytes(16), canonical(each), 1, weight=request_weight(each))
             for each in requests

@@ -40,7 +40,7 @@ class PendingWorkCheck:
             if not executes and (installing or not replica.bodies.is_fetching):
                 return "decided positions" if not installing else "snapshot installations"
         asks_again = replica.dissemination.held_since is not None and READINGS_TIMER in timers
-        due = replica.dissemination.next_batch_at() if mempool.waiting_requests else None
+        due = replica.dissemination.next_batch_at() if mempool.unbatched.count else None
         if due is not None and replica.tracks.free_number() and not asks_again and not (due and BATCH_TIMER in timers):
             return "requests"
         if ALARM_TIMER not in timers and replica.alarm.awaited_ms is not None:

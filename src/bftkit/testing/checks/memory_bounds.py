@@ -157,7 +157,7 @@ class Bounds:
 
     def _requests(self, node: WatchedMember) -> Iterator[tuple[str, int, int]]:
         mempool, download = node.replica.mempool, node.replica.state_transfer.download
-        yield "requests in flight", mempool.known_requests, mempool.waiting_requests + mempool.batched_requests
+        yield "requests in flight", mempool.known_requests, mempool.unbatched.count + mempool.batched_requests
         yield "readers", len(node.member.reads), READERS_AT_ONCE
         if download is not None:
             yield "snapshot chunks in memory", download.waiting, CHUNKS_IN_MEMORY

@@ -30,7 +30,7 @@ def close(mempool: Mempool, places: int = 4, most_bytes: int = 1 << 30, now: int
         bodies.append(make_batch(0, 0, data, count, number=next(NUMBERS), reads=reads))
         return bodies[-1].ref
 
-    while mempool.waiting_requests and mempool.in_flight < places:
+    while mempool.unbatched.count and mempool.in_flight < places:
         if (due := mempool.closes_at(most_bytes)) is None or due > now:
             break
         mempool.close_batch(0, most_bytes, make)
@@ -130,7 +130,7 @@ def test_each_retransmission_of_an_evicted_request_is_refused():
     again = [msgspec.structs.replace(submission(1), token=token) for token in range(2, 20)]
     assert [mempool.admit(0, each) for each in (submission(1), *again)] == [None] * 19
     assert mempool.drain() == list(range(1, 2 + MAX_REPEATS))
-    assert (mempool.waiting_requests, mempool.known_requests) == (0, 0)
+    assert (mempool.unbatched.count, mempool.known_requests) == (0, 0)
     mempool.admit(0, submission(1))
     (body,) = close(mempool)
     mempool.admit(0, again[0])
@@ -236,7 +236,7 @@ def test_the_requests_of_lost_batches_wait_again_in_their_order_before_newer_one
         for request in some:
             mempool.admit(0, request)
         close(mempool, 2, now=1_000)
-    assert (mempool.in_flight, mempool.waiting_requests) == (2, 1)
+    assert (mempool.in_flight, mempool.unbatched.count) == (2, 1)
     mempool.take_back(lambda ref: True)
     assert mempool.admit(0, requests[0]) is None
     (body,) = close(mempool)
@@ -252,7 +252,7 @@ def test_a_request_that_was_in_a_batch_is_never_refused():
     mempool.admit(0, submission(3))
     close(mempool)
     mempool.take_back(lost.ref.__eq__)
-    assert (mempool.in_flight, mempool.waiting_requests) == (1, 1)
+    assert (mempool.in_flight, mempool.unbatched.count) == (1, 1)
     assert not any(mempool.drain())
 
 

@@ -39,7 +39,7 @@ def waits(arrivals, decision_ms, *, until, return_ms=0):
         for caller in arriving[now]:
             request = b"%d %d" % (now, caller)
             mempool.admit(now, Submission(0, request, request, 1, session=(1, caller)))
-        while mempool.waiting_requests and mempool.in_flight < SLOTS and mempool.closes_at(1 << 30) in range(now + 1):
+        while mempool.unbatched.count and mempool.in_flight < SLOTS and mempool.closes_at(1 << 30) in range(now + 1):
             mempool.close_batch(now, 1 << 30, make)
     return batches
 

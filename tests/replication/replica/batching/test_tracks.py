@@ -216,9 +216,9 @@ def test_requests_wait_in_the_mempool_until_an_own_batch_is_executed():
     host.commit(made(host)[0])
     host.now += MAX_GATHER_MS
     host.fire(BATCH_TIMER)
-    assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2], 2)
+    assert (made_numbers(host), host.replica.mempool.unbatched.count) == ([1, 2], 2)
     host.step(Executed(0, 1))
-    assert (made_numbers(host), host.replica.mempool.waiting_requests) == ([1, 2, 3], 0)
+    assert (made_numbers(host), host.replica.mempool.unbatched.count) == ([1, 2, 3], 0)
 
 
 def test_an_origin_fills_the_gap_in_its_own_track():

@@ -165,7 +165,7 @@ class Dissemination:
 
     def close_batches(self) -> None:
         """Create, store and broadcast batches of the queued client requests."""
-        while self._mempool.waiting_requests and (due := self.next_batch_at()) is not None:
+        while self._mempool.unbatched.count and (due := self.next_batch_at()) is not None:
             now = self._context.now
             if due > now:
                 if due < self._timer_at or not self._context.is_armed(BATCH_TIMER):

@@ -58,7 +58,8 @@ class Mempool:
 
     def __init__(self, settings: ReplicaSettings) -> None:
         self._settings = settings
-        self._collecting = RequestQueue()
+        self.unbatched: RequestQueue = RequestQueue()
+        """The requests that are not in a batch yet."""
         self._known_keys: dict[bytes, tuple[int, ...]] = {}
         """Requests in progress by key, each with the tokens of its retransmissions."""
         self._in_flight: dict[bytes, tuple[BatchRef, list[Submission], int]] = {}
@@ -76,13 +77,13 @@ class Mempool:
 
     def has_room_for(self, client: bytes, key: bytes, size: int) -> bool:
         """Return whether a request of `size` bytes would be admitted or is already in progress."""
-        if self._collecting.size + size <= self._settings.tuning.collect_bytes or key in self._known_keys:
+        if self.unbatched.size + size <= self._settings.tuning.collect_bytes or key in self._known_keys:
             return True
-        return not self._collecting.is_heaviest(client, size)
+        return not self.unbatched.is_heaviest(client, size)
 
     def holds_requests_of(self, client: bytes) -> bool:
         """Return whether a client has requests that are waiting for a batch."""
-        return self._collecting.has_client(client)
+        return self.unbatched.has_client(client)
 
     def admit(self, now: int, submission: Submission) -> Reason | None:
         """Add a client request to the mempool.
@@ -99,13 +100,13 @@ class Mempool:
         if not self._fits(1, submission.count, len(submission.data)):
             return self._length_problem(submission)
         size, max_bytes = len(submission.data), self._settings.tuning.collect_bytes
-        for displaced in self._collecting.evict_for(submission.client, size, max_bytes):
+        for displaced in self.unbatched.evict_for(submission.client, size, max_bytes):
             self.evicted += self._forget_request(displaced)
-        if self._collecting.size + size > max_bytes:
+        if self.unbatched.size + size > max_bytes:
             return OVERLOADED
         self._known_keys[submission.key] = ()
-        self._pacer.on_request(now, submission.session, is_first=not self._collecting.count)
-        self._collecting.append(submission)
+        self._pacer.on_request(now, submission.session, is_first=not self.unbatched.count)
+        self.unbatched.append(submission)
         return None
 
     def _length_problem(self, submission: Submission) -> Reason:
@@ -129,7 +130,7 @@ class Mempool:
 
         Return None if the batch must wait for a decision, because all batches in flight are limited to `most_bytes`.
         """
-        waiting = self._collecting
+        waiting = self.unbatched
         size = len(waiting.first().data)
         if self._in_flight and self._bytes_in_flight + size > most_bytes:
             return None
@@ -141,7 +142,7 @@ class Mempool:
     def _share(self) -> int:
         """Return the number of commands per batch that the current load requires, even if execution is slow."""
         # On high-latency links, batches must grow with the load, so that about one batch queues behind those in flight.
-        load = self._collecting.commands + self._commands_in_flight
+        load = self.unbatched.commands + self._commands_in_flight
         return min(load // (self._settings.limits.open_batches + 1), self._most_commands)
 
     def close_batch(self, now: int, most_bytes: int, make: Callable[[list[bytes], int, bool], BatchRef]) -> None:
@@ -150,7 +151,7 @@ class Mempool:
         A batch contains either only reads or no reads, depending on its first request. If that request alone exceeds
         `most_bytes`, the batch is empty; deciding the empty batch adds to the log budget until the request fits.
         """
-        waiting, room, share = self._collecting, most_bytes - self._bytes_in_flight, self._share()
+        waiting, room, share = self.unbatched, most_bytes - self._bytes_in_flight, self._share()
         chosen: list[Submission] = []
         count = size = weight = 0
         # Stop at the first request that does not fit. If shorter ones could overtake it, a long request might wait for
@@ -184,7 +185,7 @@ class Mempool:
 
         Later retransmissions are batched again.
         """
-        load = self._collecting.count + self.batched_requests
+        load = self.unbatched.count + self.batched_requests
         for ref in refs:
             if ref.digest in self._in_flight:
                 _, requests, closed_at = self._in_flight[ref.digest]
@@ -199,7 +200,7 @@ class Mempool:
                 # Drop the tokens so that the request is never refused: an installed snapshot may already include its
                 # effect.
                 self._known_keys[submission.key] = ()
-                self._collecting.put_back(replace(submission, token=0))
+                self.unbatched.put_back(replace(submission, token=0))
 
     def _pop_in_flight(self, ref: BatchRef) -> list[Submission]:
         self._bytes_in_flight -= ref.size
@@ -210,8 +211,8 @@ class Mempool:
 
     def drain(self) -> list[int]:
         """Remove all unbatched requests and return their tokens."""
-        waiting = [token for submission in self._collecting for token in self._forget_request(submission)]
-        self._collecting.clear()
+        waiting = [token for submission in self.unbatched for token in self._forget_request(submission)]
+        self.unbatched.clear()
         return waiting
 
     def _forget_request(self, submission: Submission) -> tuple[int, ...]:
@@ -228,7 +229,7 @@ class Mempool:
 
         At least one request must be queued.
         """
-        return self._collecting.first().is_read
+        return self.unbatched.first().is_read
 
     @property
     def in_flight(self) -> int:
@@ -238,12 +239,7 @@ class Mempool:
     @property
     def waiting_bytes(self) -> int:
         """Return the total size of the unbatched requests, in bytes."""
-        return self._collecting.size
-
-    @property
-    def waiting_requests(self) -> int:
-        """Return the number of requests that are not in a batch yet."""
-        return self._collecting.count
+        return self.unbatched.size
 
     @property
     def known_requests(self) -> int:
@@ -253,9 +249,9 @@ class Mempool:
     @property
     def waiting_commands(self) -> int:
         """Return the number of commands that are not in a batch yet."""
-        return self._collecting.commands
+        return self.unbatched.commands
 
     @property
     def known_commands(self) -> int:
         """Return the number of commands that are queued or in this member's in-flight batches."""
-        return self._collecting.commands + self._commands_in_flight
+        return self.unbatched.commands + self._commands_in_flight
