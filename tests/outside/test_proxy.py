@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from importlib.resources import files
 from itertools import count
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -27,6 +28,7 @@ from websockets.typing import Origin
 
 from benchmarks.gateway import ROOT, processes, processor_s
 from bftkit.host.platform import raise_open_file_limit
+from bftkit.web.problems import ProblemCode
 from tests.outside.test_gateway import program
 
 pytestmark = [pytest.mark.processes, pytest.mark.network]
@@ -178,14 +180,116 @@ def test_hosts_and_origins_are_checked_and_no_request_passes_for_a_local_one(pro
 
 def test_what_is_too_large_or_slow_to_parse_does_not_reach_the_gateway(proxy):
     blank = b"\t" * 8_000 + b"\x0c"  # h11 needs quadratic time to reject this value
-    assert proxy.status(QUERY + "x" * 17_000, proxy.bearer) == 414
-    assert proxy.status(QUERY, proxy.bearer | {"Cookie": "x" * 17_000}) == 400
+    assert proxy.status(QUERY + "x" * 17_000, proxy.bearer) == 413
+    assert proxy.status(QUERY, proxy.bearer | {"Cookie": "x" * 17_000}) == 413
     with proxy.socket() as peer:
         assert raw_status(peer, b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 131073\r\n\r\n") == 413
     with proxy.http() as connection:
         assert exchange(connection, QUERY, proxy.bearer | {"Other": blank})[0] == 200
         assert b"printable ASCII" in exchange(connection, QUERY, proxy.bearer | {"Accept": blank})[1]
         assert b"the path is too long" in exchange(connection, "/" + "%41" * 2_000)[1]
+
+
+def send(peer, line, *headers):
+    peer.sendall("\r\n".join([f"{line} HTTP/1.1", f"Host: {NAME}", *headers, "", ""]).encode())
+
+
+def problem_from(peer):
+    """Check that a response is a problem that a page of another origin can read, and return its status and code."""
+    with closing(http.client.HTTPResponse(peer)) as response:
+        response.begin()
+        headers, body = response.headers, response.read().decode()
+    assert headers.get_all("Access-Control-Allow-Origin") == ["*"]
+    if response.status == 200:
+        assert headers.get_all("Content-Type") == ["text/event-stream"]
+        (data,) = re.findall(r"\Aretry: 1000\nevent: problem\ndata: (.*)\n\n\Z", body)
+        problem = json.loads(data)
+        assert (problem["type"], headers["Cache-Control"]) == ("problem", "no-store")
+    else:
+        assert headers.get_all("Content-Type") == ["application/problem+json"]
+        problem = json.loads(body)
+        assert problem["status"] == response.status
+    assert problem["status"] == ProblemCode[problem["code"].upper()].status
+    assert {"title", "detail"} <= problem.keys()
+    if problem["status"] in (429, 503):
+        assert (headers["Retry-After"], problem["retry_after"]) == ("1", 1)
+        assert headers["Access-Control-Expose-Headers"] == "Retry-After"
+    return response.status, problem["code"]
+
+
+def problem_for(proxy, *request, source=None):
+    with proxy.socket(source) as peer:
+        send(peer, *request)
+        return problem_from(peer)
+
+
+EVENT_SOURCE = "Accept: text/event-stream"
+
+
+def test_invalid_requests_get_problem_documents(proxy):
+    for request in [
+        ("GET /?" + "x" * 17_000,),
+        ("GET /" + "x" * 5_000 + ".html",),
+        ("GET /", "Cookie: " + "x" * 17_000),
+        ("POST /api/v1/transactions", "Content-Length: 131073"),
+    ]:
+        assert problem_for(proxy, *request) == (413, "too_large")
+    for request in [("GET /%",), ("TRACE /",), ("POST /", "Transfer-Encoding: gzip"), ("GET /", "Accept: a\tb")]:
+        assert problem_for(proxy, *request) == (400, "malformed")
+    with proxy.tcp(next(_addresses)) as without_tls:
+        send(without_tls, "GET /")
+        assert problem_from(without_tls) == (400, "malformed")
+
+
+def test_only_the_gateway_decides_which_origins_read_its_responses(proxy):
+    for origin, allowed in [("https://evil.example", None), ("https://friend.example", ["https://friend.example"])]:
+        with proxy.http() as connection:
+            connection.request("GET", QUERY, headers=proxy.bearer | {"Origin": origin})
+            assert connection.getresponse().headers.get_all("Access-Control-Allow-Origin") == allowed
+
+
+def test_without_a_gateway_readers_are_told_to_retry(tmp_path):
+    with nginx(SimpleNamespace(port=free_port(), tokens=[""]), tmp_path) as proxy:
+        assert problem_for(proxy, "GET /api/v1/events", EVENT_SOURCE) == (200, "unavailable")
+        for line in (f"GET {QUERY}", "POST /api/v1/queries/balance", "GET /readyz", "GET /index.html"):
+            assert problem_for(proxy, line) == (503, "unavailable")
+
+
+@pytest.mark.parametrize("has_crashed", [True, False])
+def test_a_command_that_the_gateway_has_not_answered_has_an_unknown_outcome(tmp_path, has_crashed):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as gateway,
+        nginx(
+            SimpleNamespace(port=gateway.getsockname()[1], tokens=[""]), tmp_path, proxy_read_timeout="300ms"
+        ) as proxy,
+    ):
+        gateway.settimeout(60)
+        for request in [
+            ("POST /api/v1/commands/deposit", EVENT_SOURCE),
+            ("POST /api/v1/commands/deposit?/api/v1/queries/",),
+            ("POST /api/v1/transactions",),
+        ]:
+            with proxy.socket() as peer:
+                send(peer, *request)
+                with gateway.accept()[0] as upstream:
+                    assert upstream.recv(4_096).startswith(b"POST ")
+                    if has_crashed:
+                        upstream.close()
+                    assert problem_from(peer) == (504, "outcome_unknown")
+
+
+def test_an_event_source_beyond_the_limit_of_its_address_is_told_to_retry(tmp_path):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as gateway,
+        nginx(SimpleNamespace(port=gateway.getsockname()[1], tokens=[""]), tmp_path) as proxy,
+        ExitStack() as stack,
+    ):
+        gateway.settimeout(60)
+        for _ in range(32):
+            send(stack.enter_context(proxy.socket("127.0.0.2")), "GET /api/v1/events", EVENT_SOURCE)
+            stack.enter_context(gateway.accept()[0])
+        assert problem_for(proxy, "GET /api/v1/events", EVENT_SOURCE, source="127.0.0.2") == (200, "too_many")
+        assert problem_for(proxy, "POST /api/v1/transactions", EVENT_SOURCE, source="127.0.0.2") == (429, "too_many")
 
 
 def is_closed(peer):
@@ -246,8 +350,8 @@ def test_unfinished_handshakes_from_one_address_leave_connections_for_others(run
 HOSTILE_HOST = (bytes(range(0xE0, 0xF7)) + b"\xbc\xbd\xbe" * 80)[:240] + b"@127.0.0.1"
 FLOODS = {
     "international names": (b"/livez?" + b"%&" * 7_600, HOSTILE_HOST, b"", {400}),
-    "parameters": (b"/livez?" + b"%&" * 7_600, b"localhost", b"", {413, 429}),
-    "escapes": (b"/api/v1/events?" + b"%" * 15_000, b"localhost", b"", {200, 401, 429}),
+    "parameters": (b"/livez?" + b"%&" * 7_600, b"localhost", b"", {200, 413}),  # 200 is a stream with `too_many`
+    "escapes": (b"/api/v1/events?" + b"%" * 15_000, b"localhost", b"", {200, 401}),
     "false tokens": (b"/?" + b"%" * 15_000, b"localhost", b"Authorization: Bearer guess\r\n", {401}),
 }
 
