@@ -208,7 +208,8 @@ async def test_a_quiet_stream_gets_its_position_and_an_unused_subscription_ends(
         assert new.gateway._streams._streams.taken == new.gateway._guard.calls.taken == 0
 
 
-async def test_a_stream_ends_with_its_token_and_with_the_gateway(directory, client):
+async def test_a_stream_ends_with_its_token_and_with_the_gateway(directory, client, caplog):
+    caplog.set_level("INFO", "bftkit")
     tokens = Tokens.of_client(directory)
     text = tokens.add("reader", [Right.EVENTS])
     async with site_of(directory, client, require_token=True) as site:
@@ -226,6 +227,13 @@ async def test_a_stream_ends_with_its_token_and_with_the_gateway(directory, clie
                 await reader.recv()
             await site.gateway.close()
             assert [each async for each in other][-1]["code"] == "unavailable"
+    assert [
+        line.partition("; in use")[0] for line in caplog.messages if line.startswith(("the token", "the gateway"))
+    ] == [
+        "the token reader was withdrawn; streams ended: 1",
+        "the gateway is stopping",
+        "the gateway has stopped",
+    ]
 
 
 async def test_a_token_has_its_share_of_streams_and_of_watches(directory, client):

@@ -1,5 +1,6 @@
 """The gateway's ASGI application: admission, routing, and conversion of errors to problem responses."""
 
+import logging
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
@@ -38,6 +39,8 @@ STOP_TIMEOUTS = 2
 STALL_TIMEOUTS = 3
 """Number of timeout periods in which a peer must read each part of a large response."""
 PART_BYTES = 65_536
+
+_log = logging.getLogger("bftkit")
 
 
 class _Cors(CORSMiddleware):
@@ -162,15 +165,25 @@ class Gateway:
         A call that still waits after twice the timeout gets an error. An application that mounts the gateway must call
         this method before it closes the gateway's client.
         """
-        self._is_closing = True
+        is_first, self._is_closing = not self._is_closing, True
+        if is_first:
+            _log.info("the gateway is stopping; in use: %s", self._in_use() or "nothing")
         try:
             await self._streams.close()
             with anyio.move_on_after(STOP_TIMEOUTS * self.settings.timeout_s):
                 while any(quota.taken for quota in self._quotas):
                     await anyio.sleep(0.01)
         finally:
+            unfinished = self._in_use()
             await self._page.sampler.close()
             await self._calls.close()
+        if unfinished:
+            _log.warning("the gateway has stopped before all requests had ended; in use: %s", unfinished)
+        elif is_first:
+            _log.info("the gateway has stopped")
+
+    def _in_use(self) -> str:
+        return ", ".join(f"{quota.name}={quota.taken}" for quota in self._quotas if quota.taken)
 
     async def _describe(self, request: Request) -> Response:
         require(request, Right.READ)

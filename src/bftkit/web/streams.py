@@ -1,5 +1,6 @@
 """Streaming routes for watches, events and blocks, over Server-Sent Events and WebSocket."""
 
+import logging
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -66,6 +67,8 @@ _SSE_HEADERS = [
     (b"cache-control", b"no-store"),
     (b"x-accel-buffering", b"no"),
 ]
+
+_log = logging.getLogger("bftkit")
 
 
 @lru_cache(maxsize=16)
@@ -396,12 +399,15 @@ class StreamRoutes:
             await anyio.sleep(TICK_S)
             self._tick += 1
             self._tokens.refresh()
-            overdue = self._tick - 1 - self._timeout_s / TICK_S
+            overdue, withdrawn = self._tick - 1 - self._timeout_s / TICK_S, Counter[User]()
             for reader in self._readers:
                 if reader.is_sending and reader.tick <= overdue:
                     reader.drop(HttpProblem(ProblemCode.TOO_SLOW, f"the reader has stalled for {self._timeout_s:g} s"))
                 elif reader.admission.token is not None and reader.admission.token not in self._tokens:
                     reader.drop(HttpProblem(ProblemCode.UNAUTHORIZED, "the token was withdrawn"))
+                    withdrawn[reader.admission.user] += 1
+            for user, count in withdrawn.items():
+                _log.info("%s was withdrawn; streams ended: %d", user, count)
             for query, shared in list(self._shared.items()):
                 shared.idle_ticks += 1
                 if not shared.readers and shared.idle_ticks > LINGER_TICKS and self._shared.get(query) is shared:
