@@ -24,7 +24,7 @@ from bftkit.client.admin_messages import (
     LinearizableQuery,
     StaleQuery,
 )
-from bftkit.client.admin_queries import AdminQueries
+from bftkit.client.admin_queries import QUERY_METER, AdminQueries
 from bftkit.client.connector import NO_ANSWER, Reachability
 from bftkit.client.status.node_status import Silence, SilentNode
 from bftkit.core.bounds import MAX_NAME
@@ -403,3 +403,24 @@ async def test_a_huge_response_is_not_kept_while_other_replicas_are_awaited(oper
             queries.on_answer(member, AdminResponse(1, true))
     assert retained == 0
     assert responses[1].body == responses[2].body == true
+
+
+@pytest.mark.parametrize("bodies", [b"aaaa", b"abcd"])
+async def test_the_time_of_a_query_is_metered_whatever_its_outcome_and_no_liar_can_raise_it(bodies):
+    def send(replica, request):
+        queries.on_answer(replica, AdminResponse(request.id, run_us=10**15))  # too early to count
+        sent.append((replica, AdminResponse(request.id, bodies[replica : replica + 1], run_us=reported[replica])))
+        return True
+
+    async def answer():
+        await anyio.wait_all_tasks_blocked()
+        for each in sent:
+            queries.on_answer(*each)
+
+    queries, sent, seconds = AdminQueries(Quorum.of(FaultModel.BYZANTINE, 4), NAMES), [], []
+    reported, previous = (10**15, 1_000_000, 3_000_000, 2_000_000), QUERY_METER.set(seconds.append)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(answer)
+        accepted = await queries.equal_reply(LINEARIZABLE, send, lambda reason: None)
+    QUERY_METER.reset(previous)
+    assert (accepted is not None, sum(seconds)) == (bodies == b"aaaa", 3)

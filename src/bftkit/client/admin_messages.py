@@ -314,6 +314,11 @@ class AdminResponse(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """Height up to which the application had executed the log."""
     refusal: Reason | None = None
     """Why the node refused the request, or None on success."""
+    run_us: Number = 0
+    """The time for which the node has run the request's query, in microseconds.
+
+    It is only a diagnostic, and differs between responses that agree.
+    """
 
     @property
     def is_final(self) -> bool:

@@ -4,6 +4,7 @@ import math
 import secrets
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextvars import ContextVar
 from functools import partial
 from hashlib import sha256
 from itertools import count
@@ -75,6 +76,12 @@ All other responses are shortened, or come from the only replica that was asked.
 SendQuery = Callable[[int, AdminRequest], bool]
 """A function that sends an admin request to one replica and returns False if the replica is unreachable."""
 
+QUERY_METER: ContextVar[Callable[[float], None] | None] = ContextVar("query_meter", default=None)
+"""A function that receives the seconds for which a replica has run the queries and watches of the current context.
+
+It is not a part of a query's result, because a query that fails, is retried or keeps its answer also takes time.
+"""
+
 
 class _PendingQuery:
     """An admin request that is awaiting responses."""
@@ -95,6 +102,21 @@ class _PendingQuery:
         """Whether long bodies are shortened in `responses`, because no single replica's body is used."""
         self.confirmed: dict[bytes, bytes] = {}
         """The long bodies that a correct replica has sent, keyed by their short forms."""
+        self._meter = QUERY_METER.get()
+        self._run_us: dict[int, int] = {}
+        self._metered_us = 0
+
+    def meter(self, replica: int, run_us: int, weak: int) -> None:
+        """Add a replica's reported time, and pass on the time that at least `weak` replicas have reported.
+
+        Faulty replicas therefore cannot make a query appear more expensive than it was at a correct replica.
+        """
+        if self._meter is None or not run_us:
+            return
+        self._run_us[replica] = self._run_us.get(replica, 0) + run_us
+        if len(self._run_us) >= weak and (total_us := sorted(self._run_us.values())[-weak]) > self._metered_us:
+            self._meter((total_us - self._metered_us) / 1e6)
+            self._metered_us = total_us
 
     def shortened(self, answer: AdminResponse, weak: int) -> AdminResponse:
         """Return a response with a short form of its body, and keep the body only if `weak` replicas have sent it."""
@@ -186,6 +208,7 @@ class AdminQueries:
             query.extend_timeout(self._clock.now_ms())
         else:
             query.missing.discard(replica)
+            query.meter(replica, answer.run_us, self.quorum.weak)
             if len(answer.body) > query.max_body_bytes:
                 problem = f"response too large: {len(answer.body):,} bytes, but the limit is {query.max_body_bytes:,}"
                 answer = AdminResponse(answer.id, refusal=Reason.invalid(problem))

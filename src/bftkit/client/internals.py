@@ -40,6 +40,11 @@ class ClientInternals:
         return self._client._runtime.has_ready_observer
 
     @property
+    def pending_bytes(self) -> int:
+        """The memory that counts against the client's `max_pending_bytes`."""
+        return self._client._runtime._memory.used
+
+    @property
     def config(self) -> EpochConfig | None:
         """The configuration of the newest verified epoch, or None if the client does not follow epochs."""
         return self._client._runtime.config

@@ -97,7 +97,7 @@ class CallRoutes:
             call = msgspec.msgpack.encode(KeyedCall(keys[0].encode(), milliseconds_of(SystemClock().wall_time()), call))
         check_call_size(call, self._client)
         with self._traced(request):
-            receipt = await self.clients.submit(token, call)
+            receipt = await self.clients.submit(admission.user, token, call)
         await admission.user.await_time()
         return _command_response(calls, decode_outcome(receipt.result, receipt.height))
 
@@ -123,9 +123,11 @@ class CallRoutes:
         if lifetime_ms > 1_000 * self._client.limits.replay_s + SKEW_MS:
             raise HttpProblem(ProblemCode.MALFORMED, REFUSALS[ClaimState.EARLY])
         await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
-        with self._traced(request):
+        with self._traced(request), admission.user.querying():
             outcome = await ClientInternals(self._client).relay.send(
-                transaction, lambda timeout: self.clients.submit(admission.token, data), self._settings.timeout_s
+                transaction,
+                lambda timeout: self.clients.submit(admission.user, admission.token, data),
+                self._settings.timeout_s,
             )
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise Rejected(REFUSALS[outcome.state])

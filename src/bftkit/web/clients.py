@@ -5,11 +5,14 @@ from collections import OrderedDict
 import anyio
 
 from bftkit.client.client import Client
+from bftkit.client.internals import ClientInternals
+from bftkit.client.memory import ITEM_BYTES
 from bftkit.client.receipt import Receipt
 from bftkit.errors import NotReady, Overloaded
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Token
+from bftkit.web.users import User
 
 PENDING_BYTES = 8 << 20
 """Maximum total size of one token's pending commands, including commands that timed out."""
@@ -43,7 +46,7 @@ class TokenClients:
         """The key and the client for all requests without a token, which never displace a token's client."""
         self._is_closed = False
 
-    async def submit(self, token: Token | None, command: bytes) -> Receipt:
+    async def submit(self, user: User, token: Token | None, command: bytes) -> Receipt:
         """Submit a command signed with the token's key, or relay a transaction that came without a token.
 
         This method raises the same errors as `Client.submit`.
@@ -61,6 +64,10 @@ class TokenClients:
             client = await self._opened(slot, seed)
             try:
                 return await client.submit(command, timeout=self._settings.timeout_s)
+            except Overloaded:  # the members' own overload is not the user's doing
+                if ClientInternals(client).pending_bytes + len(command) + ITEM_BYTES > PENDING_BYTES:
+                    user.report("pending_commands")
+                raise
             except NotReady:
                 # The client is closed or temporarily refused. Discard it so that the next call opens a new one.
                 if slot.calls == 1:

@@ -147,15 +147,16 @@ GATEWAY_METRICS = (
     GatewayMetric(
         "bftkit_gateway_user_seconds_total",
         "counter",
-        "Time that the event loop has spent on each user's requests, streams and watches.",
+        "The gateway's CPU time for each user, plus the time for which a member has run the user's queries and "
+        "watches. It does not include the execution of commands.",
         lambda it: {(name,): user.seconds for name, user in it.users.items()},
         ("user",),
     ),
     GatewayMetric(
         "bftkit_gateway_user_limited_total",
         "counter",
-        "How often a user was refused for its `rate` or a resource, delayed for its `time` or its `reads`, or "
-        "dropped as a `slow_reader`.",
+        "How often a user was refused for its `rate` or a resource, delayed for its `time` or its `reads`, "
+        "dropped as a `slow_reader`, or had a query `interrupted`.",
         lambda it: {(name, limit): count for name, user in it.users.items() for limit, count in user.limited.items()},
         ("user", "limit"),
     ),

@@ -357,7 +357,8 @@ class WatchUpstream(Upstream):
         with scope:
             await anyio.sleep(pause_s)
             try:
-                await ClientInternals(self._client).feed().await_change(self._query, answer)
+                with self._payer.querying():
+                    await ClientInternals(self._client).feed().await_change(self._query, answer)
             except Overloaded as error:
                 self._refusal = error
             except NotReady as error:

@@ -7,11 +7,14 @@ another. No user gets more than half of a resource, so a hostile token leaves th
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 import anyio
 
+from bftkit.client.admin_queries import QUERY_METER
+from bftkit.client.replies import QUERY_INTERRUPTED
+from bftkit.errors import NotReady
 from bftkit.host.network.quotas import blocked_s, measured
 from bftkit.web.problems import HttpProblem, ProblemCode
 
@@ -28,6 +31,8 @@ All users read through one connection, which a member serves in order, so furthe
 """
 PAGES = 8
 """Maximum number of pages of old blocks that are being fetched or sent for one user."""
+NOTABLE_S, PERIOD_S = 1.0, 5.0
+"""A user is logged if the members report `NOTABLE_S` seconds for its queries within a period of `PERIOD_S` seconds."""
 WARN_S = 60.0
 """Minimum interval between two warnings about the same user and limit, in seconds."""
 
@@ -41,7 +46,7 @@ class User:
         self.name: str = name
         self.requests: int = 0
         self.seconds: float = 0.0
-        """The CPU time spent for the user."""
+        """The gateway's CPU time for the user, plus the time for which a member has run the user's queries."""
         self.limited: Counter[str] = Counter()
         """How often each limit has refused or delayed the user."""
         self.pages: anyio.Semaphore = anyio.Semaphore(PAGES, fast_acquire=True)
@@ -49,6 +54,7 @@ class User:
         self._rate_paid_at = self._time_paid_at = 0.0
         """The times at which the user may start a full burst again."""
         self._time_queue = anyio.Lock(fast_acquire=True)
+        self._period_ends_at = self._period_query_s = 0.0
         self._warn_at: dict[str, float] = {}
 
     def __str__(self) -> str:
@@ -57,9 +63,12 @@ class User:
     def report(self, limit: str) -> None:
         """Count and log that the user has reached a limit."""
         self.limited[limit] += 1
-        if (now := time.monotonic()) >= self._warn_at.get(limit, now):
-            self._warn_at[limit] = now + WARN_S
-            _log.warning("%s has reached its limit at the gateway: %s", self, limit)
+        self._warn(limit, "%s has reached its limit at the gateway: %s", limit)
+
+    def _warn(self, subject: str, text: str, *values: object) -> None:
+        if (now := time.monotonic()) >= self._warn_at.get(subject, now):
+            self._warn_at[subject] = now + WARN_S
+            _log.warning(text, self, *values)
 
     def count_request(self, rate: float) -> None:
         """Charge a request to the user's rate limit of `rate` requests per second.
@@ -84,6 +93,29 @@ class User:
         spent_s = blocked_s(cpu_s, elapsed_s)
         self._time_paid_at = max(self._time_paid_at, time.monotonic() - spent_s) + spent_s / TIME_SHARE
 
+    @contextmanager
+    def querying(self) -> Iterator[None]:
+        """Attribute the members' work on the queries and watches in a `with` block to the user."""
+        previous = QUERY_METER.set(self._add_query_time)
+        try:
+            yield
+        except NotReady as error:
+            if error.activity is QUERY_INTERRUPTED:
+                self.limited["interrupted"] += 1
+                self._warn("interrupted", "the members have interrupted a query of %s")
+            raise
+        finally:
+            QUERY_METER.reset(previous)
+
+    def _add_query_time(self, seconds: float) -> None:
+        if (now := time.monotonic()) >= self._period_ends_at:
+            self._period_ends_at, self._period_query_s = now + PERIOD_S, 0.0
+        self.seconds += seconds
+        self._period_query_s += seconds
+        if self._period_query_s >= NOTABLE_S:
+            text = "%s sends expensive queries: the members have reported %.1f s of work within %g s"
+            self._warn("expensive", text, self._period_query_s, PERIOD_S)
+
     async def await_time(self) -> None:
         """Wait until the user is within its share of the event loop. Call this before each expensive step."""
         if self._time_queue.locked() or self._time_paid_at > time.monotonic() + TIME_BURST_S:
@@ -94,6 +126,8 @@ class User:
     @asynccontextmanager
     async def reading(self, timeout_s: float) -> AsyncIterator[None]:
         """Hold one of the user's `READS` during an `async with` block, and until its answer may be decoded.
+
+        The block also counts as `querying`.
 
         Raises:
             HttpProblem: None became free within `timeout_s` seconds.
@@ -107,7 +141,8 @@ class User:
             if wait.cancelled_caught:
                 raise HttpProblem(ProblemCode.TOO_MANY, f"{self} has too many slow reads; retry later", retry_after=1)
         try:
-            yield
+            with self.querying():
+                yield
             await self.await_time()
         finally:
             self._reads.release()

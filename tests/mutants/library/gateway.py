@@ -6,6 +6,7 @@ from tempfile import TemporaryDirectory
 import anyio
 import pytest
 
+from tests.client import test_admin_queries as queries
 from tests.mutants.runner import Mutant, fails, rewriting
 from tests.web import (
     test_frame_limit as frames,
@@ -45,6 +46,17 @@ MUTANTS = (
         "bftkit.web.users:User.await_time",
         rewriting("self._time_paid_at > time.monotonic() + TIME_BURST_S", "False"),
         fails(anyio.run, users.test_a_user_beyond_its_time_waits_and_others_do_not),
+    ),
+    Mutant(
+        "gateway: one member chooses the time of a query",
+        "A Byzantine member cannot make an innocent token appear expensive.",
+        "bftkit.client.admin_queries:_PendingQuery.meter",
+        rewriting("[-weak]", "[-1]"),
+        fails(
+            anyio.run,
+            queries.test_the_time_of_a_query_is_metered_whatever_its_outcome_and_no_liar_can_raise_it,
+            b"aaaa",
+        ),
     ),
     Mutant(
         "gateway: pings are free",

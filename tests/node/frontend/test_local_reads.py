@@ -108,7 +108,9 @@ async def test_a_read_waits_until_the_member_releases_or_refuses_it():
         rig.stage.on_refused(RefuseRead(rig.readers.pop(), NO_READ_INDEX))
         rig.release()
         await rig.until(2)
-        assert rig.outcomes == [ReadOutcome(refusal=NO_READ_INDEX), ReadOutcome(encode_result(b"6"), 6)]
+        refused, answered = rig.outcomes
+        assert refused == ReadOutcome(refusal=NO_READ_INDEX)
+        assert answered == ReadOutcome(encode_result(b"6"), 6, run_us=answered.run_us)
         assert rig.stage.count == 1
 
 
@@ -249,7 +251,7 @@ async def test_reads_need_no_log_entry_if_the_engine_supports_it():
         assert node.runtime.replica.commits.height == height
         assert (await node.status()).counters["reads"] == reads + 1
         answer = await admin_answer(node, AdminRequest(7, LinearizableQuery(b"", 0)))
-        assert answer == AdminResponse(7, encode_result(b"5"), height)
+        assert answer == AdminResponse(7, encode_result(b"5"), height, run_us=answer.run_us)
 
 
 def channel_of(holder: bytes) -> Channel:

@@ -52,10 +52,12 @@ class ReadOutcome(msgspec.Struct, frozen=True, gc=False):
     height: int = 0
     """Height of the state that was read."""
     refusal: Reason | None = None
+    run_us: int = 0
+    """The duration of the query, in microseconds."""
 
     def answer(self, number: int) -> AdminResponse:
         """Convert the outcome to a response for the request whose ID is `number`."""
-        return AdminResponse(number, self.body, self.height, self.refusal)
+        return AdminResponse(number, self.body, self.height, self.refusal, self.run_us)
 
 
 Done = Callable[[ReadOutcome], None]
@@ -262,15 +264,17 @@ class LocalReads:
 
     def _answer(self, readers: list[_Reader]) -> int:
         """Run queries in order, up to `MAX_ANSWERS_BYTES` or `CALL_S`, and return their number."""
-        count, room, began = 0, MAX_ANSWERS_BYTES, perf_counter()
+        count, room = 0, MAX_ANSWERS_BYTES
+        began = now = perf_counter()
         for reader in readers:
             self._running, reader.has_run, count = reader, True, count + 1
             if reader in self._open:
                 self._application.executor.runner.reader = reader.holder.decode()
                 outcome = query_state(self._application.executor, reader.request)
-                self._answered.append((reader, outcome))
+                before, now = now, perf_counter()
+                self._answered.append((reader, msgspec.structs.replace(outcome, run_us=round(1e6 * (now - before)))))
                 room -= len(outcome.body)
-                if room <= 0 or outcome.refusal or perf_counter() - began >= CALL_S:
+                if room <= 0 or outcome.refusal or now - began >= CALL_S:
                     break
         self._running = None
         return count

@@ -37,6 +37,8 @@ class Waiter(msgspec.Struct, eq=False):
     """The client's connection, or None for the embedding program."""
     weight: int = 1
     deadline: float = 0.0
+    run_us: int = 0
+    """The total duration of the runs of a watched query, in microseconds."""
 
 
 class Waiting:
@@ -82,7 +84,7 @@ class Waiting:
             if (own := self._by_asker.get(waiter.asker, {})).get(waiter.number) is waiter:
                 del own[waiter.number]
             self._forget(waiter)
-            waiter.reply(AdminResponse(waiter.number, body, refusal=refusal))
+            waiter.reply(AdminResponse(waiter.number, body, refusal=refusal, run_us=waiter.run_us))
 
     def cancel(self, asker: Hashable, number: int) -> None:
         """Release one request of a connection, if it is still pending."""

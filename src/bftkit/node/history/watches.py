@@ -119,7 +119,8 @@ class Watches:
         requests = [(waiter.holder, self._requests[waiter]) for waiter in waiters]
         outcomes, took_s = await self._application.call(_run_queries, self._executor, requests)
         self.queries += len(outcomes)
-        for waiter, sources in zip(waiters, outcomes, strict=False):
+        for waiter, (sources, run_us) in zip(waiters, outcomes, strict=False):
+            waiter.run_us += run_us
             served_at[waiter.holder], self._served_last = self.queries, waiter.holder
             self._settle(waiter, sources)
         self._is_running = False
@@ -157,19 +158,22 @@ class Watches:
 
 def _run_queries(
     executor: Executor, requests: list[tuple[bytes, AwaitChange]]
-) -> tuple[list[list[Source] | None], float]:
+) -> tuple[list[tuple[list[Source] | None, int]], float]:
     """Run watch queries until all have finished or `ROUND_S` has elapsed.
 
     Returns:
-        The `_sources_of` result for each query that ran, and the elapsed time in seconds.
+        The `_sources_of` result and the microseconds of each query that ran, and the total time in seconds.
     """
-    began, outcomes = perf_counter(), []
+    began = now = perf_counter()
+    outcomes = []
     for holder, request in requests:
         executor.runner.reader = holder.decode()
-        outcomes.append(_sources_of(executor, request))
-        if perf_counter() - began >= ROUND_S:
+        sources = _sources_of(executor, request)
+        before, now = now, perf_counter()
+        outcomes.append((sources, round(1e6 * (now - before))))
+        if now - began >= ROUND_S:
             break
-    return outcomes, perf_counter() - began
+    return outcomes, now - began
 
 
 def _sources_of(executor: Executor, request: AwaitChange) -> list[Source] | None:
