@@ -186,7 +186,7 @@ MUTANTS = (
         "replica: batches wait for ever",
         "Requests that wait are put into a batch only when others come.",
         "bftkit.replication.replica.batching.dissemination:Dissemination.close_batches",
-        rewriting("waiting_requests and", "waiting_requests > 1 and"),
+        rewriting("unbatched.count and", "unbatched.count > 1 and"),
         (Schedules(profile="calm"),),
     ),
     Mutant(
