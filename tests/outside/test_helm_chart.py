@@ -78,7 +78,7 @@ def test_the_chart_and_its_pods_are_accepted_at_the_restricted_level(tmp_path, m
         assert "account" not in [each["name"] for each in pod["spec"]["containers"][0]["volumeMounts"]]
     configured = objects["ConfigMap", "prod-gateway"]["data"]["nginx.conf"]
     assert configured.count(trusted := "10.1.0.0/16 1;\n        ") == 2
-    assert configured.replace(trusted, "") == (prod / "nginx.conf").read_text()
+    assert configured.replace(trusted, "") == (prod / "gateway-nginx.conf").read_text()
     assert objects["PodDisruptionBudget", "prod"]["spec"]["minAvailable"] == 5
     environment = {each["name"]: each.get("value") for each in pods["prod-n0"]["spec"]["containers"][0]["env"]}
     assert (environment["BFTKIT_HISTORY__MAX_BYTES"], environment["BFTKIT_AUDIT__ENABLED"]) == ("1000000000", "false")

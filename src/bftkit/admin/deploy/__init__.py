@@ -19,8 +19,8 @@ CONTAINER_DIR = "container"
 This directory must not contain keys, because a build uploads the entire context.
 """
 PAGE_FILE = "README.md"
-PROXY_FILE = "nginx.conf"
-"""The configuration of a gateway's reverse proxy. It is in the chart, because Helm reads no other directory."""
+PROXY_FILE = "gateway-nginx.conf"
+"""The configuration of a gateway's reverse proxy. Its name must not match `n*`, which selects a testnet's nodes."""
 
 
 def write_unit(directory: Path, unit: str = UNIT_FILE) -> None:
@@ -36,7 +36,8 @@ def write_instructions(directory: Path, genesis: GenesisConfig, machines: Mappin
         rows.append(f"| `{name}` | {host} | {port} | {port + 1} |")
     values = {"cluster": genesis.cluster.id, "name": next(iter(machines)), "rows": "\n".join(rows)}
     replace_file(directory / PAGE_FILE, Template(_text("page.md")).substitute(values).encode())
-    replace_file(directory / PROXY_FILE, _text(f"helm/bftkit/{PROXY_FILE}").encode())
+    # The original is in the chart, because Helm reads no other directory.
+    replace_file(directory / PROXY_FILE, _text("helm/bftkit/nginx.conf").encode())
     (directory / CONTAINER_DIR).mkdir(exist_ok=True)
     replace_file(directory / CONTAINER_DIR / "Containerfile", _text("Containerfile").encode())
 
