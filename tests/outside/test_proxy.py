@@ -390,6 +390,54 @@ def test_strangers_are_limited_by_address_but_tokens_are_not_counted_with_them(p
     assert proxy.status("/livez") == 200
 
 
+def test_a_request_is_either_a_stranger_or_reaches_the_gateway_with_authorization(tmp_path):
+    """The gateway never serves a request with that header as anonymous."""
+    websocket, stream = "Upgrade: websocket", "GET /api/v1/events"
+    with (
+        socket.create_server(("127.0.0.1", 0)) as gateway,
+        nginx(SimpleNamespace(port=gateway.getsockname()[1], tokens=[""]), tmp_path) as proxy,
+        ExitStack() as stack,
+    ):
+        gateway.settimeout(60)
+        for _ in range(32):
+            send(stack.enter_context(proxy.socket("127.0.0.2")), "GET /")
+            stack.enter_context(gateway.accept()[0])
+        for target in (f"http://{NAME}?x#&access_token=", f"http://{NAME}?access_token=a", "/?#&access_token=a", "/ä"):
+            assert problem_for(proxy, f"GET {target}", EVENT_SOURCE, "Authorization: x") == (400, "malformed")
+        for request in [
+            (stream, "Authorization:"),
+            (stream, "Authorization:  "),
+            (f"{stream}?access_token=a",),
+            (f"{stream}?access_token=", EVENT_SOURCE),
+            (f"{stream}?access_token=%61", EVENT_SOURCE),
+            (f"{stream}?access%5ftoken=a", EVENT_SOURCE),
+            (f"{stream}?ACCESS_TOKEN=a", EVENT_SOURCE),
+            (f"{stream}?a=?access_token=a", websocket),
+            (f"{stream}&access_token=a", websocket),
+        ]:
+            assert problem_for(proxy, *request, source="127.0.0.2")[1] == "too_many"
+        for *request, forwarded in [
+            (stream, "Authorization: Basic a", "Basic a"),
+            (f"{stream}?access_token=a", EVENT_SOURCE, "Authorization: x", "x"),
+            (f"{stream}?after=1&access_token=bft_a-b&access_token=c", EVENT_SOURCE, "Bearer bft_a-b"),
+            ("POST /api/v1/transactions?access_token=a", websocket, "Bearer a"),
+        ]:
+            send(stack.enter_context(proxy.socket("127.0.0.2")), *request)
+            assert (
+                f"\r\nAuthorization: {forwarded}\r\n" in stack.enter_context(gateway.accept()[0]).recv(4_096).decode()
+            )
+
+
+def test_an_invalid_tls_record_does_not_put_a_token_into_the_log(running, tmp_path, capfd):
+    with nginx(running, tmp_path) as proxy:
+        for record in (b"\x63\x03\x03\x00\x20", b"\x17\x03\x03\x00\x20", b"\x17\x03\x03\xff\xff"):
+            with proxy.socket() as peer:
+                peer.sendall(f"GET /api/v1/events?access_token={running.tokens[0]} HTTP/1.1\r\nHost: x\r\n".encode())
+                os.write(peer.fileno(), record + bytes(32))
+                eventually(lambda: is_closed(peer))
+    assert "access_token" not in capfd.readouterr().err
+
+
 def test_nginx_and_the_gateway_stop_together_without_losing_an_answer(tmp_path):
     """They get their signals at the same time, as in the pod. The member is paused, so the calls are in flight."""
 
