@@ -135,3 +135,29 @@ async def test_a_valid_transaction_admits_a_bounded_number_of_refused_ones():
         lagging.decide.set()
     assert await together(lagging.send, [SignedTransaction.decode(overdrafts[0])]) == ["not covered"]
     assert lagging.submitted == 1 + MAX_DEPENDENT
+
+
+async def test_a_cancelled_transaction_does_not_let_a_later_one_overtake_an_earlier_one():
+    async def send(name: str, scope: anyio.CancelScope) -> None:
+        async def query(request: bytes, *, timeout: float, stale_ok: bool) -> bytes:
+            if name == "first":
+                await checked.wait()
+            return b""
+
+        async def submit(timeout: float) -> Receipt:
+            submitted.append(name)
+            raise Rejected("enough")
+
+        with scope, pytest.raises(Rejected):
+            await relay.send(SignedTransaction.decode(signed(nonce=name)), submit, 60, query)
+
+    relay, checked, submitted = Lagging().relay, anyio.Event(), list[str]()
+    scopes = {name: anyio.CancelScope() for name in ("first", "second", "third")}
+    async with anyio.create_task_group() as tasks:
+        for name, scope in scopes.items():
+            tasks.start_soon(send, name, scope)
+            await anyio.wait_all_tasks_blocked()
+        scopes["second"].cancel()
+        await anyio.wait_all_tasks_blocked()
+        checked.set()
+    assert submitted == ["first", "third"]

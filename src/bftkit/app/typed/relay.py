@@ -5,6 +5,7 @@ transaction gets no sequence number, and an accepted transaction is an ordinary 
 because every replica repeats it at execution.
 """
 
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Protocol
@@ -46,10 +47,22 @@ class _Signer:
 
     def __init__(self) -> None:
         self.count = 0
-        self.last: anyio.Event | None = None
-        """Set once the most recent transaction has been submitted or refused."""
+        self.undecided: deque[anyio.Event] = deque()
+        """An event for each transaction that is neither submitted nor refused yet. Only the oldest event is set."""
         self.dependent_left = 0
         """Number of transactions that may still be submitted although the check refuses them."""
+
+    def enter(self) -> anyio.Event:
+        """Queue a transaction, and return an event that is set when all earlier transactions have left the queue."""
+        self.undecided.append(turn := anyio.Event())
+        self.undecided[0].set()
+        return turn
+
+    def leave(self, turn: anyio.Event) -> None:
+        """Remove a transaction from the queue."""
+        self.undecided.remove(turn)
+        if self.undecided:
+            self.undecided[0].set()
 
 
 @contextmanager
@@ -75,46 +88,55 @@ class Relay:
         """The signers that have transactions in `send`."""
 
     async def send(
-        self, transaction: SignedTransaction, submit: Callable[[float], Awaitable[HasResult]], timeout: float
+        self,
+        transaction: SignedTransaction,
+        submit: Callable[[float], Awaitable[HasResult]],
+        timeout: float,
+        query: Query | None = None,
     ) -> ClaimOutcome:
         """Check a transaction, and call `submit` with the remaining seconds if it should be ordered.
 
-        The caller must have verified the signature. See `TypedCalls.relay` for the errors.
+        The caller must have verified the signature. A gateway passes its own `query`, which applies the limits of the
+        transaction's sender. See `TypedCalls.relay` for the errors.
         """
         key, deadline = transaction.cluster_id + transaction.signer, anyio.current_time() + timeout
         signer = self._signers.setdefault(key, _Signer())
-        previous, signer.last = signer.last, (decided := anyio.Event())
+        turn, is_queued = signer.enter(), True
         signer.count += 1
         try:
             with may_execute_later():
-                verdict = await self._check(transaction.encode(), deadline)
-                if previous is not None and not previous.is_set():
+                verdict = await self._check(query or self._query, transaction.encode(), deadline)
+                if not turn.is_set():
                     with anyio.CancelScope(deadline=deadline):
-                        await previous.wait()
+                        await turn.wait()
                 if isinstance(verdict, ClaimOutcome):
                     return verdict
                 if verdict is not None and not signer.dependent_left:
                     raise verdict
                 signer.dependent_left = MAX_DEPENDENT if verdict is None else signer.dependent_left - 1
-                decided.set()
+                signer.leave(turn)
+                is_queued = False
                 receipt = await submit(deadline - anyio.current_time())
             outcome = decode_outcome(receipt.result, receipt.height)
             if outcome.state is ClaimState.EXECUTED:  # a wallet that never pauses is always ahead of the checks
                 signer.dependent_left = MAX_DEPENDENT
             return outcome
         finally:
-            decided.set()
+            if is_queued:
+                signer.leave(turn)
             signer.count -= 1
             if not signer.count:
                 del self._signers[key]
 
-    async def _check(self, data: bytes, deadline: float) -> ClaimOutcome | Rejected | CommandFailed | None:
+    async def _check(
+        self, query: Query, data: bytes, deadline: float
+    ) -> ClaimOutcome | Rejected | CommandFailed | None:
         """Return None if a transaction passes, and otherwise its outcome or the error of its check."""
         verdict: ClaimOutcome | Rejected | CommandFailed | None = None
         # Any state may let a transaction pass, but only a state with all acknowledged commands may stop it.
         for stale_ok in (True, False):
             try:
-                answer = await self._query(data, timeout=deadline - anyio.current_time(), stale_ok=stale_ok)
+                answer = await query(data, timeout=deadline - anyio.current_time(), stale_ok=stale_ok)
             except (Rejected, CommandFailed) as error:
                 verdict = error
             else:
