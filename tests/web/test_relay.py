@@ -1,12 +1,14 @@
 """A gateway relays signed transactions, with a token or, if its operator allows it, without one."""
 
+from contextlib import AsyncExitStack
+
 import anyio
 import pytest
 
 from bftkit import Client, Rejected, blocking, sign_transaction
-from bftkit.web import Right, Tokens
+from bftkit.web import Right, Tokens, users
 from tests.app.typed.test_signed import ANN, BOB, STRANGER, Coins, signed
-from tests.web.market import bearer, code_of, running, site_of
+from tests.web.market import bearer, code_of, running, site_of, until
 
 pytestmark = pytest.mark.anyio
 
@@ -80,3 +82,63 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
                     other.within(60).relay(Coins.pay, unlucky)
 
         await anyio.to_thread.run_sync(relay_again)
+
+
+async def test_checks_count_as_reads_and_a_peer_that_leaves_frees_only_what_is_not_at_the_members(
+    tmp_path, monkeypatch
+):
+    async def post(nonce, has_left, path="/api/v1/transactions"):
+        async def receive():
+            if not body:
+                await has_left.wait()
+            return body.pop() if body else {"type": "http.disconnect"}
+
+        async def send(event):
+            statuses.setdefault(nonce, event.get("status"))
+
+        payment = sign_transaction(ANN, client.cluster_id, Coins.pay, {"to": b"x", "amount": 1}, nonce=nonce)
+        body = [{"type": "http.request", "body": payment.encode()}]
+        scope = {"type": "http", "method": "GET" if nonce == "lookup" else "POST", "path": path, "query_string": b""}
+        await site.gateway(scope | {"headers": []}, receive, send)
+
+    async def query(request, **options):
+        checks.append(request)
+        await answered.wait()
+        return await Client.query(client, request, **options)
+
+    async def submit(*arguments):
+        submitted.append(arguments)
+        await decided.wait()
+        return await real_submit(*arguments)
+
+    checks, submitted, statuses = [], [], {}
+    answered, decided, left, left_later = (anyio.Event() for _ in range(4))
+    async with (
+        running(tmp_path, Coins, "raft", 1),
+        Client.open(tmp_path) as client,
+        site_of(tmp_path, client, open_relay=True) as site,
+    ):
+        real_submit, calls = site.gateway._calls.clients.submit, site.gateway._guard.anonymous_calls
+        monkeypatch.setattr(client, "query", query)
+        monkeypatch.setattr(site.gateway._calls.clients, "submit", submit)
+        async with anyio.create_task_group() as tasks, AsyncExitStack() as on_failure:
+            on_failure.callback(answered.set)
+            on_failure.callback(decided.set)
+            for number in range(users.READS + 4):
+                tasks.start_soon(post, f"n{number}", left)
+            await until(lambda: len(checks) >= users.READS)
+            tasks.start_soon(post, "lookup", left, f"/api/v1/transactions/{'0' * 64}")
+            tasks.start_soon(post, "patient", left_later)
+            user = site.gateway._guard.users[users.ANONYMOUS]
+            await until(lambda: len(checks) > users.READS or user.limited["reads"] == 6)
+            left.set()
+            await until(lambda: len(checks) > users.READS or len(statuses) >= 5)
+            while_checking = len(checks), calls.taken
+            answered.set()
+            await until(lambda: submitted and calls.taken == 1)
+            left_later.set()
+            await anyio.sleep(0.05)
+            while_submitting = len(checks), len(submitted), calls.taken
+            decided.set()
+    assert (while_checking, while_submitting) == ((users.READS, users.READS + 1), (users.READS + 1, 1, 1))
+    assert (statuses.pop("patient"), set(statuses.values()), calls.taken) == (200, {408}, 0)

@@ -78,13 +78,13 @@ async def test_blocks_come_in_order_through_several_pages_and_then_live(site, di
     assert [block["parent"] for block in blocks[1:]] == [block["hash"] for block in blocks[:-1]]
 
 
-async def test_a_watch_sends_the_answer_and_its_changes_until_the_query_raises(site):
+async def test_a_watch_sends_the_answer_and_its_changes_until_the_query_raises(site, directory):
     async with site.stream("/watch/positive?name=w") as messages:
         answers = await take(messages, 1)
         await site.deposit("other")
         await site.deposit("w", 4)
         answers += await take(messages, 1)
-        async with socket_of(site, "/watch/positive?name=w&after=0") as late:
+        async with socket_of(site, f"/watch/positive?name=w&after=0&access_token={token_of_eve(directory)}") as late:
             assert json.loads(await late.recv()) == answers[1]
         async with site.stream("/watch/positive?name=w", **{"Last-Event-ID": answers[1]["id"]}) as resumed:
             assert (await take(resumed, 1))[0]["type"] == "position"
@@ -245,6 +245,41 @@ async def test_a_token_has_its_share_of_streams_and_of_watches(directory, client
             ]
         async with site.stream("/watch/balance?name=a"):
             assert code_of(await site.http.get("/events")) == (429, "too_many")
+
+
+async def test_a_token_pays_for_no_reader_of_another_token(tmp_path):
+    async with (
+        running(tmp_path, Market, "raft", 1),
+        Client.open(tmp_path, sessions=0) as client,
+        site_of(tmp_path, client, watches=2) as site,
+    ):
+        hostile = bearer(Tokens.of_client(tmp_path).add("hostile", [Right.READ]))
+        async with site.stream("/watch/balance?name=a"), site.stream("/watch/balance?name=a", **hostile):
+            charged = {user.name: count for user, count in site.gateway._streams._watches.by_user.items()}
+    assert charged == {"eve": 1, "hostile": 1}
+
+
+async def test_a_page_counts_until_it_arrives_even_if_its_reader_leaves(directory, client, monkeypatch):
+    async def page(*arguments, original=upstream.BlockUpstream.page):
+        requested.set()
+        await sent.wait()
+        return await original(*arguments)
+
+    requested, sent = anyio.Event(), anyio.Event()
+    monkeypatch.setattr(upstream.BlockUpstream, "page", page)
+    async with site_of(directory, client) as site:
+        await site.deposit("old")
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(site.http.get, "/events?after=0")
+            await requested.wait()
+            (reader,) = site.gateway._streams._readers
+            tasks.cancel_scope.cancel()
+        await until(lambda: reader.scope.cancel_called)
+        await anyio.sleep(0.05)
+        free = reader.admission.user.pages.value
+        sent.set()
+        await until(lambda: not site.gateway._streams._readers)
+    assert (free, reader.admission.user.pages.value) == (users.PAGES - 1, users.PAGES)
 
 
 async def test_long_watches_of_one_token_do_not_use_up_the_allowance_at_the_members(tmp_path, monkeypatch):

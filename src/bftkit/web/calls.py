@@ -1,9 +1,9 @@
 """Request/response routes: commands, queries, single blocks and row proofs."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import Any, get_args, get_origin
+from typing import Any, TypeVar, get_args, get_origin
 from urllib.parse import unquote
 
 import anyio
@@ -18,10 +18,12 @@ from bftkit.app.typed.replay import SKEW_MS, ClaimOutcome, ClaimState, KeyedCall
 from bftkit.app.typed.samples import key_from_words
 from bftkit.app.typed.signed import NO_ROOM_S, REFUSALS, require_authentic, require_few_values
 from bftkit.client.client import Client
+from bftkit.client.following.transactions import ExecutedTransaction
 from bftkit.client.internals import ClientInternals
+from bftkit.client.receipt import Receipt
 from bftkit.client.replies import value_of
 from bftkit.core.ids import LARGEST_NUMBER
-from bftkit.errors import ClientError, Rejected
+from bftkit.errors import BftkitError, ClientError, NotReady, Rejected
 from bftkit.host.clock import SystemClock
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 from bftkit.web.clients import TokenClients
@@ -30,6 +32,8 @@ from bftkit.web.guard import ADMISSION, Admission, require
 from bftkit.web.problems import HttpProblem, ProblemCode, block_problem, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right
+
+T = TypeVar("T")
 
 HASH_PATTERN = "^[0-9a-f]{64}$"
 KEY_PATTERN = "^[!-~]{1,255}$"
@@ -123,16 +127,34 @@ class CallRoutes:
         if lifetime_ms > 1_000 * self._client.limits.replay_s + SKEW_MS:
             raise HttpProblem(ProblemCode.MALFORMED, REFUSALS[ClaimState.EARLY])
         await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
-        with self._traced(request), admission.user.querying():
-            outcome = await ClientInternals(self._client).relay.send(
-                transaction,
-                lambda timeout: self.clients.submit(admission.user, admission.token, data),
-                self._settings.timeout_s,
-            )
+        with self._traced(request):
+            outcome = await _while_connected(request, lambda: self._check_and_submit(admission, transaction, data))
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
             raise Rejected(REFUSALS[outcome.state])
         await admission.user.await_time()
         return _command_response(calls, outcome, hash=transaction.hash.hex())
+
+    async def _check_and_submit(
+        self, admission: Admission, transaction: SignedTransaction, data: bytes
+    ) -> ClaimOutcome:
+        """Relay a transaction within its sender's limits.
+
+        Cancellation takes effect only while the transaction waits at the gateway, because the members would continue.
+        """
+        timeout_s = self._settings.timeout_s
+
+        async def check(request: bytes, *, timeout: float, stale_ok: bool) -> bytes:
+            await anyio.lowlevel.checkpoint_if_cancelled()
+            async with admission.user.reading(timeout):
+                return await _shielded(self._client.query(request, timeout=timeout_s, stale_ok=stale_ok))
+
+        async def submit(left_s: float) -> Receipt:
+            await anyio.lowlevel.checkpoint_if_cancelled()
+            if left_s <= 0:  # an earlier transaction of the signer may still be waiting
+                raise NotReady(f"timed out after {timeout_s:g} s checking the transaction")
+            return await _shielded(self.clients.submit(admission.user, admission.token, data))
+
+        return await ClientInternals(self._client).relay.send(transaction, submit, timeout_s, check)
 
     async def transaction(self, request: Request) -> Response:
         """Return the executed transaction whose hash is in the request path."""
@@ -140,9 +162,12 @@ class CallRoutes:
         text, timeout = request.path_params["hash"], self._settings.timeout_s
         if not re.fullmatch(HASH_PATTERN, text):
             raise HttpProblem(ProblemCode.MALFORMED, "the hash must be 64 lowercase hexadecimal digits")
-        async with admission.user.reading(timeout):
-            found = await self._client.find_transaction(bytes.fromhex(text), timeout=timeout)
-        if found is None:
+
+        async def find() -> ExecutedTransaction | None:
+            async with admission.user.reading(timeout):
+                return await _shielded(self._client.find_transaction(bytes.fromhex(text), timeout=timeout))
+
+        if (found := await _while_connected(request, find)) is None:
             raise HttpProblem(
                 ProblemCode.NOT_FOUND, "unknown transaction: it has not been executed, or its block is no longer kept"
             )
@@ -254,6 +279,39 @@ class CallRoutes:
                 "unsupported content type; send the arguments with `Content-Type: application/json`",
             )
         return body
+
+
+async def _shielded(call: Awaitable[T]) -> T:
+    """Await a call to the members even if the request is cancelled, so that the call counts until it ends."""
+    with anyio.CancelScope(shield=True):
+        result = await call
+    return result  # noqa: RET504 (mypy assumes that the scope may suppress an exception)
+
+
+async def _while_connected(request: Request, work: Callable[[], Awaitable[T]]) -> T:
+    """Return the result of `work`, but cancel it if the peer disconnects.
+
+    A proxy stops counting a stranger's request when the stranger disconnects, so the request must not wait here.
+
+    Raises:
+        HttpProblem: The peer has disconnected.
+    """
+
+    async def await_disconnect() -> None:
+        while (await request.receive())["type"] != "http.disconnect":
+            pass
+        tasks.cancel_scope.cancel()
+
+    failure: Exception = HttpProblem(ProblemCode.TOO_SLOW, "the peer disconnected")
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(await_disconnect)
+        try:
+            return await work()
+        except (HttpProblem, BftkitError) as error:  # the task group would wrap it
+            failure = error
+        finally:
+            tasks.cancel_scope.cancel()
+    raise failure
 
 
 def _segments(request: Request, tail: str) -> list[str]:

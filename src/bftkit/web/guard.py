@@ -161,7 +161,7 @@ class Guard:
             LOCAL_RIGHTS if is_local else (), [Right.RELAY] if self._settings.open_relay else ()
         )
         name = token.name if token else LOOPBACK if is_local else ANONYMOUS
-        user = self.users.get(name) or self.users.setdefault(name, User(name))
+        user = self.users.get(name) or self.users.setdefault(name, User(name, self._settings.timeout_s))
         user.count_request(self._settings.rate)
         return Admission(user, token, rights, self.anonymous_calls if name == ANONYMOUS else self.calls, self._tokens)
 

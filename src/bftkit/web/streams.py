@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
+from typing import NamedTuple
 
 import anyio
 from anyio.abc import TaskStatus
@@ -159,13 +160,25 @@ class StreamEndpoint:
         await self._handle(HTTPConnection(scope), receive, send)
 
 
+class _Topic(NamedTuple):
+    """The key of a subscription.
+
+    All users share the blocks. Only the readers of one user share a watch, because each reader causes a read, and keeps
+    the watch open, at the expense of that user.
+    """
+
+    user: User | None
+    query: bytes
+
+
+_BLOCKS = _Topic(None, b"")
+
+
 class _Shared:
     """A reference-counted subscription."""
 
-    def __init__(self, upstream: Upstream, payer: User | None) -> None:
+    def __init__(self, upstream: Upstream) -> None:
         self.upstream = upstream
-        self.payer = payer
-        """The user whose quota the watch counts against, or None for a block subscription."""
         self.readers = 0
         self.idle_ticks = 0
 
@@ -190,8 +203,7 @@ class StreamRoutes:
         self._streams, self._watches = Quota("streams", settings.streams), Quota("watches", settings.watches)
         self.quotas: list[Quota] = [self._streams, self._watches]
         self._problems = problems
-        self._shared: dict[bytes, _Shared] = {}
-        """The subscriptions by encoded query, which is empty for the block subscription."""
+        self._shared: dict[_Topic, _Shared] = {}
         self._readers: set[_Reader] = set()
         self._farewells: set[anyio.CancelScope] = set()
         self._ticker: BackgroundTask | None = None
@@ -217,13 +229,16 @@ class StreamRoutes:
         reader.kinds = frozenset(request.query_params.getlist("kind"))
         ClientInternals(self._client).feed().refuse_later_generation(reader.cursor[0])
         make = partial(BlockUpstream, self._client, self._documents, self._timeout_s)
-        async with self._reading(reader, receive), self._joined(b"", make, name, None) as (upstream, backlog):
+        async with self._reading(reader, receive), self._joined(_BLOCKS, make, name) as (upstream, backlog):
             reader.cursor = cursor or backlog.top
             while reader.cursor < backlog.floor and isinstance(upstream, BlockUpstream):
                 async with admission.user.pages:
                     await admission.user.await_time()
                     if reader.cursor < backlog.floor:
-                        await reader.push(*await upstream.page(name, reader.cursor), self._tick)
+                        with anyio.CancelScope(shield=True):  # the members send the page even if the reader leaves
+                            page = await upstream.page(name, reader.cursor)
+                        await anyio.lowlevel.checkpoint_if_cancelled()
+                        await reader.push(*page, self._tick)
             await self._push(reader, upstream, backlog)
 
     async def watch(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
@@ -233,16 +248,16 @@ class StreamRoutes:
         query = calls.from_parameters(each for each in request.query_params.multi_items() if each[0] not in own)
         check_call_size(query, self._client)
         known = _resume_cursor(request, request.query_params.get("after") if "after" in own else None)
-        reader = _Reader(request, admission, send, (-1, WHOLE))
-        if not self._is_followed(query):
-            self._forget(query)
+        reader, topic = _Reader(request, admission, send, (-1, WHOLE)), _Topic(admission.user, query)
+        if not self._is_followed(topic):
+            self._forget(topic)
             try:
                 self._watches.require_room(admission.user, _watch_units(query))
             except HttpProblem as refusal:
                 await self._refuse_watch(reader, calls.procedure, query, refusal)
                 return
         make = partial(WatchUpstream, self._client, calls.procedure, query, self._timeout_s, admission.user)
-        async with self._reading(reader, receive), self._joined(query, make, "answer", admission.user) as joined:
+        async with self._reading(reader, receive), self._joined(topic, make, "answer") as joined:
             if known == joined[1].top:  # at any other height, the answer may have differed
                 reader.cursor = joined[1].top
             await self._push(reader, *joined)
@@ -324,17 +339,17 @@ class StreamRoutes:
 
     @asynccontextmanager
     async def _joined(
-        self, query: bytes, make: Callable[[], Upstream], name: str, payer: User | None
+        self, topic: _Topic, make: Callable[[], Upstream], name: str
     ) -> AsyncIterator[tuple[Upstream, Backlog]]:
-        """Yield a query's subscription and the named backlog, subscribing first if necessary."""
+        """Yield a topic's subscription and the named backlog, subscribing first if necessary."""
         if self._is_closed:
             raise HttpProblem(ProblemCode.UNAVAILABLE, "the gateway is closed", retry_after=1)
-        if is_new := not self._is_followed(query):
-            self._forget(query)
-            if payer is not None:
-                self._watches.take(payer, _watch_units(query))
-            self._shared[query] = _Shared(make(), payer)
-        shared = self._shared[query]
+        if is_new := not self._is_followed(topic):
+            self._forget(topic)
+            if topic.user is not None:
+                self._watches.take(topic.user, _watch_units(topic.query))
+            self._shared[topic] = _Shared(make())
+        shared = self._shared[topic]
         upstream, backlog = shared.upstream, None
         shared.readers += 1
         try:
@@ -362,13 +377,13 @@ class StreamRoutes:
         finally:
             shared.readers, shared.idle_ticks = shared.readers - 1, 0
 
-    def _is_followed(self, query: bytes) -> bool:
-        return query in self._shared and self._shared[query].upstream.problem is None
+    def _is_followed(self, topic: _Topic) -> bool:
+        return topic in self._shared and self._shared[topic].upstream.problem is None
 
-    def _forget(self, query: bytes) -> _Shared | None:
-        shared = self._shared.pop(query, None)
-        if shared is not None and shared.payer is not None:
-            self._watches.release(shared.payer, _watch_units(query))
+    def _forget(self, topic: _Topic) -> _Shared | None:
+        shared = self._shared.pop(topic, None)
+        if shared is not None and topic.user is not None:
+            self._watches.release(topic.user, _watch_units(topic.query))
         return shared
 
     async def _supervise(self, *, task_status: TaskStatus[None]) -> None:
@@ -408,10 +423,10 @@ class StreamRoutes:
                     withdrawn[reader.admission.user] += 1
             for user, count in withdrawn.items():
                 _log.info("%s was withdrawn; streams ended: %d", user, count)
-            for query, shared in list(self._shared.items()):
+            for topic, shared in list(self._shared.items()):
                 shared.idle_ticks += 1
-                if not shared.readers and shared.idle_ticks > LINGER_TICKS and self._shared.get(query) is shared:
-                    self._forget(query)
+                if not shared.readers and shared.idle_ticks > LINGER_TICKS and self._shared.get(topic) is shared:
+                    self._forget(topic)
                     await shared.upstream.task.cancel()
                 for backlog in shared.upstream.backlogs.values():
                     backlog.quiet_ticks += 1

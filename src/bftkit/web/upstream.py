@@ -281,7 +281,7 @@ class BlockUpstream(Upstream):
 
 
 class WatchUpstream(Upstream):
-    """A subscription to a query, which is rerun when a member reports a change or a reader joins."""
+    """One user's subscription to a query, which is rerun when a member reports a change or a reader joins."""
 
     problem: HttpProblem | None
 
@@ -357,7 +357,7 @@ class WatchUpstream(Upstream):
         with scope:
             await anyio.sleep(pause_s)
             try:
-                with self._payer.querying():
+                with self._payer.watching():
                     await ClientInternals(self._client).feed().await_change(self._query, answer)
             except Overloaded as error:
                 self._refusal = error

@@ -5,10 +5,11 @@ another. No user gets more than half of a resource, so a hostile token leaves th
 """
 
 import logging
+import math
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 
 import anyio
 
@@ -27,8 +28,11 @@ RATE_BURST_S = 2.0
 READS = 16
 """Maximum number of one user's reads that are at the members.
 
-All users read through one connection, which a member serves in order, so further reads must wait at the gateway.
+All users read through one connection, which a member serves in order, so further reads must wait at the gateway. A user
+whose reads are slow gets fewer: as many as a member runs in half of the timeout, and at least one.
 """
+SLOW_S = 600.0
+"""Seconds for which a slow read reduces the number of its user's reads at the members."""
 PAGES = 8
 """Maximum number of pages of old blocks that are being fetched or sent for one user."""
 NOTABLE_S, PERIOD_S = 1.0, 5.0
@@ -39,10 +43,59 @@ WARN_S = 60.0
 _log = logging.getLogger("bftkit")
 
 
+class _Reads:
+    """The reads of one user that are at the members, and the queue of its further reads."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._running = 0
+        self._abandoned_until: list[float] = []
+        """The times until which cancelled reads still count, in ascending order. A member runs them regardless."""
+        self._most, self._slow_until = READS, 0.0
+        self._queue = anyio.Lock(fast_acquire=True)
+        self._released: anyio.Event | None = None
+
+    def try_acquire(self) -> bool:
+        """Count a new read if it need not wait, and return whether it was counted."""
+        if is_free := not self._queue.locked() and self._has_room():
+            self._running += 1
+        return is_free
+
+    async def acquire(self) -> None:
+        """Count a new read once there is room, in the order of arrival."""
+        async with self._queue:
+            while not self._has_room():
+                self._released = anyio.Event()
+                with anyio.CancelScope(deadline=min(self._abandoned_until, default=math.inf)):
+                    await self._released.wait()
+            self._running += 1
+
+    def release(self, *, is_abandoned: bool) -> None:
+        """Stop counting a read, or do so after the timeout if the read was cancelled."""
+        self._running -= 1
+        if is_abandoned:
+            self._abandoned_until.append(anyio.current_time() + self._timeout_s)
+        if self._released is not None:
+            self._released.set()
+
+    def record(self, seconds: float) -> None:
+        """Reduce the number of reads if a member has run a single read for too long."""
+        most = max(1, int(self._timeout_s / 2 / seconds))
+        if most < READS and most <= self._most:
+            self._most, self._slow_until = most, anyio.current_time() + SLOW_S
+
+    def _has_room(self) -> bool:
+        now = anyio.current_time()
+        if now >= self._slow_until:
+            self._most = READS
+        self._abandoned_until = [until for until in self._abandoned_until if until > now]
+        return self._running + len(self._abandoned_until) < self._most
+
+
 class User:
     """What one user has used, and its limits."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, timeout_s: float) -> None:
         self.name: str = name
         self.requests: int = 0
         self.seconds: float = 0.0
@@ -50,7 +103,7 @@ class User:
         self.limited: Counter[str] = Counter()
         """How often each limit has refused or delayed the user."""
         self.pages: anyio.Semaphore = anyio.Semaphore(PAGES, fast_acquire=True)
-        self._reads = anyio.Semaphore(READS, fast_acquire=True)
+        self._reads = _Reads(timeout_s)
         self._rate_paid_at = self._time_paid_at = 0.0
         """The times at which the user may start a full burst again."""
         self._time_queue = anyio.Lock(fast_acquire=True)
@@ -93,10 +146,13 @@ class User:
         spent_s = blocked_s(cpu_s, elapsed_s)
         self._time_paid_at = max(self._time_paid_at, time.monotonic() - spent_s) + spent_s / TIME_SHARE
 
+    def watching(self) -> AbstractContextManager[None]:
+        """Attribute the members' work on the watches in a `with` block to the user."""
+        return self._metering(self._add_query_time)
+
     @contextmanager
-    def querying(self) -> Iterator[None]:
-        """Attribute the members' work on the queries and watches in a `with` block to the user."""
-        previous = QUERY_METER.set(self._add_query_time)
+    def _metering(self, meter: Callable[[float], None]) -> Iterator[None]:
+        previous = QUERY_METER.set(meter)
         try:
             yield
         except NotReady as error:
@@ -106,6 +162,10 @@ class User:
             raise
         finally:
             QUERY_METER.reset(previous)
+
+    def _add_read_time(self, seconds: float) -> None:
+        self._reads.record(seconds)
+        self._add_query_time(seconds)
 
     def _add_query_time(self, seconds: float) -> None:
         if (now := time.monotonic()) >= self._period_ends_at:
@@ -127,25 +187,29 @@ class User:
     async def reading(self, timeout_s: float) -> AsyncIterator[None]:
         """Hold one of the user's `READS` during an `async with` block, and until its answer may be decoded.
 
-        The block also counts as `querying`.
+        The members' work on the block's queries is attributed to the user. Give each query the gateway's full timeout,
+        because a query that times out frees its place while a member may still hold it.
 
         Raises:
             HttpProblem: None became free within `timeout_s` seconds.
         """
-        if self._reads.value:
-            self._reads.acquire_nowait()
-        else:
+        if not self._reads.try_acquire():
             self.report("reads")
             with anyio.move_on_after(timeout_s) as wait:
                 await self._reads.acquire()
             if wait.cancelled_caught:
                 raise HttpProblem(ProblemCode.TOO_MANY, f"{self} has too many slow reads; retry later", retry_after=1)
+        is_abandoned = False
         try:
-            with self.querying():
-                yield
+            try:
+                with self._metering(self._add_read_time):
+                    yield
+            except anyio.get_cancelled_exc_class():
+                is_abandoned = True
+                raise
             await self.await_time()
         finally:
-            self._reads.release()
+            self._reads.release(is_abandoned=is_abandoned)
 
 
 class Quota:

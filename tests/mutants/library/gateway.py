@@ -11,6 +11,7 @@ from tests.mutants.runner import Mutant, fails, rewriting
 from tests.web import (
     test_frame_limit as frames,
     test_guard as guard,
+    test_relay as relay,
     test_server as server,
     test_streams as streams,
     test_users as users,
@@ -46,6 +47,42 @@ MUTANTS = (
         "bftkit.web.users:User.await_time",
         rewriting("self._time_paid_at > time.monotonic() + TIME_BURST_S", "False"),
         fails(anyio.run, users.test_a_user_beyond_its_time_waits_and_others_do_not),
+    ),
+    Mutant(
+        "gateway: a check is not a read",
+        "The checks of one user's transactions wait at the gateway, and not ahead of the reads of other users.",
+        "bftkit.web.calls:CallRoutes._check_and_submit",
+        rewriting("admission.user.reading(timeout)", "anyio.Lock()"),
+        fails(
+            _in_a_directory,
+            relay.test_checks_count_as_reads_and_a_peer_that_leaves_frees_only_what_is_not_at_the_members,
+        ),
+    ),
+    Mutant(
+        "gateway: a cancelled read is free",
+        "A user cannot put more reads at the members by abandoning them.",
+        "bftkit.web.users:_Reads.release",
+        rewriting("if is_abandoned:", "if False:"),
+        fails(anyio.run, users.test_a_cancelled_read_counts_until_the_timeout),
+    ),
+    Mutant(
+        "gateway: slow reads are as many as fast ones",
+        "The reads of one user do not outlast the timeout of another user.",
+        "bftkit.web.users:User._add_read_time",
+        rewriting("self._reads.record(seconds)", "pass"),
+        fails(anyio.run, users.test_a_user_gets_only_as_many_reads_as_a_member_runs_in_half_of_the_timeout),
+    ),
+    Mutant(
+        "gateway: users share a watch",
+        "A token pays only for the watches that it holds.",
+        "bftkit.web.streams:StreamRoutes.watch",
+        rewriting(
+            "_Topic(admission.user, query)",
+            "next((each for each in self._shared if each.query == query), _Topic(admission.user, query))",
+        ),
+        fails(
+            _in_a_directory, lambda directory, _: streams.test_a_token_pays_for_no_reader_of_another_token(directory)
+        ),
     ),
     Mutant(
         "gateway: one member chooses the time of a query",
