@@ -280,7 +280,7 @@ class CommandRunner:
         finally:
             self._hook = None
             if self.timer:
-                self.spent_s[hook.client] += self.timer() - began
+                self.spent_s[hook.client or ""] += self.timer() - began
 
     def _run_each(
         self, commands: Sequence[bytes], room: int, height: int, limits: Limits, results: list[Result]
