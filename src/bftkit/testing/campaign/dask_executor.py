@@ -18,6 +18,7 @@ T = TypeVar("T")
 CONNECT_S = 10
 """Timeout for connecting to the Dask scheduler."""
 
+SCHEDULER_LOST = "the connection to the Dask scheduler was lost"
 SHOWN_WORKERS = 3
 """Maximum number of workers to list in an error message."""
 
@@ -135,18 +136,20 @@ def _difference(answer: object) -> str:
 def _settle(result: Future[T], task: Any) -> None:
     """Copy the outcome of a Dask task to a future, unless the future was cancelled."""
     from distributed import KilledWorker
+    from distributed.client import FutureCancelledError
 
     if not result.set_running_or_notify_cancel():
         return
     if task.cancelled():
-        result.set_exception(CampaignError("the connection to the Dask scheduler was lost"))
+        result.set_exception(CampaignError(SCHEDULER_LOST))
         return
     try:
         if (error := task.exception()) is None:
             result.set_result(task.result())
             return
     except Exception as failure:  # Dask would only log it, and the future would never finish
-        error = CampaignError(f"cannot fetch a result from the Dask cluster: {failure!r}")
+        problem = f"cannot fetch a result from the Dask cluster: {failure!r}"
+        error = CampaignError(SCHEDULER_LOST if isinstance(failure, FutureCancelledError) else problem)
     if isinstance(error, KilledWorker):
         result.set_exception(BrokenExecutor(str(error)))
     elif isinstance(error, ModuleNotFoundError):
