@@ -129,7 +129,7 @@ class ConnectedClient:
     )
 
     def __init__(self, connection: Connection, role: SenderRole) -> None:
-        self.role = role
+        self.role: SenderRole = role
         self.is_observer: bool = role is SenderRole.OBSERVER
         """Whether this is an observer forwarding its clients' requests.
 
