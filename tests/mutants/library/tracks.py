@@ -97,7 +97,7 @@ MUTANTS = (
         "Of each number, only the first version is stored without a request.",
         "bftkit.replication.replica.batching.tracks:Tracks.takes",
         rewriting(" and (origin, number) not in self._versions", ""),
-        (FLOODING,),
+        fails(test_tracks.test_the_first_version_of_a_number_is_stored_from_any_sender),
     ),
     Mutant(
         "tracks: a used number is stored",
