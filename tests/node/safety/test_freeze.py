@@ -137,8 +137,8 @@ async def test_a_frozen_member_explains_itself_and_recovers_with_the_right_appli
     report.write_text(
         report.read_text().replace("tests.node.safety.test_freeze:Colourblind", "tests.machines:KeyValue")
     )
-    mended, detail = await find_first_difference(found.bundle)
-    assert (str(mended), detail) == (f"Its state first differs at height {height}.", "key sky")
+    located, detail = await find_first_difference(found.bundle)
+    assert (str(located), detail) == (f"Its state first differs at height {height}.", "key sky")
     for bundle in (found.bundle, second.bundle):
         assert run(["divergence", "compare", bundle, "--application", "tests.machines:KeyValue"]) == FINE
         assert capsys.readouterr().out.endswith(f"first difference: height {height}, key sky\n")
