@@ -94,6 +94,7 @@ from .plugins import (
     load_engine as load_engine,
     load_engines as load_engines,
 )
+from .protocol.error_codes import ErrorCode as ErrorCode
 from .protocol.reconfig.governance import (
     ChangeOutcome as ChangeOutcome,
     EngineChoice as EngineChoice,

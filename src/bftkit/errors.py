@@ -23,7 +23,7 @@
     └── ClientError               raised by `submit` and `query`
         ├── NotReady              before start, after stop, or while the node catches up (.activity, .is_final)
         ├── Overloaded            try again (.retry_after, seconds)
-        ├── Rejected              the command is refused (.reason)
+        ├── Rejected              the command is refused (.code, .reason)
         ├── CommandFailed         the state machine raised an unexpected exception (.kind)
         └── OutcomeUnknown        no result (.reason): `resubmit(.command_id)` waits again, unless .is_final
 
@@ -37,6 +37,9 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
+
+LIBRARY_CODES = "bftkit."
+"""The prefix of the library's own error codes."""
 
 
 class BftkitError(Exception):
@@ -323,6 +326,11 @@ class Rejected(ClientError):
         reason: The explanation that the client receives.
     """
 
+    code: str = "Rejected"
+    """Identifies the error for programs: an `ErrorCode` if the library refused the call during its execution."""
+    parameters: tuple[str, ...] = ()
+    """The names and numbers in the message of an `ErrorCode`."""
+
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
         self.reason = reason
@@ -346,8 +354,8 @@ class CommandFailed(ClientError):
         self.kind = kind
         """Name of the exception type.
 
-        It is "Skipped" if the operators excluded the command, and "ResultTooLarge" if a bytes state machine executed
-        the command and returned more than `max_result_bytes`.
+        It is `ErrorCode.SKIPPED` if the operators excluded the command, and `ErrorCode.RESULT_DROPPED` if the command
+        was executed, but its result was too large to return.
         """
 
 

@@ -282,7 +282,7 @@ async def test_a_result_may_be_longer_than_a_frame_and_one_beyond_the_limit_is_e
         assert len((await cluster.submit(b"2000000", timeout=60)).result) == 2_000_000
         with pytest.raises(CommandFailed, match="was executed, but its result has 17,000,000 bytes") as failed:
             await cluster.submit(b"17000000", timeout=60)
-        assert failed.value.kind == "ResultTooLarge"
+        assert failed.value.kind == "bftkit.result_dropped"
         assert (await cluster.submit(b"2")).result == b"xx"
 
 

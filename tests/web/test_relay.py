@@ -47,7 +47,7 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
         }
 
         for data, status, detail in [
-            (b"\xff", 400, "invalid UTF-8"),
+            (b"\xff", 400, "lines of UTF-8"),
             (payment.encode().replace(b":60}", b":6}"), 400, "invalid signature"),
             (signed(), 400, "wrong cluster"),
             (signed(cluster_id=cluster_id, expires_ms=10**14), 400, "not valid yet"),

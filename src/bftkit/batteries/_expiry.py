@@ -11,8 +11,9 @@ from typing import Self
 import msgspec
 from msgspec.structs import replace
 
-from bftkit import Rejected, now, schedule, unschedule
+from bftkit import now, schedule, unschedule
 from bftkit.batteries.ttl import MAX_TTL_S, end_of
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 MAX_TIMER_DELAY = timedelta(seconds=1)
 """The longest delay of a timer that does not count as an outage."""
@@ -38,7 +39,7 @@ class Expiry(msgspec.Struct, frozen=True):
         """
         until = end_of(ttl)
         if not 0 <= grace <= MAX_TTL_S:
-            raise Rejected(f"grace must be between 0 and {MAX_TTL_S} seconds, got {grace}")
+            raise rejection(ErrorCode.INVALID_GRACE, MAX_TTL_S, grace)
         # An outage that ends just before `until` leaves no time to renew, but delays only an earlier timer.
         return cls(until, until - (until - now()) / 2 if grace else until, grace)
 

@@ -10,9 +10,10 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
-from bftkit import Index, Rejected, Table
+from bftkit import Index, Table
 from bftkit.batteries._expiry import Expiry
 from bftkit.batteries.ttl import end_of
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 MAX_WAITERS = 65_536
 """Maximum number of waiters in a cluster, for locks and for jobs separately.
@@ -47,7 +48,7 @@ WaiterTable = Annotated[Table[tuple[str, str], Waiter], Index("name", "state", "
 def require_claim(claim: float, ttl: float) -> None:
     """Raise Rejected unless a dead waiter with this claim time delays the others by at most its lease."""
     if not 0 <= claim <= ttl:
-        raise Rejected(f"claim must be between 0 and ttl ({ttl:g} s), got {claim}")
+        raise rejection(ErrorCode.INVALID_CLAIM, ttl, claim)
 
 
 class Waiters:

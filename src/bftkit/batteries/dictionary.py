@@ -5,9 +5,10 @@ from itertools import islice
 
 import msgspec
 
-from bftkit import Rejected, Replicated, Table, command, query
+from bftkit import Replicated, Table, command, query
 from bftkit.app.execution.blocks import active_limits
 from bftkit.batteries._expiry import Expiry
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 MAX_SCAN = 10_000
 """Maximum number of keys returned by one scan."""
@@ -138,7 +139,7 @@ class Dict(Replicated):
                 expired keys that are not deleted yet.
         """
         if not 0 <= limit <= MAX_SCAN:
-            raise Rejected(f"scan limit must be between 0 and {MAX_SCAN}, got {limit}")
+            raise rejection(ErrorCode.INVALID_SCAN_LIMIT, MAX_SCAN, limit)
         rows = self.entries.items(prefix=prefix, start=None if after is None else after + "\0")
         examined = islice(rows, limit + MAX_EXPIRED)
         found, room = dict[str, str](), active_limits().max_answer_bytes
@@ -146,10 +147,10 @@ class Dict(Replicated):
             # The node would refuse the answer too, but only after building all of it in memory.
             room -= len(key.encode()) + len(value.encode())
             if room < 0:
-                raise Rejected(f"the scan exceeds max_answer_bytes after {len(found):,} entries: use a lower limit")
+                raise rejection(ErrorCode.SCAN_TOO_LARGE, len(found))
             found[key] = value
         if len(found) < limit and next(rows, None) is not None:
-            raise Rejected("too many expired keys in the scanned range: retry when they have been deleted")
+            raise rejection(ErrorCode.TOO_MANY_EXPIRED)
         return found
 
     @query

@@ -2,8 +2,9 @@
 
 import msgspec
 
-from bftkit import Rejected, Replicated, Table, caller, command, genesis, query
+from bftkit import Replicated, Table, caller, command, genesis, query
 from bftkit.core.public_key import public_key_problem
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.wire.auth import verify
 
 MAX_OWNERS = 16
@@ -79,8 +80,8 @@ class Ledger(Replicated):
         Raises:
             Rejected: The public key is invalid.
         """
-        if issuer and (problem := public_key_problem(issuer)):
-            raise Rejected(problem)
+        if issuer and public_key_problem(issuer):
+            raise rejection(ErrorCode.INVALID_PUBLIC_KEY)
         self.issuer = issuer
 
     @command
@@ -96,16 +97,16 @@ class Ledger(Replicated):
             Rejected: The account already exists, or the owners or threshold are invalid.
         """
         if name in self.accounts:
-            raise Rejected(f"account {name} already exists")
+            raise rejection(ErrorCode.ACCOUNT_EXISTS, name)
         if len(set(owners)) < len(owners):
-            raise Rejected("duplicate owner: each public key may be listed only once")
+            raise rejection(ErrorCode.DUPLICATE_OWNER)
         if not 1 <= len(owners) <= MAX_OWNERS:
-            raise Rejected(f"number of owners must be between 1 and {MAX_OWNERS}, got {len(owners)}")
+            raise rejection(ErrorCode.INVALID_OWNER_COUNT, MAX_OWNERS, len(owners))
         if not 1 <= threshold <= len(owners):
-            raise Rejected(f"threshold must be between 1 and the number of owners ({len(owners)}), got {threshold}")
+            raise rejection(ErrorCode.INVALID_THRESHOLD, len(owners), threshold)
         for owner in owners:
-            if problem := public_key_problem(owner):
-                raise Rejected(problem)
+            if public_key_problem(owner):
+                raise rejection(ErrorCode.INVALID_PUBLIC_KEY)
         self.accounts[name] = Account(owners, threshold)
 
     @command
@@ -124,11 +125,9 @@ class Ledger(Replicated):
         """
         account = self._account(name)
         if self.issuer not in (b"", caller()):
-            raise Rejected("permission denied: only the issuer may create money")
+            raise rejection(ErrorCode.NOT_THE_ISSUER)
         if not 0 < amount <= MAX_SUPPLY - self.total:
-            raise Rejected(
-                f"amount must be between 1 and the unissued supply ({MAX_SUPPLY - self.total}), got {amount}"
-            )
+            raise rejection(ErrorCode.INVALID_ISSUE, MAX_SUPPLY - self.total, amount)
         self.issuer = caller()
         self.total += amount
         account.balance += amount
@@ -150,17 +149,15 @@ class Ledger(Replicated):
         """
         source, target = self._account(order.source), self._account(order.target)
         if order.issuer != self.issuer:
-            raise Rejected("issuer mismatch: the order is for another ledger")
+            raise rejection(ErrorCode.WRONG_LEDGER)
         if order.nonce != source.nonce:
-            raise Rejected(f"invalid nonce for account {order.source}: {order.nonce}; expected {source.nonce}")
+            raise rejection(ErrorCode.WRONG_ORDER_NONCE, order.source, order.nonce, source.nonce)
         if not 0 < order.amount <= source.balance:
-            raise Rejected(
-                f"amount must be between 1 and {order.source}'s balance ({source.balance}), got {order.amount}"
-            )
+            raise rejection(ErrorCode.INVALID_AMOUNT, order.source, source.balance, order.amount)
         statement = order.statement()
         signed = sum(verify(owner, statement, signatures.get(owner, b"")) for owner in source.owners)
         if signed < source.threshold:
-            raise Rejected(f"not enough owner signatures: expected {source.threshold}, got {signed}")
+            raise rejection(ErrorCode.TOO_FEW_SIGNATURES, source.threshold, signed)
         source.nonce += 1
         source.balance -= order.amount
         target.balance += order.amount
@@ -197,5 +194,5 @@ class Ledger(Replicated):
 
     def _account(self, name: str) -> Account:
         if name not in self.accounts:
-            raise Rejected(f"unknown account: {name}")
+            raise rejection(ErrorCode.UNKNOWN_ACCOUNT, name)
         return self.accounts[name]

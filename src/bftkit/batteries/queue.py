@@ -12,10 +12,11 @@ import anyio
 import msgspec
 from msgspec.structs import replace
 
-from bftkit import Index, Rejected, Replicated, Table, TypedCalls, command, next_number, now, query
+from bftkit import Index, Replicated, Table, TypedCalls, command, next_number, now, query
 from bftkit.batteries._expiry import Expiry
 from bftkit.batteries._waiters import Waiters, WaiterTable, require_claim
 from bftkit.batteries._waiting import RepeatedCalls, give_up, wait_for_turn
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -90,7 +91,7 @@ class Queue(Replicated):
         expiry, waiters = Expiry.after(ttl, grace), self._job_waiters(queue)
         require_claim(claim, ttl)
         if claim and not worker:
-            raise Rejected("missing worker: a call with a claim time must name its worker")
+            raise rejection(ErrorCode.MISSING_WORKER)
         # A block runs a bounded number of scheduled commands, so a job's timer may be late.
         if (late := self._earliest(queue, "taken")) is not None and late.due <= now():
             self.expire_job(late.number)

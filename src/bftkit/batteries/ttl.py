@@ -3,7 +3,8 @@
 from datetime import datetime, timedelta
 from math import ceil
 
-from bftkit import Rejected, now
+from bftkit import now
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 MAX_TTL_S = 10 * 365 * 86_400
 
@@ -21,5 +22,5 @@ def end_of(ttl: float) -> datetime:
         Rejected: `ttl` is out of range.
     """
     if not 0 < ttl <= MAX_TTL_S:
-        raise Rejected(f"time to live must be positive and at most {MAX_TTL_S} seconds, got {ttl}")
+        raise rejection(ErrorCode.INVALID_TTL, MAX_TTL_S, ttl)
     return now() + timedelta(milliseconds=ceil(ttl * 1_000))

@@ -21,6 +21,7 @@ from bftkit.app.execution.requests import (
     SessionOpened,
     SessionRefused,
     decode_result,
+    error_of,
 )
 from bftkit.core.bounds import Number
 from bftkit.core.ids import DECODE_ERRORS
@@ -28,7 +29,6 @@ from bftkit.errors import (
     Activity,
     ActivityCode,
     ClientError,
-    CommandFailed,
     MalformedMessage,
     NotReady,
     OutcomeUnknown,
@@ -75,7 +75,7 @@ def value_of(result: Result) -> bytes:
     """Unwrap the state machine's return value, or raise its failure as `Rejected` or `CommandFailed`."""
     if not isinstance(result, CommandFailure):
         return result
-    raise CommandFailed(result.kind, result.reason) if result.kind else Rejected(result.reason)
+    raise error_of(result)
 
 
 def answer_in(body: bytes) -> bytes:

@@ -170,15 +170,16 @@ class CommandDocument(msgspec.Struct, omit_defaults=True):
     """
 
 
-class EventDocument(msgspec.Struct):
-    """An event emitted by a command.
+class EventDocument(msgspec.Struct, omit_defaults=True):
+    """An event emitted by the command at index `command`, or by the hook or scheduled command named `hook`.
 
     `kind` is the event's class name, or empty for raw bytes.
     """
 
-    command: int
+    command: int | None
     kind: str
     data: Any
+    hook: str | None = None
 
 
 class BlockDocument(msgspec.Struct):
@@ -215,8 +216,8 @@ class BlockDocuments:
         with suppress(TypeError, *DECODE_ERRORS):
             if event.kind:
                 value = fill_defaults(decode_plain(event.data), decode_shape(event.shape))
-                return EventDocument(event.command, event.kind, value_as_json(value))
-        return EventDocument(event.command, event.kind, event.data)
+                return EventDocument(event.command, event.kind, value_as_json(value), event.hook)
+        return EventDocument(event.command, event.kind, event.data, event.hook)
 
     def command(
         self, schema: Schema | None, caller: bytes, command: bytes, result: bytes | CommandFailure

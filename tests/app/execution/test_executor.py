@@ -346,7 +346,7 @@ def test_a_snapshot_that_is_none_is_an_error_of_the_application(snapshot):
     [
         (failing, CommandFailure("ZeroDivisionError")),
         (lambda request: "text", CommandFailure("TypeError")),
-        (None, CommandFailure("", NO_QUERIES)),
+        (None, NO_QUERIES),
     ],
 )
 def test_what_a_query_raises_is_its_answer(query, failure):
@@ -501,7 +501,7 @@ def test_a_result_of_bytes_that_is_too_large_becomes_a_failure_with_size_and_lim
     runner.executor = Executor(runner.application, genesis_of(limits=limits), verify)
     (answer,) = runner.run(envelope(runner.session(), 1, [b"c"]))
     (failure,) = answer.reply.results
-    assert failure.kind == "ResultTooLarge"
+    assert failure.kind == "bftkit.result_dropped"
     assert f"{len(Loud().apply(b'c')):,} bytes, and the limit is 1,000" in failure.reason
     assert runner.application.commands == [b"c"]
 

@@ -7,11 +7,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from bftkit import EngineChoice, Member, Rejected, change_members, command, load_engine, members
+from bftkit import EngineChoice, ErrorCode, Member, Rejected, change_members, command, load_engine, members
 from bftkit.app.execution.executor import Executor
 from bftkit.app.execution.first_state import begin
-from bftkit.app.execution.governing import NOT_GOVERNED, GroupCalls, GroupView, in_group
-from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.execution.governing import GroupCalls, GroupView, in_group
 from bftkit.app.typed.machine import state_machine_of
 from bftkit.core.authority import Authority
 from bftkit.core.batch import make_batch
@@ -116,7 +115,7 @@ def test_requests_are_carried_out_in_their_order_and_new_members_learn_first():
         (([Member("n5", KEYS[0].public_key)], []), "key"),
         (([Member("n5", bytes(32))], []), "key"),
         (([Member("../n5", N5.public_key)], []), "name"),
-        (([], ["n" * 257]), "the maximum is 256"),
+        (([], ["n" * 257]), "invalid length"),
         (([N5], ["n0", "n1", "n2", "n3", "n4"]), "one member must stay"),
         (([N5], [], 0), "lasts"),
     ],
@@ -214,17 +213,17 @@ def test_only_a_new_admission_brings_back_a_removed_key():
 
 def test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated():
     group = Group(governing(7, min_faults=2))
-    assert "allow_downgrade" in str(group.call(Council.swap, RAFT))
-    assert "the genesis requires" in str(group.call(Council.change, [], ["n6"]))
+    assert "allow_downgrade" in group.call(Council.swap, RAFT).reason
+    assert "the genesis requires" in group.call(Council.change, [], ["n6"]).reason
 
 
 def test_a_request_is_checked_against_those_that_wait_and_only_so_many_wait():
     group = Group()
     group.call(Council.change, [], ["n4"])
-    assert "cannot tolerate a byzantine fault" in str(group.call(Council.change, [], ["n3"]))
+    assert "cannot tolerate a byzantine fault" in group.call(Council.change, [], ["n3"]).reason
     results = [group.call(Council.swap, replace(RAFT, version=str(number)), True) for number in range(MAX_REQUESTS)]
     assert results[:-1] == [None] * (MAX_REQUESTS - 1)
-    assert "too many pending" in str(results[-1])
+    assert "too many pending" in results[-1].reason
 
 
 def test_the_order_of_the_members_in_a_genesis_file_changes_no_request():
@@ -246,7 +245,7 @@ def test_a_command_that_raises_requests_nothing():
 def test_only_commands_of_an_application_that_may_govern_request_changes():
     assert Group().call(Council.meddle).kind == "RuntimeError"
     group = Group(genesis_of(5))
-    assert group.call(Council.change, [], ["n4"]) == group.call(Council.names) == CommandFailure("", NOT_GOVERNED)
+    assert group.call(Council.change, [], ["n4"]).code == group.call(Council.names).code == ErrorCode.NOT_GOVERNED
     assert Group(genesis_of(5), Journal()).executor.agenda is None
 
 
@@ -258,15 +257,14 @@ def test_a_request_lapses_with_its_change_and_the_next_one_is_checked_again():
     while group.executor.height < expires:
         assert group.outcomes == []
         group.block()
-    assert [outcome[:11] for outcome in group.outcomes] == ["the request", "3 members c"]
-    assert "expired" in group.outcomes[0]
+    assert group.outcomes == [ErrorCode.REQUEST_EXPIRED, ErrorCode.TOO_FEW_MEMBERS]
 
 
 def test_operators_can_cancel_a_request():
     group = Group()
     group.call(Council.change, [], ["n4"])
     group.order(CancelChange(0, group.change.digest(), UNSIGNED))
-    assert (group.outcomes, group.change) == (["the operators cancelled the request"], None)
+    assert (group.outcomes, group.change) == ([ErrorCode.REQUEST_CANCELLED], None)
 
 
 def test_a_request_for_exactly_the_cancelled_change_does_not_hold_up_others():
@@ -277,7 +275,7 @@ def test_a_request_for_exactly_the_cancelled_change_does_not_hold_up_others():
     group.call(Council.change, [], ["n4"], cancelled.expires - group.executor.height - 1)
     assert group.change == cancelled
     group.block()
-    assert (group.outcomes, group.change) == (["the operators cancelled the request"] * 2, None)
+    assert (group.outcomes, group.change) == ([ErrorCode.REQUEST_CANCELLED] * 2, None)
 
 
 def test_a_request_outlasts_a_change_of_the_operators():
@@ -331,7 +329,7 @@ def test_a_hook_that_raises_is_logged_and_not_called_again():
     group = Group(genesis_of(5))
     group.order(evidence_of(group.genesis, 1))
     group.order(evidence_of(group.genesis, 1))
-    assert [(failed.index, str(failed.error)) for failed in group.failed] == [(-2, NOT_GOVERNED)]
+    assert [(failed.index, str(failed.error)) for failed in group.failed] == [(-2, ErrorCode.NOT_GOVERNED.template)]
     assert (group.call(Council.count), group.call(Council.history)) == (None, ([], [("n1", 0)]))
 
 

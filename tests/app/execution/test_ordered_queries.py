@@ -135,7 +135,7 @@ def test_an_exception_in_a_query_is_its_answer(request_, kind):
 
 
 def test_a_state_machine_without_queries_says_so():
-    assert run(executor_of(Journal()), named(1)) == [ReadReply(named(1).nonce, 0, CommandFailure("", NO_QUERIES))]
+    assert run(executor_of(Journal()), named(1)) == [ReadReply(named(1).nonce, 0, NO_QUERIES)]
 
 
 def test_the_longest_answer_and_the_longest_question_are_answered():

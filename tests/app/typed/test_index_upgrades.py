@@ -105,7 +105,7 @@ def test_discarded_initial_rows_do_not_return_with_the_first_schema():
 
 def test_a_backfill_survives_writes_restarts_and_snapshots(short_steps):
     steady, restless = members = hosted(Indexed, Plain), hosted(Indexed, Plain)
-    assert "needs `bftkit cluster upgrade`" in repr(steady.call(Indexed.living_in, "Bern"))
+    assert "needs `bftkit cluster upgrade`" in str(steady.call(Indexed.living_in, "Bern"))
     assert steady.machine.pending_changes() == ["adds the index on users(city)"]
     for member in members:
         member.call(Indexed.move, 20, "x" * 100_000)
@@ -115,7 +115,7 @@ def test_a_backfill_survives_writes_restarts_and_snapshots(short_steps):
         restless.commit()
         restless.restart() if place % 2 else restless.install_snapshot(CountingDatabase())
         for member in members:
-            assert "users(city) is still being built" in repr(member.call(Indexed.living_in, "Bern"))
+            assert "users(city) is still being built" in str(member.call(Indexed.living_in, "Bern"))
             assert member.machine.next_due_ms() == 0
             assert member.call(*call) is None
     assert restless.machine.next_due_ms() is None
@@ -163,7 +163,7 @@ def test_a_retired_table_keeps_its_index_while_it_has_rows():
     assert len(member.call(Indexed.living_in, "Bern")) == 30
     member.call(Indexed.leave, None)
     activate(member, retiring)
-    assert "RuntimeError" in repr(member.call(Indexed.move, 1, "Chur"))
+    assert "RuntimeError" in str(member.call(Indexed.move, 1, "Chur"))
     assert entries(member) == []
 
 
@@ -173,7 +173,7 @@ def test_an_existing_table_can_lose_a_unique_index_but_not_gain_one():
         found = schema.differences(*(interface_of(each).program.schema for each in (old, unique)))
         assert "export the data and import it" in "".join(found)
     member = hosted(relaxed, unique)
-    assert "duplicate value" in repr(member.call(relaxed.move, 1, "Bern"))
+    assert "duplicate value" in str(member.call(relaxed.move, 1, "Bern"))
     activate(member, relaxed)
     member.call(relaxed.move, 1, "Bern")
     assert member.call(relaxed.living_in, "Bern") == [0, 1]

@@ -250,7 +250,7 @@ def test_the_work_of_a_loop_of_changes_and_lookups_is_linear(is_command):
 )
 def test_a_duplicate_rejects_the_command_and_changes_nothing(change):
     club, untouched = (club_of()(users={1: User("ann"), 2: User(), 3: User()}) for _ in range(2))
-    with pytest.raises(Rejected, match=r"duplicate value in the unique index on users\(email\): users\[[356]\]"):
+    with pytest.raises(Rejected, match=r"duplicate value in the unique index on users\(email\)"):
         club.run(lambda users: (users.pop(2), change(users), users.filter(age=0).first()))
     assert TypedMachine(club).state_root() == TypedMachine(untouched).state_root()
 

@@ -14,7 +14,7 @@ MUTANTS = (
         "blocks: a full block refuses the events of hooks",
         "The events of other calls make no timer or hook fail.",
         "bftkit.app.execution.events:BlockEvents.add",
-        rewriting(" and event.command >= 0", ""),
+        rewriting(" and index >= 0", ""),
         _FULL,
     ),
     Mutant(

@@ -407,7 +407,7 @@ MUTANTS = (
     Mutant(
         "change: a downgrade needs no consent",
         "A group that survives liars becomes one that does not, and nobody has said so.",
-        "bftkit.protocol.reconfig.change:_faults_problem",
+        "bftkit.protocol.reconfig.change:faults_error",
         doing_nothing,
         (DirectCheck(_look_at_downgrades),),
     ),

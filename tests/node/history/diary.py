@@ -64,7 +64,7 @@ def chain_of(count: int, word: bytes = b"true", padding: int = 0) -> list[tuple[
     """Return blocks from height 1 on, each with one event: the word and its height."""
     blocks, parent = [], b""
     for height in range(1, count + 1):
-        body = canonical(BlockBody((), (), (), (), [BlockEvent(-1, "", b"%s %d" % (word, height) + bytes(padding))]))
+        body = canonical(BlockBody((), (), (), (), [BlockEvent(None, "", b"%s %d" % (word, height) + bytes(padding))]))
         summary = BlockSummary(BlockHeader(height, height, parent, "n0"), sha256(body).digest(), len(body))
         blocks.append((summary, body))
         parent = summary.hash

@@ -16,11 +16,11 @@ from msgspec import Meta
 from bftkit.app.execution.events import BlockEvent, BlockEvents
 from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.core.batch import MAX_TIME_MS, CommittedBatch, TimeMs
-from bftkit.core.bounds import Digest, Name, Number, OptionalDigest, Payload, PublicKey
+from bftkit.core.bounds import Digest, LongText, Name, Number, OptionalDigest, Payload, PublicKey
 from bftkit.core.checkpoint import GENERATION_SPAN, generation_of
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
-from bftkit.errors import Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
 UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -78,12 +78,8 @@ class BlockBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     """Each client's public key, paired with the number of consecutive commands from that client."""
     commands: Annotated[Sequence[Payload], _ENTRIES]
     results: Annotated[Sequence[Result], _ENTRIES]
-    hook_failures: Annotated[Sequence[CommandFailure], _ENTRIES]
-    """Failures of the block's hooks.
-
-    Successful hooks are not recorded, so a newer program can add a hook that does nothing until its version is active
-    without changing block hashes.
-    """
+    hook_failures: Annotated[Sequence[tuple[LongText, CommandFailure]], _ENTRIES]
+    """The name and the failure of each hook and scheduled command that failed."""
     events: Annotated[Sequence[BlockEvent], _ENTRIES]
     transactions: Annotated[Sequence[Number], _ENTRIES] = ()
     """The indexes of the commands that were executed as signed transactions."""
@@ -146,7 +142,10 @@ class BlockKeeper(Protocol):
 
 
 def block_body(
-    batch: CommittedBatch, results: Sequence[Result], failures: Sequence[CommandFailure], emitted: BlockEvents
+    batch: CommittedBatch,
+    results: Sequence[Result],
+    failures: Sequence[tuple[str, CommandFailure]],
+    emitted: BlockEvents,
 ) -> bytes:
     """Encode the body of an executed block, including the hook failures in `failures`."""
     return canonical(BlockBody(batch.clients, batch.commands, results, failures, emitted.events, emitted.transactions))
@@ -265,7 +264,7 @@ def _current() -> tuple[BlockHeader, Any, Limits]:
 def require_time(limits: Limits) -> None:
     """Raise Rejected if a cluster with these limits has no agreed time."""
     if not limits.clock_ms:
-        raise Rejected("agreed time is disabled: clock_ms is 0; set this limit to a positive value")
+        raise rejection(ErrorCode.NO_AGREED_TIME)
 
 
 def now() -> datetime:

@@ -10,8 +10,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from bftkit.core.bounds import Integer
-from bftkit.errors import Rejected
+from bftkit.core.bounds import Number
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 CALL_EVENT_BYTES = 1024 * 1024
 """Maximum total size of the events that one command or hook may emit."""
@@ -22,17 +22,14 @@ At this limit, client commands that emit are rejected and remaining scheduled co
 running hook or scheduled command is exempt: it is never retried, so clients must not be able to make it fail.
 """
 EVENT_OVERHEAD_BYTES = 32
-"""Bytes charged for each event in addition to its kind, data and shape."""
+"""Bytes charged for each event in addition to its kind, data, shape and hook."""
 
 
 class BlockEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """An encoded event that a command or hook passed to `emit`."""
 
-    command: Integer
-    """Index of the emitting command within its block.
-
-    Hooks and scheduled commands count down from -1.
-    """
+    command: Number | None
+    """Index of the emitting command within its block, or None for a hook or a scheduled command."""
     kind: Annotated[str, Meta(max_length=CALL_EVENT_BYTES)]
     """Name of the event's class, or an empty string for a raw bytes event."""
     data: Annotated[bytes, Meta(max_length=CALL_EVENT_BYTES)]
@@ -42,6 +39,8 @@ class BlockEvent(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     A block body stores it only with the first event of each kind.
     """
+    hook: Annotated[str, Meta(max_length=CALL_EVENT_BYTES)] | None = None
+    """Name of the emitting hook or scheduled command, or None for a client's command."""
 
 
 def with_shapes(events: Iterable[BlockEvent]) -> list[BlockEvent]:
@@ -60,7 +59,11 @@ class BlockEvents:
             running: Returns the index of the command or hook that is being executed.
         """
         self._running = running
+        self.hook: str = ""
+        """The name of the running hook, if the running index is negative."""
         self.events: list[BlockEvent] = []
+        self._indexes: list[int] = []
+        """The index of the call that emitted each event."""
         self.transactions: list[int] = []
         self._described: set[str] = set()
         self._bytes = 0
@@ -77,7 +80,7 @@ class BlockEvents:
         A relay or another client could otherwise fill a block to make the command fail permanently.
         """
         if self._bytes + CALL_EVENT_BYTES > BLOCK_EVENT_BYTES:
-            raise Rejected("the block has no room for more events; send the call again")
+            raise rejection(ErrorCode.BLOCK_FULL, BLOCK_EVENT_BYTES)
 
     def begin_transaction(self) -> None:
         """Mark the running command as a signed transaction whose outcome is final."""
@@ -89,29 +92,27 @@ class BlockEvents:
         Raises:
             Rejected: The event would exceed a size limit.
         """
-        event = BlockEvent(self._running(), kind, data, b"" if kind in self._described else shape)
-        if event.command != self._call:
-            self._call, self._bytes_before_call = event.command, self._bytes
+        index = self._running()
+        command, hook = (None, self.hook) if index < 0 else (index, None)
+        event = BlockEvent(command, kind, data, b"" if kind in self._described else shape, hook)
+        if index != self._call:
+            self._call, self._bytes_before_call = index, self._bytes
         total = self._bytes + _size_of(event)
         if total - self._bytes_before_call > CALL_EVENT_BYTES:
-            raise Rejected(
-                f"event size limit exceeded: the events of one call exceed {CALL_EVENT_BYTES:,} bytes; emit fewer or "
-                "smaller events"
-            )
-        if total > BLOCK_EVENT_BYTES and event.command >= 0:
-            raise Rejected(
-                f"event size limit exceeded: the events of one block exceed {BLOCK_EVENT_BYTES:,} bytes; submit the "
-                "command again"
-            )
+            raise rejection(ErrorCode.EVENTS_TOO_LARGE, CALL_EVENT_BYTES)
+        if total > BLOCK_EVENT_BYTES and index >= 0:
+            raise rejection(ErrorCode.BLOCK_FULL, BLOCK_EVENT_BYTES)
         self.events.append(event)
+        self._indexes.append(index)
         self._described.add(kind)
         self._bytes = total
 
     def undo(self, index: int) -> None:
         """Discard the events of the failed call at `index`."""
-        events = self.events
+        events, indexes = self.events, self._indexes
         # If `apply_batch` raises after yielding its last result, the failure is attributed to its last command.
-        while events and (events[-1].command == index or events[-1].command > index >= 0):
+        while events and (indexes[-1] == index or indexes[-1] > index >= 0):
+            indexes.pop()
             self._bytes -= _size_of(event := events.pop())
             if event.shape:
                 self._described.remove(event.kind)
@@ -119,7 +120,7 @@ class BlockEvents:
 
 
 def _size_of(event: BlockEvent) -> int:
-    return len(event.kind) + len(event.data) + len(event.shape) + EVENT_OVERHEAD_BYTES
+    return len(event.kind) + len(event.data) + len(event.shape) + len(event.hook or "") + EVENT_OVERHEAD_BYTES
 
 
 current_events: ContextVar[BlockEvents | None] = ContextVar("bftkit_events", default=None)

@@ -14,6 +14,7 @@ from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member, sorted_by_name
 from bftkit.errors import Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.reconfig.admission import admission_problem
 from bftkit.protocol.reconfig.change import Change
 from bftkit.protocol.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, ProposeChange, ReportEvidence
@@ -33,11 +34,6 @@ LASTS = 100_000
 
 MAX_LASTS = 10**12
 """Maximum lifetime of a reconfiguration step (the `lasts` argument), in heights."""
-
-NOT_GOVERNED = (
-    "the application may not govern this group: set application_governs = true in the [cluster] section of the "
-    "genesis file"
-)
 
 
 class Evidence(msgspec.Struct, frozen=True):
@@ -95,15 +91,15 @@ class GroupCalls:
         """
         waiting = self.view.requests + self.requests
         if len(waiting) >= MAX_REQUESTS:
-            raise Rejected(f"too many pending reconfiguration requests (limit: {MAX_REQUESTS}); try again later")
+            raise rejection(ErrorCode.TOO_MANY_REQUESTS, MAX_REQUESTS)
         for earlier in waiting:
             config = config_with(config, earlier)
         next_step(config, request, self.height)
         if len(config.authorities) > 1 and (verify := self.view.verify) is not None:
             for member in request.add:
                 admission = admissions.get(member.name, b"")
-                if problem := admission_problem(config, self.view.removals, member, admission, self.time_ms, verify):
-                    raise Rejected(problem)
+                if code := admission_problem(config, self.view.removals, member, admission, self.time_ms, verify):
+                    raise rejection(code, member.name, member.authority)
         self.made.append((index, request))
 
     def undo(self, index: int) -> None:
@@ -219,7 +215,7 @@ def change_engine(engine: EngineChoice, *, allow_downgrade: bool = False, lasts:
 def _config() -> EpochConfig:
     config = current_config.get()
     if config is None:
-        raise Rejected(NOT_GOVERNED)
+        raise rejection(ErrorCode.NOT_GOVERNED)
     return config
 
 
@@ -227,15 +223,15 @@ def _request(request: RequestedChange, admissions: Mapping[str, bytes]) -> None:
     config, runner = _config(), current_runner.get()
     if runner is None or runner.group_calls is None or runner.running is None:
         raise RuntimeError("cannot request a reconfiguration outside a command or a hook")
-    if problem := bounds_problem(request):
-        raise Rejected(problem)
+    if bounds_problem(request):
+        raise rejection(ErrorCode.REQUEST_OUT_OF_BOUNDS)
     try:
         # Struct constructors do not validate types, and an ill-typed value would make snapshots undecodable.
         request = msgspec.msgpack.decode(canonical(request), type=RequestedChange)
     except (msgspec.MsgspecError, OverflowError, UnicodeError) as error:
         raise TypeError(f"malformed reconfiguration request: {error}") from error
     if not 1 <= request.lasts <= MAX_LASTS:
-        raise Rejected(f"`lasts` must be between 1 and {MAX_LASTS:,} heights, got {request.lasts}")
+        raise rejection(ErrorCode.INVALID_LASTS, MAX_LASTS, request.lasts)
     if len(config.authorities) == 1:
         only = config.authorities[0].name
         request = replace(request, add=tuple(replace(each, authority=each.authority or only) for each in request.add))
@@ -304,9 +300,7 @@ class GovernedBlock:
             return is_expelled or (len(after.authorities) > 1 and member.public_key in gone)
 
         void = [each for each in self._requests if any(map(is_void, each.add))]
-        self._outcomes += [
-            ChangeOutcome(each, "a key or its authority was removed after its admission") for each in void
-        ]
+        self._outcomes += [ChangeOutcome(each, ErrorCode.VOID_ADMISSION.value) for each in void]
         self._requests = tuple(each for each in self._requests if each not in void)
 
     def _follow(self, change: Change, before: ChangeState, log: ChangeStateMachine, command: AnyControl | None) -> None:
@@ -317,15 +311,15 @@ class GovernedBlock:
         if log.open is not None and log.open.change == change:
             return
         if self._height >= change.expires:
-            self._finish("the request expired before enough members were ready")
+            self._finish(ErrorCode.REQUEST_EXPIRED)
         elif log.state.over and log.is_closed(change.digest()):
             if isinstance(command, ProposeChange) and before.open is not None:
                 self._change = None  # the operators' change takes precedence; the next attempt has another digest
             else:
-                self._finish("the operators cancelled the request")
+                self._finish(ErrorCode.REQUEST_CANCELLED)
 
-    def _finish(self, problem: str | None) -> None:
-        self._outcomes.append(ChangeOutcome(self._requests[0], problem))
+    def _finish(self, problem: ErrorCode | None) -> None:
+        self._outcomes.append(ChangeOutcome(self._requests[0], None if problem is None else problem.value))
         self._requests, self._change = self._requests[1:], None
 
     def _begin_step(self) -> None:
@@ -333,7 +327,7 @@ class GovernedBlock:
             try:
                 self._change = next_step(self._config, self._requests[0], self._height)
             except Rejected as refusal:  # an earlier request has failed, or operators have changed the group
-                self._finish(refusal.reason)
+                self._finish(ErrorCode(refusal.code))
 
     def finish(self, after: ChangeState, calls: GroupCalls | None) -> ChangeState:
         """Return a copy of the `after` state, extended with the requests made in this block."""

@@ -9,8 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from bftkit.app.execution.blocks import milliseconds_of
-from bftkit.app.execution.governing import Evidence, GroupView
-from bftkit.protocol.reconfig.governance import ChangeOutcome
+from bftkit.app.execution.governing import GroupView
 
 AT_ONCE = 0
 """The due time of work that needs a block but no agreed time."""
@@ -20,9 +19,11 @@ RETRY_MS = 1_000
 
 
 class Hook(NamedTuple):
-    """A hook or scheduled command that is ready to run."""
+    """A hook or scheduled command."""
 
-    call: Callable[[], object]
+    name: str
+    """Identifies the hook's events and its failure in the block, such as "bank.settle"."""
+    call: Callable[..., object]
     client: bytes | None = None
     """The key that `caller()` returns during the call, or None if there is no caller."""
 
@@ -41,13 +42,13 @@ class BlockHooks(Protocol):
         ...
 
     @property
-    def on_change(self) -> Sequence[Callable[[ChangeOutcome], object]]:
-        """The callbacks that receive the outcome of each reconfiguration request."""
+    def on_change(self) -> Sequence[Hook]:
+        """The hooks that receive the outcome of each reconfiguration request."""
         ...
 
     @property
-    def on_evidence(self) -> Sequence[Callable[[Evidence], object]]:
-        """The callbacks that receive evidence of equivocation."""
+    def on_evidence(self) -> Sequence[Hook]:
+        """The hooks that receive evidence of equivocation."""
         ...
 
     def next_due_ms(self) -> int | None:
@@ -69,9 +70,9 @@ class BlockHooks(Protocol):
 def group_hooks(hooks: BlockHooks, group: GroupView) -> Iterator[Hook]:
     """Yield the `on_change` and `on_evidence` calls, which run first in a block."""
     for outcome in group.outcomes:
-        yield from (Hook(partial(call, outcome)) for call in hooks.on_change)
+        yield from (Hook(hook.name, partial(hook.call, outcome)) for hook in hooks.on_change)
     if group.evidence is not None:
-        yield from (Hook(partial(call, group.evidence)) for call in hooks.on_evidence)
+        yield from (Hook(hook.name, partial(hook.call, group.evidence)) for hook in hooks.on_evidence)
 
 
 class BytesHooks:
@@ -82,9 +83,9 @@ class BytesHooks:
     def __init__(self, machine: Any) -> None:
         self._machine = machine
         self._next_due: Callable[[], datetime | None] | None = getattr(machine, "next_due", None)
-        self.at_end: Sequence[Hook] = (Hook(machine.end_of_block),) if hasattr(machine, "end_of_block") else ()
-        self.on_change: Sequence[Callable[[ChangeOutcome], object]] = _methods(machine, "on_change")
-        self.on_evidence: Sequence[Callable[[Evidence], object]] = _methods(machine, "on_evidence")
+        self.at_end: Sequence[Hook] = _methods(machine, "end_of_block")
+        self.on_change: Sequence[Hook] = _methods(machine, "on_change")
+        self.on_evidence: Sequence[Hook] = _methods(machine, "on_evidence")
         self._not_before_ms = 0
         """Earliest time at which this replica requests a block after a timer failure.
 
@@ -105,7 +106,7 @@ class BytesHooks:
 
     def due(self, time_ms: int) -> Iterable[Hook]:
         """Return a hook that calls `on_time` if the time from `next_due` has been reached."""
-        return () if self._next_due is None else (Hook(lambda: self._fire(time_ms)),)
+        return () if self._next_due is None else (Hook("on_time", lambda: self._fire(time_ms)),)
 
     def after_commands(self) -> None:
         """Do nothing, because the library stores no data in a bytes state machine."""
@@ -118,5 +119,5 @@ class BytesHooks:
             self._not_before_ms = 0
 
 
-def _methods(machine: Any, name: str) -> tuple[Any, ...]:
-    return (getattr(machine, name),) if hasattr(machine, name) else ()
+def _methods(machine: Any, name: str) -> tuple[Hook, ...]:
+    return (Hook(name, getattr(machine, name)),) if hasattr(machine, name) else ()

@@ -18,11 +18,13 @@ from msgspec import Meta
 
 from bftkit.core.authority import Grant
 from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, TimeMs, cost_us, full_us
-from bftkit.core.bounds import MAX_RESULT_BYTES, Number, Payload, PublicKey, Signature, Text, clipped
+from bftkit.core.bounds import MAX_RESULT_BYTES, Name, Number, Payload, PublicKey, Signature, Text, clipped
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, canonical
 from bftkit.core.limits import excess
 from bftkit.core.statement import PrivateKey, SignedBytes
+from bftkit.errors import LIBRARY_CODES, CommandFailed, Rejected
+from bftkit.protocol.error_codes import Parameters, message_of
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
 NONCE_BYTES = 16
@@ -33,6 +35,9 @@ LAST_SEQUENCE = LARGEST_NUMBER // 2
 
 The limit ensures that all sequence numbers in the envelope fit in a `Number`.
 """
+
+MAX_CODES = 8
+"""Maximum number of codes in a `CommandFailure`."""
 
 Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 Commands = Annotated[list[Payload], Meta(max_length=MAX_ENVELOPE_COMMANDS)]
@@ -269,21 +274,50 @@ class SessionClosed(ReplyMessage, frozen=True, tag=5):
 
 
 class CommandFailure(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The result of a command or query that raised an exception."""
+    """The result of a command or query that returned no value.
+
+    Branch on `code`, and display `reason`. Blocks hash the fields, so they never contain a message of the library.
+    """
 
     kind: Text
-    """Name of the exception's type, or empty for `Rejected`."""
-    reason: Text = ""
-    """The message of a `Rejected` exception, or a description of the size limit that the result exceeded."""
+    """The `CommandFailed.kind` of an unexpected exception, or empty for `Rejected`."""
+    text: Text = ""
+    """The reason that the application passed to `Rejected`."""
+    codes: Annotated[tuple[Name, ...], Meta(max_length=MAX_CODES)] = ()
+    """The codes of a rejection, the most specific first."""
+    parameters: Parameters = ()
+    """The names and numbers in the message of an `ErrorCode`."""
 
     @property
     def exception(self) -> str:
-        """Return the name of the exception's type."""
+        """Return the name of the exception's type, which is "Rejected" for all rejections."""
         return self.kind or "Rejected"
+
+    @property
+    def code(self) -> str:
+        """Return the `Rejected.code` or the `CommandFailed.kind` that the caller receives."""
+        return self.codes[0] if self.codes else self.exception
+
+    @property
+    def reason(self) -> str:
+        """Return the human-readable explanation, which is empty for an unexpected exception."""
+        return message_of(self.code, self.parameters) if self.code.startswith(LIBRARY_CODES) else self.text
+
+    def __str__(self) -> str:
+        return f"{self.code}: {self.reason}" if self.reason else self.code
 
     def __len__(self) -> int:
         """Return an upper bound on the encoded size, for the session's result budget."""
-        return 4 * (len(self.kind) + len(self.reason)) + 8
+        return sum(4 * len(each) + 3 for each in (self.kind, self.text, *self.codes, *self.parameters)) + 3
+
+
+def error_of(failure: CommandFailure) -> Rejected | CommandFailed:
+    """Return the exception that reports a failure to the caller."""
+    if failure.kind:
+        return CommandFailed(failure.kind, failure.reason)
+    error = Rejected(failure.reason)
+    error.code, error.parameters = failure.code, failure.parameters
+    return error
 
 
 Result = Annotated[bytes, Meta(max_length=MAX_RESULT_BYTES)] | CommandFailure

@@ -28,9 +28,9 @@ from bftkit.app.execution.state_machine import CHECK_METHODS, SCHEMA_QUERY, sche
 from bftkit.core.batch import CommittedBatch
 from bftkit.core.bounds import clipped
 from bftkit.core.epoch import EpochConfig, Limits
-from bftkit.core.limits import excess
 from bftkit.core.skip import skip_advice
-from bftkit.errors import ApplicationError, Rejected
+from bftkit.errors import LIBRARY_CODES, ApplicationError, Rejected
+from bftkit.protocol.error_codes import MAX_PARAMETERS, ErrorCode, is_replicated, parameters_of, restore_message
 from bftkit.protocol.state.rows import QueryInterrupted, RunningQuery, StateFailure
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
@@ -50,7 +50,7 @@ MAX_APPLY_BATCH = 256
 This bounds the cost of copying the remainder after a failure.
 """
 
-NO_QUERIES = "the state machine does not support queries"
+NO_QUERIES = CommandFailure("", codes=(ErrorCode.NO_QUERIES.value,))
 
 HEADROOM = 850
 """Number of stack frames available to the state machine before Python raises RecursionError."""
@@ -82,10 +82,10 @@ _DECIMALS = Context(
 _NO_GROUP = nullcontext()
 _LABEL_BYTES = len(TRANSACTION_LABEL)
 
-SKIPPED = CommandFailure("Skipped")
+SKIPPED = CommandFailure(ErrorCode.SKIPPED.value)
 """The result of a command that the operators have excluded with the `skip` setting."""
 
-INTERRUPTED = CommandFailure(QueryInterrupted.__name__)
+INTERRUPTED = CommandFailure(ErrorCode.QUERY_INTERRUPTED.value)
 """The result of a query that the node has interrupted."""
 
 
@@ -162,8 +162,8 @@ class CommandRunner:
         """Whether no further query should begin, because they have delayed commands for too long."""
         self.hooks_run: int = 0
         """Number of hooks and scheduled commands run in the last block."""
-        self.hook_failures: list[CommandFailure] = []
-        """Failures of the hooks and scheduled commands in the last block."""
+        self.hook_failures: list[tuple[str, CommandFailure]] = []
+        """The name and the failure of each hook and scheduled command that failed in the last block."""
         self._hook: int | None = None
         """Index of the hook that is being executed."""
         self.emitted: BlockEvents = BlockEvents(self._running_index)
@@ -266,9 +266,9 @@ class CommandRunner:
 
     def _run_hook(self, hook: Hook, height: int, version: int, limits: Limits) -> None:
         self.hooks_run += 1
-        index = -self.hooks_run
+        index, self.emitted.hook = -self.hooks_run, hook.name
         if (height, index) in self.skip:
-            self.hook_failures.append(SKIPPED)
+            self.hook_failures.append((hook.name, SKIPPED))
             return
         set_context(CommandContext(hook.client, version, limits))
         self._hook, began = index, self.timer() if self.timer else 0
@@ -276,7 +276,7 @@ class CommandRunner:
             with localcontext(_DECIMALS):
                 hook.call()
         except BaseException as error:
-            self.hook_failures.append(self._failure(error, height, index))
+            self.hook_failures.append((hook.name, self._failure(error, height, index)))
         finally:
             self._hook = None
             if self.timer:
@@ -363,6 +363,7 @@ class CommandRunner:
             self.group_calls.undo(index)
         # No client receives a hook's rejection, so log it.
         if index < 0 or not isinstance(error, Rejected):
+            restore_message(error)
             self._report(FailedCall(height, index, error))
         return failure_of(error)
 
@@ -380,7 +381,7 @@ class CommandRunner:
             return b""
         query = getattr(self._machine, "query", None)
         if query is None:
-            return CommandFailure("", NO_QUERIES)
+            return NO_QUERIES
         if request[:_LABEL_BYTES] == TRANSACTION_LABEL and schema_of(self._machine) is not None:
             query = self._check_transaction
         # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
@@ -438,8 +439,8 @@ def _within_limit(result: Result, limits: Limits) -> Result:
     """
     if isinstance(result, CommandFailure):
         return result
-    problem = excess("its result", len(result), limits, "max_result_bytes")
-    return CommandFailure("ResultTooLarge", f"the command was executed, but {problem}")
+    sizes = parameters_of(len(result), limits.max_result_bytes)
+    return CommandFailure(ErrorCode.RESULT_DROPPED.value, parameters=sizes)
 
 
 def is_local(error: BaseException) -> bool:
@@ -461,6 +462,8 @@ def is_local(error: BaseException) -> bool:
 def failure_of(error: BaseException) -> CommandFailure:
     """Convert an exception into a result that is identical on every replica."""
     # Omit the message, which may contain a memory address or depend on set order.
+    if type(error) is Rejected and isinstance(error.code, str) and error.code.startswith(LIBRARY_CODES):
+        return CommandFailure("", "", parameters_of(error.code), parameters_of(*error.parameters[:MAX_PARAMETERS]))
     if isinstance(error, Rejected):
         try:
             reason = error.reason
@@ -528,7 +531,14 @@ def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
         raise ApplicationError(
             f"sys.getrecursionlimit() must be at most {HIGHEST_LIMIT:,} to run a node, got {sys.getrecursionlimit():,}"
         )
-    return _descend(calls, function, argument)
+    token = is_replicated.set(True)
+    try:
+        return _descend(calls, function, argument)
+    except Rejected as error:
+        restore_message(error)
+        raise
+    finally:
+        is_replicated.reset(token)
 
 
 def near_fixed_depth(function: Callable[[A], T], argument: A, room: int = WRAPPER_FRAMES) -> T:

@@ -46,17 +46,12 @@ ReadRow = Callable[[bytes], bytes | None]
 class Calls:
     """A decoder for calls to either the commands or the queries of a schema."""
 
-    def __init__(self, name: str, procedures: Iterable[Procedure], kind: str) -> None:
+    def __init__(self, procedures: Iterable[Procedure], kind: str) -> None:
         self.procedures: list[Procedure] = [each for each in procedures if each.schema.kind == kind]
         self.open: dict[str, Procedure] = {
             each.name: each for each in self.procedures if each.is_open and not each.is_internal
         }
         """The commands that a signed transaction can call, by name."""
-        self.problem: str = f"{name} has no such {kind}, or it takes other arguments"
-        """The rejection reason for an undecodable call.
-
-        It is independent of the Python and msgspec versions.
-        """
         self._by_type: dict[Any, Procedure] = {}
         self._after_scan: dict[Procedure, Callable[[bytes], Any]] = {}
         """Decoders for calls with untyped arguments, of which `_decode` reads only the method name."""
@@ -152,7 +147,7 @@ class Program:
             kind: (codec.restricted(shape), canonical(shape)) if (shape := schema.events.get(kind.__name__)) else None
             for kind, codec in self._events.items()
         }
-        return Binding(schema, Calls(self.name, known, "command"), Calls(self.name, known, "query"), events)
+        return Binding(schema, Calls(known, "command"), Calls(known, "query"), events)
 
     def require_compatible(self, procedure: Procedure) -> None:
         """Raise Rejected if `procedure` is incompatible with this program's method of the same name."""

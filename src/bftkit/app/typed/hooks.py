@@ -68,8 +68,8 @@ def on_evidence(method: E) -> E:
     return method
 
 
-def marked_hooks(owner: type, mark: str) -> Iterator[Callable[..., None]]:
-    """Yield a class's hooks of one kind in name order.
+def marked_hooks(owner: type, mark: str) -> Iterator[tuple[str, Callable[..., None]]]:
+    """Yield a class's hooks of one kind with their names, in name order.
 
     Raises:
         ConfigurationError: A signature is invalid.
@@ -80,4 +80,4 @@ def marked_hooks(owner: type, mark: str) -> Iterator[Callable[..., None]]:
             is_ordinary = not (inspect.iscoroutinefunction(method) or inspect.isgeneratorfunction(method))
             if not is_ordinary or len(inspect.signature(method).parameters) != count:
                 raise ConfigurationError(f"{owner.__name__}.{name} must be an ordinary method that takes {takes}")
-            yield method
+            yield name, method

@@ -30,6 +30,7 @@ from bftkit.app.typed.timers import LIBRARY_FIELDS, Timers
 from bftkit.app.typed.transaction import STATE, ObjectState, ReportLargeField
 from bftkit.app.typed.values import ValueCodec
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.state.rows import Rows, StateFailure
 from bftkit.protocol.state.stream import Trees, whole_stream
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
@@ -77,8 +78,8 @@ class Interface:
         self.program: Program = Program(self.name, self.fields, procedures, prefixes, self.events)
         self.commands: Calls = self.program.own.commands
         self.queries: Calls = self.program.own.queries
-        self.hooks: dict[str, list[tuple[Part, Callable[..., None]]]] = {
-            mark: [(part, hook) for part in self.parts for hook in marked_hooks(part.owner, mark)]
+        self.hooks: dict[str, list[tuple[Part, str, Callable[..., None]]]] = {
+            mark: [(part, *hook) for part in self.parts for hook in marked_hooks(part.owner, mark)]
             for mark in (END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE)
         }
         self.genesis: list[tuple[Part, GenesisMethod]] = [
@@ -234,15 +235,15 @@ class TypedMachine:
     @property
     def at_end(self) -> list[Hook]:
         """Return the `@end_of_block` hooks."""
-        return list(map(Hook, self._hooks(END_OF_BLOCK))) if self.interface.hooks[END_OF_BLOCK] else []
+        return self._hooks(END_OF_BLOCK) if self.interface.hooks[END_OF_BLOCK] else []
 
     @property
-    def on_change(self) -> list[Callable[..., None]]:
+    def on_change(self) -> list[Hook]:
         """Return the `@on_change` hooks."""
         return self._hooks(ON_CHANGE)
 
     @property
-    def on_evidence(self) -> list[Callable[..., None]]:
+    def on_evidence(self) -> list[Hook]:
         """Return the `@on_evidence` hooks."""
         return self._hooks(ON_EVIDENCE)
 
@@ -279,7 +280,7 @@ class TypedMachine:
             version, self._state.limits = context.application_version, context.limits
         if procedure is None or procedure.is_internal or (version is not None and procedure.since > version):
             # A program that does not know the command yet must give the same answer as one that does.
-            raise Rejected(commands.problem if version is None else f"version {version} of {commands.problem}")
+            raise rejection(ErrorCode.NO_SUCH_COMMAND, self.interface.name, version or self.application_version)
         if keyed is not None:
             admit = partial(self._run_checks, procedure, call) if procedure.name in self.interface.checks else None
             claim = keyed.claim(caller())
@@ -311,7 +312,7 @@ class TypedMachine:
         if procedure is None or procedure.is_internal:
             if request.startswith(TRANSACTION_LABEL):
                 return self._check_transaction(request, binding.commands)
-            raise Rejected(self.interface.queries.problem)
+            raise rejection(ErrorCode.NO_SUCH_QUERY, self.interface.name)
         return self._run(procedure, arguments)
 
     def _check_transaction(self, transaction: bytes, commands: Calls) -> bytes:
@@ -354,7 +355,8 @@ class TypedMachine:
         due_ms = self.timers.next_due_ms()
         if due_ms is None or due_ms > time_ms:
             return ()
-        return (Hook(partial(self._run_scheduled, each.call), each.client) for each in self.timers.take_due(time_ms))
+        timers = self.timers.take_due(time_ms)
+        return (Hook(each.name, partial(self._run_scheduled, each.call), each.client) for each in timers)
 
     def after_commands(self) -> None:
         """Store the block's replay records (see `BlockHooks`)."""
@@ -363,18 +365,17 @@ class TypedMachine:
     def _run_scheduled(self, call: bytes) -> None:
         procedure, arguments = self._find_command(call)
         if procedure is None:
-            raise Rejected(self.interface.commands.problem)
+            raise rejection(ErrorCode.NO_SUCH_COMMAND, self.interface.name, command_context().application_version)
         self._state.limits = command_context().limits
         self._run_checks(procedure, call)
         self._run(procedure, arguments)
 
-    def _hooks(self, mark: str) -> list[Callable[..., None]]:
-        hooks = (
-            (part, hook)
-            for part, hook in self.interface.hooks[mark]
+    def _hooks(self, mark: str) -> list[Hook]:
+        return [
+            Hook(part.prefix + name, partial(self._run_hook, hook, part.of(self.application)))
+            for part, name, hook in self.interface.hooks[mark]
             if part.prefix in self.schema.binding().schema.parts
-        )
-        return [partial(self._run_hook, hook, part.of(self.application)) for part, hook in hooks]
+        ]
 
     def _run_hook(self, hook: Callable[..., None], target: Replicated, *arguments: Any) -> None:
         self._state.limits = command_context().limits

@@ -33,8 +33,8 @@ from bftkit.app.typed.values import (
     type_hints,
 )
 from bftkit.core.epoch import Limits
-from bftkit.core.limits import excess
-from bftkit.errors import ConfigurationError, Rejected
+from bftkit.errors import ConfigurationError
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.state.rows import StateFailure
 
 P = ParamSpec("P")
@@ -348,7 +348,7 @@ class Procedure:
             value = self.method(machine, *msgspec.structs.astuple(arguments))
         result = self.results.encode(value)
         if not self.is_query and len(result) > limits.max_result_bytes:
-            raise Rejected(excess(f"the result of {self.name}", len(result), limits, "max_result_bytes"))
+            raise rejection(ErrorCode.RESULT_TOO_LARGE, len(result), limits.max_result_bytes, self.name)
         return result
 
     def check(self, check: Callable[..., object], arguments: msgspec.Struct) -> None:

@@ -11,7 +11,7 @@ import msgspec
 
 from bftkit.app.execution.blocks import milliseconds_of
 from bftkit.app.execution.context import CommandContext
-from bftkit.app.execution.requests import CommandFailure
+from bftkit.app.execution.requests import CommandFailure, error_of
 from bftkit.app.typed.active_schema import Calls
 from bftkit.app.typed.json_values import call_for_shape, json_form, parse_json
 from bftkit.app.typed.procedures import Procedure, procedure_of
@@ -19,6 +19,7 @@ from bftkit.app.typed.replay import ClaimOutcome, ClaimState, ReplayClaim, perio
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.errors import CommandFailed, NotReady, Overloaded, Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.wire.auth import SigningKey, verify
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
@@ -89,10 +90,10 @@ def sign_transaction(
 def require_authentic(transaction: SignedTransaction, cluster_id: bytes) -> None:
     """Raise Rejected unless a decoded transaction was signed by its signer for this cluster."""
     if transaction.cluster_id != cluster_id:
-        raise Rejected(f"wrong cluster: the transaction is not signed for the cluster ID {cluster_id.hex()}")
+        raise rejection(ErrorCode.WRONG_CLUSTER, cluster_id.hex())
     # `verify` refuses small-order keys, and the format has no room for the longer signature of a run key.
     if not verify(transaction.signer, transaction.statement, transaction.signature):
-        raise Rejected("invalid signature: the transaction was not signed by its signer, or was altered")
+        raise rejection(ErrorCode.INVALID_SIGNATURE)
 
 
 def claim_of(transaction: SignedTransaction, limits: Limits) -> ReplayClaim:
@@ -120,7 +121,7 @@ def transaction_call(transaction: SignedTransaction, procedure: Procedure) -> by
 def require_few_values(transaction: SignedTransaction) -> None:
     """Raise Rejected if a transaction's arguments have more than `MAX_VALUES` values."""
     if _count_values(transaction.arguments) > MAX_VALUES:
-        raise Rejected(f"invalid arguments: a transaction may contain at most {MAX_VALUES} JSON values")
+        raise rejection(ErrorCode.TOO_MANY_VALUES, MAX_VALUES)
 
 
 def _count_values(text: str) -> int:
@@ -131,9 +132,8 @@ def _count_values(text: str) -> int:
 
 
 def _invalid_arguments(procedure: Procedure) -> Rejected:
-    # The text becomes a result, so it must not quote an error of Python or msgspec.
     names = ", ".join(each.name for each in procedure.schema.arguments.attributes)
-    return Rejected(f"invalid arguments: the transaction does not match {procedure.name}({names})")
+    return rejection(ErrorCode.INVALID_ARGUMENTS, procedure.name, names)
 
 
 def verified_call(
@@ -148,7 +148,7 @@ def verified_call(
     require_authentic(transaction, context.cluster_id)
     procedure = commands.open.get(transaction.method)
     if procedure is None or procedure.since > context.application_version:
-        raise Rejected(f"no such open command: {transaction.method}")
+        raise rejection(ErrorCode.NO_SUCH_OPEN_COMMAND, transaction.method)
     call = transaction_call(transaction, procedure)
     if (arguments := commands.decode(call)[1]) is None:
         raise _invalid_arguments(procedure)
@@ -166,8 +166,9 @@ def first_result(outcome: ClaimOutcome) -> bytes:
         raise (NotReady if outcome.state is ClaimState.EARLY else Rejected)(REFUSALS[outcome.state])
     if outcome.result is None:
         raise CommandFailed(
-            "ResultTooLarge", f"the transaction was executed at height {outcome.height}, but its result was not kept"
+            ErrorCode.RESULT_DROPPED.value,
+            f"the transaction was executed at height {outcome.height}, but its result was not kept",
         )
     if isinstance(first := outcome.result, CommandFailure):
-        raise CommandFailed(first.kind, first.reason) if first.kind else Rejected(first.reason)
+        raise error_of(first)
     return first

@@ -14,8 +14,8 @@ from bftkit.app.typed.keys import KeyCodec, field_key
 from bftkit.app.typed.schema import decode_field_schema, schema_row_of
 from bftkit.app.typed.transaction import MISSING, ObjectState
 from bftkit.app.typed.values import ValueCodec
-from bftkit.core.limits import excess
 from bftkit.errors import Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -134,7 +134,7 @@ class Table(MutableMapping[K, V]):
             return
         row = self._row_of(key)
         if len(row) > self._state.limits.max_key_bytes and self._field not in self._state.absent_fields:
-            raise Rejected(excess(f"a key of {self._field}", len(row), self._state.limits, "max_key_bytes"))
+            raise rejection(ErrorCode.KEY_TOO_LARGE, len(row), self._state.limits.max_key_bytes, self._field)
         if self._keys.has_literals:
             self._keys.encode(key)  # refuses an undeclared value
         self._state.store(row, self._rows, value, None, self._length)

@@ -43,6 +43,11 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
     """The caller of the command that created the timer, or None if a hook created it."""
     call: bytes
 
+    @property
+    def name(self) -> str:
+        """The name of the command."""
+        return str(decode_plain(_split(self.call)[0]))
+
 
 TIMERS_TABLE, _QUEUE, _COUNT = (LIBRARY_FIELDS + name for name in ("timers", "timers_by_time", "timers_made"))
 _NUMBER = ValueCodec(int, _COUNT)
@@ -131,15 +136,14 @@ class Timers:
         # Write the largest row first, so that a command that catches a size limit error leaves no partial timer.
         self._by_number[number] = timer
         self._by_time[timer.due_ms, number] = 0
-        self._count(timer.call, 1)
+        self._count(timer.name, 1)
         self.state.store(field_key(_COUNT), _NUMBER, last_number, _ZERO)
 
     def names(self) -> set[str]:
         """Return the names of all scheduled commands."""
         return set(self._counts)
 
-    def _count(self, call: bytes, more: int) -> None:
-        name = decode_plain(_split(call)[0])
+    def _count(self, name: str, more: int) -> None:
         if count := self._counts.get(name, 0) + more:
             self._counts[name] = count
         else:
@@ -151,7 +155,7 @@ class Timers:
         if timer is not None:
             self._looked_at = None
             del self._by_number[number], self._by_time[timer.due_ms, number]
-            self._count(timer.call, -1)
+            self._count(timer.name, -1)
         return timer is not None
 
 

@@ -18,8 +18,8 @@ from bftkit.app.typed.indexes.entries import RowChange, TableIndexes
 from bftkit.app.typed.keys import after_prefix, decode_key, shown_key
 from bftkit.app.typed.values import ValueCodec
 from bftkit.core.epoch import Limits
-from bftkit.core.limits import excess
-from bftkit.errors import BftkitError, ConfigurationError, Rejected, StorageError
+from bftkit.errors import BftkitError, ConfigurationError, StorageError
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.state.nodes import PIECE_BYTES
 from bftkit.protocol.state.rows import QueryInterrupted, Rows, StateFailure
 from bftkit.protocol.state.tree import Tree
@@ -393,8 +393,8 @@ class ObjectState:
         """
         size = 0 if data is None else len(data)
         if size > self.limits.max_row_bytes and decode_key(key)[0] not in self.absent_fields:
-            what = f"{'a row of' if default is None else 'the field'} {decode_key(key)[0]}"
-            raise Rejected(excess(what, size, self.limits, "max_row_bytes"))
+            code = ErrorCode.ROW_TOO_LARGE if default is None else ErrorCode.FIELD_TOO_LARGE
+            raise rejection(code, size, self.limits.max_row_bytes, decode_key(key)[0])
         if default is not None and data is not None:
             if size > LARGE_FIELD_BYTES and key not in self._reported:
                 self._reported.add(key)

@@ -103,5 +103,9 @@ def _document(block: "Block") -> dict[str, Any]:
         "parent": block.parent.hex(),
         "origin": block.origin,
         "commands": commands,
-        "events": [{"command": each.command, "kind": each.kind, "data_hex": each.data.hex()} for each in block.events],
+        "events": [
+            {"command": each.command, "kind": each.kind, "data_hex": each.data.hex()}
+            | ({"hook": each.hook} if each.hook else {})
+            for each in block.events
+        ],
     }

@@ -14,6 +14,7 @@ from bftkit.core.epoch import EpochConfig
 from bftkit.core.ids import canonical
 from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey
+from bftkit.protocol.error_codes import ErrorCode
 from bftkit.protocol.reconfig.governance import Removals
 
 ADMISSION_MS = 7 * 86_400_000
@@ -35,17 +36,16 @@ def admission_problem(
     admission: bytes,
     now_ms: int,
     verify: Callable[[bytes, bytes, bytes], bool],
-) -> str | None:
+) -> ErrorCode | None:
     """Return why `admission` does not show the consent of the member's authority, or None if it does."""
     validity, signature = admission[: _VALIDITY.size], admission[_VALIDITY.size :]
     keys = (key for each in config.authorities if each.name == member.authority for key in each.keys)
-    advice = f"{member.authority} can issue one with `bftkit cluster prepare {member.name}`"
     if not any(verify(key, _statement(config, member, validity), signature) for key in keys):
-        return f"missing or invalid admission for {member.name}: {advice}"
+        return ErrorCode.INVALID_ADMISSION
     expires_ms, epoch = _VALIDITY.unpack(validity)
     if epoch < dict(removals).get(member.authority, 0):
-        return f"outdated admission for {member.name}: its organization has lost a key or rejoined since; {advice}"
-    return f"expired admission for {member.name}: {advice}" if expires_ms <= now_ms else None
+        return ErrorCode.OUTDATED_ADMISSION
+    return ErrorCode.EXPIRED_ADMISSION if expires_ms <= now_ms else None
 
 
 def _statement(config: EpochConfig, member: Member, validity: bytes) -> bytes:

@@ -24,6 +24,8 @@ from bftkit.core.membership import Member, name_problem, sorted_by_name
 from bftkit.core.public_key import public_key_problem
 from bftkit.core.quorum import FaultModel, Quorum, members_needed
 from bftkit.core.statement import Statement
+from bftkit.errors import Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 CHANGE_KIND = "change"
 """Statement kind that operators sign to request a reconfiguration."""
@@ -205,7 +207,8 @@ def change_problem(genesis: Genesis, change: Change) -> str | None:
     except ValueError as error:
         return str(error)
     problem = _names_problem(new) or operators_problem(new.operators) or _ownership_problem(old, new)
-    problem = problem or _faults_problem(old, new, change, len(membership))
+    if not problem and (error := faults_error(old, new, change, len(membership))):
+        return error.reason
     return problem or state_problem(old, new) or _batch_problem(old, change)
 
 
@@ -337,18 +340,15 @@ def _ownership_problem(old: EpochConfig, new: EpochConfig) -> str | None:
     return authorities_problem(new.authorities, new.members + new.learners, new.operators)
 
 
-def _faults_problem(old: EpochConfig, new: EpochConfig, change: Change, members: int) -> str | None:
+def faults_error(old: EpochConfig, new: EpochConfig, change: Change, members: int) -> Rejected | None:
     """Reject a change that loses all fault tolerance, or that weakens the fault model without permission."""
     before = Quorum.of(old.fault_model, len(old.members)).faults
     after = Quorum.of(new.fault_model, members).faults
     # A group that tolerated no fault before, such as a single node, loses nothing and may do this.
     if before and not after:
         needed = members_needed(new.fault_model, 1)
-        return f"{members} members cannot tolerate a {new.fault_model.value} fault; at least {needed} are required"
+        return rejection(ErrorCode.TOO_FEW_MEMBERS, members, new.fault_model.value, needed)
     is_downgrade = old.fault_model is FaultModel.BYZANTINE and new.fault_model is FaultModel.CRASH
     if is_downgrade and not change.allow_downgrade:
-        return (
-            f"unlike {old.engine}, {new.engine} does not tolerate Byzantine faults; to accept this, set "
-            "allow_downgrade in the request (`bftkit engine swap --allow-downgrade`)"
-        )
+        return rejection(ErrorCode.DOWNGRADE, old.engine, new.engine)
     return None

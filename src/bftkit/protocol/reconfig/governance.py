@@ -20,7 +20,8 @@ from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.membership import Members, Names
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import Rejected
-from bftkit.protocol.reconfig.change import MAX_CHANGE_BYTES, Change, change_problem, size_problem
+from bftkit.protocol.error_codes import ErrorCode, rejection
+from bftkit.protocol.reconfig.change import MAX_CHANGE_BYTES, Change, change_problem, faults_error, size_problem
 
 MAX_REQUESTS = 16
 """Maximum number of queued application requests."""
@@ -84,7 +85,7 @@ class ChangeOutcome(msgspec.Struct, frozen=True):
 
     request: RequestedChange
     problem: str | None = None
-    """Why the request failed, or None if it was applied."""
+    """The `ErrorCode` with which the request failed, such as "bftkit.request_expired", or None if it was applied."""
 
 
 class Governance(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -146,8 +147,7 @@ def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Cha
     Raises:
         Rejected: This step or a later step is not allowed.
     """
-    if problem := _request_problem(config, request):
-        raise Rejected(problem)
+    _require_valid(config, request)
     learners = {learner.name for learner in config.learners}
     new_learners = tuple(member for member in request.add if member.name not in learners)
     steps = [config]
@@ -159,43 +159,44 @@ def next_step(config: EpochConfig, request: RequestedChange, height: int) -> Cha
         for step in steps[1:]
     ]
     for before, change in zip(steps, changes, strict=False):
-        if problem := change_problem(Genesis(before, EMPTY_CHECKPOINT), change) or _bounds_problem(before, change):
-            raise Rejected(problem)
+        _require_allowed(before, change)
     return changes[0]
 
 
-def _request_problem(config: EpochConfig, request: RequestedChange) -> str | None:
+def _require_valid(config: EpochConfig, request: RequestedChange) -> None:
     if len(set(request.remove)) < len(request.remove):
-        return "a member is removed twice"
+        raise rejection(ErrorCode.REMOVED_TWICE)
     members = {member.name for member in config.members}
     learners = {learner.name: (learner.public_key, learner.authority) for learner in config.learners}
     for name in request.remove:
         if name not in members and name not in learners:
-            return f"{name} is not a member, or its removal has already been requested"
+            raise rejection(ErrorCode.NOT_A_MEMBER, name)
     for name, share in request.leader_shares:
         if not 1 <= share <= MAX_LEADER_SHARE:
-            return f"the leader share of {name} must be between 1 and {MAX_LEADER_SHARE}, got {share}"
+            raise rejection(ErrorCode.INVALID_LEADER_SHARE, name, MAX_LEADER_SHARE, share)
         if name not in members or name in request.remove:
-            return f"{name} cannot get a leader share: it is not a member, or its removal has been requested"
+            raise rejection(ErrorCode.NOT_A_MEMBER, name)
     authorities = [authority.name for authority in config.authorities]
     for member in request.add:
         if authorities and member.authority not in authorities:
-            return f"{member.name} has no configured authority: set `authority` to one of {', '.join(authorities)}"
+            raise rejection(ErrorCode.UNKNOWN_AUTHORITY, member.name, ", ".join(authorities))
         if member.name in members or member.name in request.remove:
-            return f"the name {member.name} is taken; choose an unused name for a new member, or pass `leader_shares`"
+            raise rejection(ErrorCode.NAME_TAKEN, member.name)
         if member.name in learners and learners[member.name] != (member.public_key, member.authority):
-            return f"{member.name} is already a learner with another key or authority"
-    return (
-        None
-        if members.difference(request.remove)
-        else "at least one member must stay so that clients can find the group"
-    )
+            raise rejection(ErrorCode.LEARNER_DIFFERS, member.name)
+    if not members.difference(request.remove):
+        raise rejection(ErrorCode.NO_MEMBER_STAYS)
 
 
-def _bounds_problem(before: EpochConfig, change: Change) -> str | None:
-    config = change.config
+def _require_allowed(before: EpochConfig, change: Change) -> None:
+    config, most = change.config, min(before.limits.max_batch_bytes, MAX_CHANGE_BYTES)
+    if size_problem(before, change, len(before.members), most):
+        raise rejection(ErrorCode.CHANGE_TOO_LARGE, most)
+    if change_problem(Genesis(before, EMPTY_CHECKPOINT), change):
+        # A request sets only the members and the engine, so it can violate few of the rules.
+        if replace(config, epoch=before.epoch) == before:
+            raise rejection(ErrorCode.NOTHING_TO_CHANGE)
+        raise faults_error(before, config, change, len(config.members)) or rejection(ErrorCode.INVALID_MEMBERS)
     least = config.governed.min_faults if isinstance(config.governed, Governed) else 0
     if Quorum.of(config.fault_model, len(config.members)).faults < least:
-        faults = f"{least} {config.fault_model.value} faults"
-        return f"{len(config.members)} members cannot tolerate the {faults} that the genesis requires"
-    return size_problem(before, change, len(before.members), min(before.limits.max_batch_bytes, MAX_CHANGE_BYTES))
+        raise rejection(ErrorCode.BELOW_MIN_FAULTS, len(config.members), least, config.fault_model.value)

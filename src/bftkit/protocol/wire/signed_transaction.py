@@ -10,7 +10,7 @@ from typing import Self
 
 import msgspec
 
-from bftkit.errors import Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 TRANSACTION_LABEL = b"bftkit/transaction/1\n"
 """The first line of a transaction.
@@ -21,15 +21,15 @@ No other signed statement and no encoded call starts with these bytes.
 MAX_TRANSACTION_BYTES = 16_384
 """Maximum size of an encoded transaction, which bounds the work that an unknown key can cause."""
 
-_KEY = re.compile("[0-9a-f]{64}"), "64 lowercase hexadecimal digits"
+_KEY = re.compile("[0-9a-f]{64}")
 _LINES = {
-    "cluster ID": _KEY,
-    "signer": _KEY,
-    "nonce": (re.compile("[!-~]{1,64}"), "1 to 64 visible ASCII characters"),
-    "expiry": (re.compile("[1-9][0-9]{0,14}"), "Unix time in milliseconds"),
-    "method": (re.compile(".{1,255}"), "1 to 255 characters"),
-    "arguments": (re.compile(r"\{.*\}"), "a JSON object"),
-    "signature": (re.compile("[0-9a-f]{128}"), "128 lowercase hexadecimal digits"),
+    ErrorCode.MALFORMED_CLUSTER_ID: _KEY,
+    ErrorCode.MALFORMED_SIGNER: _KEY,
+    ErrorCode.MALFORMED_NONCE: re.compile("[!-~]{1,64}"),
+    ErrorCode.MALFORMED_EXPIRY: re.compile("[1-9][0-9]{0,14}"),
+    ErrorCode.MALFORMED_METHOD: re.compile(".{1,255}"),
+    ErrorCode.MALFORMED_ARGUMENTS: re.compile(r"\{.*\}"),
+    ErrorCode.MALFORMED_SIGNATURE: re.compile("[0-9a-f]{128}"),
 }
 
 
@@ -82,19 +82,16 @@ class SignedTransaction(msgspec.Struct, frozen=True, gc=False):
             Rejected: The transaction is malformed.
         """
         if len(data) > MAX_TRANSACTION_BYTES:
-            raise Rejected(f"transaction too large: {len(data):,} bytes, but the limit is {MAX_TRANSACTION_BYTES:,}")
+            raise rejection(ErrorCode.TRANSACTION_TOO_LARGE, len(data), MAX_TRANSACTION_BYTES)
         try:
             _, *lines = data.decode().split("\n")
         except UnicodeDecodeError:
-            raise Rejected("malformed transaction: invalid UTF-8") from None
+            lines = []
         if not data.startswith(TRANSACTION_LABEL) or len(lines) != len(_LINES):
-            raise Rejected(
-                f"malformed transaction: expected the line {TRANSACTION_LABEL.decode().strip()} and {len(_LINES)} "
-                "more lines, without a final line break"
-            )
-        for line, (name, (pattern, expected)) in zip(lines, _LINES.items(), strict=True):
+            raise rejection(ErrorCode.MALFORMED_TRANSACTION, TRANSACTION_LABEL.decode().strip(), len(_LINES))
+        for line, (code, pattern) in zip(lines, _LINES.items(), strict=True):
             if not pattern.fullmatch(line):
-                raise Rejected(f"malformed transaction: the {name} must be {expected}")
+                raise rejection(code)
         cluster_id, signer, nonce, expiry, method, arguments, signature = lines
         keys = bytes.fromhex(cluster_id), bytes.fromhex(signer)
         return cls(*keys, nonce, int(expiry), method, arguments, bytes.fromhex(signature))

@@ -278,8 +278,9 @@ def _describe(
             "event",
             " / ".join("no event" if each is None else f"{each.kind} {each.data!r}" for each in pair),
         )
-        if (index := min(each.command for each in pair if each is not None)) >= 0:  # otherwise a hook emitted it
-            first, together = index, 1
+        indexes = [each.command for each in pair if each is not None]
+        if None not in indexes:  # otherwise a hook emitted it
+            first, together = min(index or 0 for index in indexes), 1
     elif here.requests != there.requests:
         effect, detail = "state", f"it requests {list(here.requests)} / {list(there.requests)}"
     else:

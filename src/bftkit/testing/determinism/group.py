@@ -11,6 +11,7 @@ from bftkit.app.execution.governing import Evidence, GroupView
 from bftkit.core.epoch import EpochConfig, Governed, Limits
 from bftkit.core.membership import Member, sorted_by_name
 from bftkit.core.quorum import FaultModel
+from bftkit.protocol.error_codes import ErrorCode
 from bftkit.protocol.reconfig.governance import ChangeOutcome, RequestedChange, config_with
 from bftkit.protocol.wire.auth import SigningKey
 
@@ -30,7 +31,7 @@ def first_config() -> EpochConfig:
 
 def next_view(config: EpochConfig, requests: Sequence[RequestedChange], height: int) -> GroupView:
     """Return the application's view of the group at `height`, given the previous block's configuration and requests."""
-    problem = None if height % EXPIRY_INTERVAL else "the request expired before enough members were ready"
+    problem = None if height % EXPIRY_INTERVAL else ErrorCode.REQUEST_EXPIRED.value
     for request in requests if problem is None else ():
         config = config_with(config, request)
     evidence = None

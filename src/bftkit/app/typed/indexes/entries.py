@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from bftkit.app.typed.encoding import decoder_for, dump
-from bftkit.app.typed.keys import NONE, encode_value, shown_key
+from bftkit.app.typed.keys import NONE, encode_value
 from bftkit.app.typed.shapes import Shape, wire_type
-from bftkit.errors import Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 INDEX_ROWS = b"bftkit.index\x00"
 """Key prefix of all index entries."""
@@ -124,11 +124,9 @@ class TableIndexes:
                         claims.append((new.claim, change[0], index))
         if stored_under is not None:
             previous = None
-            for claim, row, index in sorted(claims):
+            for claim, _, index in sorted(claims):
                 if claim == previous or any(key not in writes for key in stored_under(claim)):
-                    # Python versions disagree about which other characters are printable.
-                    name = shown_key(row).encode("ascii", "backslashreplace").decode()
-                    raise Rejected(f"duplicate value in {index.title(self._table)}: {name} conflicts with another row")
+                    raise rejection(ErrorCode.DUPLICATE_VALUE, self._table, ", ".join(index.attributes))
                 previous = claim
         return writes
 

@@ -8,6 +8,7 @@ from bftkit.app.typed.indexes.declaration import Column, Columns
 from bftkit.app.typed.indexes.entries import SORTED_BYTES, IndexSchema, abbreviated
 from bftkit.app.typed.keys import NONE, KeyCodec, after_prefix, encode_prefix
 from bftkit.errors import Rejected
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 
 class Lookup(NamedTuple):
@@ -53,7 +54,7 @@ class Lookup(NamedTuple):
         if ready := [each for each in suitable if not incomplete or each.prefix(self.table) not in incomplete]:
             return sorted(ready, key=lambda each: len(each.attributes))
         if suitable:
-            raise Rejected(f"index not ready: {suitable[0].title(self.table)} is still being built; try again later")
+            raise rejection(ErrorCode.INDEX_NOT_READY, self.table, ", ".join(suitable[0].attributes))
         if new := self._served_by(self.declared):
             raise Rejected(f"index not ready: {new[0].title(self.table)} needs `bftkit cluster upgrade`")
         names = ", ".join([*self.equal, *(each.stored_name for each in self.order)])
