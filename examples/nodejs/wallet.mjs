@@ -26,8 +26,8 @@ async function pay() {
   // The first payment pins the cluster ID. To pin it in advance, write it to ann.wallet.cluster.
   const cluster = await stored(`${file}.cluster`, async () => (await request("cluster-id")).id);
   if (![cluster, to].every((hex) => /^[0-9a-f]{64}$/.test(hex))) throw new Error("invalid address or cluster ID");
-  const args = JSON.stringify({ to: Buffer.from(to, "hex").toString("base64"), amount });
-  const lines = ["bftkit/transaction/1", cluster, address, randomUUID(), Date.now() + 600_000, "pay", args];
+  const args = JSON.stringify({ to, amount });
+  const lines = ["bftkit/transaction/2", cluster, address, randomUUID(), Date.now() + 600_000, "pay", args];
   const statement = lines.join("\n") + "\n";
   console.log(`transaction ${createHash("sha256").update(statement).digest("hex")}`);
   const body = statement + sign(null, Buffer.from(statement), key).toString("hex");

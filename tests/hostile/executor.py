@@ -122,7 +122,7 @@ def transactions(random: Random, count: int) -> Iterator[bytes]:
     texts = ['""', '"sNaN"', '"\\ud800"', '"A==="', '"9999-12-31T23:59:59-23:59"', "\n", "\0", "withdraw", "note"]
     others = ["", "null", "true", "[]", '{"[[":1}', '{"a":1,"a":1}', *("[" * n + "]" * n for n in (63, 65, 5_000))]
     for nonce in range(count):
-        fields: list[Any] = [str(nonce), "60000", "offer", "1", '"aw=="', '"1970-01-01T00:30:00Z"', "2", "[null]"]
+        fields: list[Any] = [str(nonce), "60000", "offer", "1", '"6b"', '"1970-01-01T00:30:00Z"', "2", "[null]"]
         fields[random.randrange(len(fields))] = random.choice(numbers + texts + others)
         arguments = '{{"key":[{},{}],"until":{},"price":{},"details":{}}}'.format(*fields[3:])
         unsigned = SignedTransaction(

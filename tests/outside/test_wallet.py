@@ -18,7 +18,7 @@ SIGN_VECTORS = r"""
 const { createHash, createPrivateKey, sign } = require("node:crypto");
 for (const v of JSON.parse(process.argv[1])) {
   const der = Buffer.from("302e020100300506032b657004220420" + v.seed, "hex");
-  const lines = ["bftkit/transaction/1", v.cluster_id, v.signer, v.nonce, v.expires_ms, v.method, v.arguments];
+  const lines = ["bftkit/transaction/2", v.cluster_id, v.signer, v.nonce, v.expires_ms, v.method, v.arguments];
   const statement = Buffer.from(lines.join("\n") + "\n");
   console.log(createHash("sha256").update(statement).digest("hex"));
   console.log(sign(null, statement, createPrivateKey({ key: der, format: "der", type: "pkcs8" })).toString("hex"));

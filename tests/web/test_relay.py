@@ -41,7 +41,7 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
         assert shown == {
             "caller": ANN.public_key.hex(),
             "name": "pay",
-            "arguments": {"to": "eA==", "amount": 60},
+            "arguments": {"to": "78", "amount": 60},
             "result": 40,
             "transaction": first["hash"],
         }

@@ -50,13 +50,13 @@ async def test_events_resume_within_a_block_and_from_before_the_gateway_has_foll
     async with site.stream("/events") as messages:
         (position,) = await take(messages, 1)
         first = await site.deposit("a", times=3)
-        await site.command("offer", name="a", number=1, offer={"price": 1}, picture="AAE=")
+        await site.command("offer", name="a", number=1, offer={"price": 1}, picture="0001")
         last = await site.deposit("b")
         events = await take(messages, 5)
     assert position["type"] == "position"
     assert [each["id"] for each in events] == [f"{first}.0", f"{first}.1", f"{first}.2", events[3]["id"], f"{last}.0"]
     assert [(each["kind"], each["data"]) for each in events[3:]] == [
-        ("", "AAE="),
+        ("", "0001"),
         ("Paid", {"name": "b", "amount": 1, "note": "none"}),
     ]
     async with site_of(directory, client) as restarted:

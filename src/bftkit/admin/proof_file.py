@@ -75,7 +75,7 @@ class RowVerdict(msgspec.Struct, frozen=True):
     table: str
     key: Any
     key_in_python: str
-    """The `repr` of the row's key, which distinguishes strings, bytes and UUIDs that look alike in JSON."""
+    """The row's key as Python code, which distinguishes strings, bytes and UUIDs that look alike in JSON."""
     height: int
     exists: bool | None
     """Whether a row with the key exists, or None if verification failed."""
@@ -148,7 +148,7 @@ def judge_row_proof(evidence: RowEvidence, anchor_path: Path | None, table: Stat
         problem=problem,
         table=proof.table,
         key=proof.key,
-        key_in_python=repr(proof.key),
+        key_in_python=_in_python(proof.key),
         height=proof.height,
         exists=exists,
         row=row,
@@ -157,3 +157,10 @@ def judge_row_proof(evidence: RowEvidence, anchor_path: Path | None, table: Stat
         anchor_epoch=read_anchor(anchor_path, evidence.genesis)[0].epoch if anchor_path else 0,
         anchored=anchor_path is not None,
     )
+
+
+def _in_python(key: Any) -> str:
+    """Return the `repr` of a key, but with bytes in hexadecimal digits."""
+    if isinstance(key, tuple):
+        return f"({', '.join(map(_in_python, key))}{',' * (len(key) == 1)})"
+    return f"bytes.fromhex({key.hex()!r})" if isinstance(key, bytes) else repr(key)

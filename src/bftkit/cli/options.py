@@ -426,7 +426,7 @@ def _as_text(value: Any) -> str:
 
 def as_plain(value: Any, layout: Layout | None = None) -> Any:
     """Convert a typed value to lists and dictionaries, including all attributes."""
-    return json_form(value, layout, in_hex=True)
+    return json_form(value, layout)
 
 
 def value_as_text(value: Any) -> str:

@@ -3,13 +3,14 @@
 import inspect
 import re
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, get_args, get_origin
 from uuid import UUID
 
 import msgspec
+from msgspec import inspect as types
 
-from bftkit.app.typed.json_values import BASE64_PATTERN, INTEGER_PATTERN, NOT_FINITE_PATTERN
+from bftkit.app.typed.json_values import BYTES_PATTERN, INTEGER_PATTERN, NOT_FINITE_PATTERN, json_form
 from bftkit.app.typed.machine import Interface
 from bftkit.app.typed.shapes import FORMER_NAME
 from bftkit.core.ids import LARGEST_NUMBER
@@ -87,6 +88,8 @@ def describe(
         if "description" in component:
             component["description"], sections = _split_docstring(inspect.cleandoc(component["description"]))
             _describe_properties(component, sections.get("Attributes") or sections.get("Args", ""))
+    for kind, schema in zip(types.multi_type_info(kinds[3:]), found[3:], strict=True):
+        _describe_bytes(kind, schema, components)
     _complete(found[3:], components)
     schemas = iter(found[1:])
     height = {
@@ -181,7 +184,7 @@ def _paths_of(calls: JsonCalls, body: Schema, arguments: Schema, result: Schema)
 def _relay_paths(methods: list[str], command: Schema, *, open_relay: bool) -> dict[str, Any]:
     security: dict[str, Any] = {"security": [{"token": []}, *([{}] if open_relay else [])]}
     text = (
-        "Lines separated by LF: `bftkit/transaction/1`, the cluster ID, the signer, a nonce, the expiry in Unix "
+        "Lines separated by LF: `bftkit/transaction/2`, the cluster ID, the signer, a nonce, the expiry in Unix "
         "milliseconds, the method, its arguments as a JSON object, and the Ed25519 signature of all preceding bytes."
     )
     content = {"text/plain": {"schema": _TEXT | {"maxLength": MAX_TRANSACTION_BYTES, "description": text}}}
@@ -249,15 +252,58 @@ def _walk(schema: Any, components: Mapping[str, Schema]) -> Iterator[Schema]:
         yield from _walk(inner, components)
 
 
+def _describe_bytes(kind: Any, schema: Schema, components: Mapping[str, Schema]) -> None:
+    """Replace the base64 in msgspec's schema of a type with hexadecimal digits, including lengths and defaults.
+
+    The type is needed because a length in base64 is rounded. Each member of a union is tried with each of its schemas.
+    """
+    schema = components.get(schema.get("$ref", "").rpartition("/")[2], schema)
+    inner: Iterable[tuple[Any, Schema]] = ()
+    match kind:
+        case _ if "anyOf" in schema:
+            inner = [(kind, each) for each in schema["anyOf"]]
+        case types.Metadata():
+            inner = [(kind.type, schema)]
+        case types.UnionType():
+            inner = [(each, schema) for each in kind.types]
+        case types.BytesType() | types.ByteArrayType() | types.MemoryViewType() if "contentEncoding" in schema:
+            lengths = {"minLength": kind.min_length, "maxLength": kind.max_length}
+            schema |= {name: 2 * length for name, length in lengths.items() if length is not None}
+            schema |= {"contentEncoding": "base16", "pattern": BYTES_PATTERN}
+        case types.CollectionType():
+            inner = [(kind.item_type, schema.get("items", {}))]
+        case types.TupleType():
+            inner = zip(kind.item_types, schema.get("prefixItems", ()), strict=False)
+        case types.DictType() if schema.get("type") == "object":
+            if isinstance(getattr(kind.key_type, "type", kind.key_type), types.BytesType):
+                schema["propertyNames"] = {"contentEncoding": "base16"}
+            keys, values = schema.get("propertyNames", {}), schema.get("additionalProperties", {})
+            inner = [(kind.key_type, keys), (kind.value_type, values)]
+        case types.StructType() | types.DataclassType() | types.TypedDictType() | types.NamedTupleType():
+            for field, each in _fields_in(kind, schema):
+                _describe_bytes(field.type, each, components)
+                if field.default is not msgspec.NODEFAULT:
+                    each["default"] = json_form(field.default)
+    for part, each in inner:
+        _describe_bytes(part, each, components)
+
+
+def _fields_in(kind: Any, schema: Schema) -> Iterable[tuple[types.Field, Schema]]:
+    """Return each field of a class with its schema, or nothing if `schema` is that of another member of a union."""
+    is_array = isinstance(kind, types.NamedTupleType) or getattr(kind, "array_like", False)
+    schemas = list(schema.get("prefixItems", ()) if is_array else schema.get("properties", {}).values())
+    if not schemas or (getattr(kind, "tag", None) is not None and schemas.pop(0).get("enum") != [kind.tag]):
+        return ()
+    return zip(kind.fields, schemas, strict=True)
+
+
 def _complete(schemas: Sequence[Schema], components: Mapping[str, Schema]) -> None:
-    """Add encoding details that annotations omit: numbers as strings, base64, and renamed fields' original names."""
+    """Add encoding details that annotations omit: numbers as strings, and renamed fields' original names."""
     for schema in _walk(list(schemas), components):
         if schema.get("type") == "integer":
             schema |= {"type": ["integer", "string"], "pattern": INTEGER_PATTERN}
         if schema.get("type") == "number":
             schema |= {"type": ["number", "string"], "pattern": NOT_FINITE_PATTERN}
-        if schema.get("contentEncoding") == "base64":
-            schema["pattern"] = BASE64_PATTERN
         if properties := schema.get("properties"):
             names = {name: each.pop(FORMER_NAME, name) for name, each in properties.items()}
             schema["properties"] = {names[name]: each for name, each in properties.items()}

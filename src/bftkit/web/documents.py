@@ -1,6 +1,6 @@
 """JSON encoding of calls, results, events and blocks.
 
-Application bytes use base64; hashes and keys use hex.
+All bytes are hexadecimal digits.
 """
 
 import logging
@@ -155,7 +155,7 @@ class CommandDocument(msgspec.Struct, omit_defaults=True):
     caller: str
     name: str | None = None
     arguments: dict[str, Any] | None = None
-    data: bytes | None = None
+    data: str | None = None
     result: Any = msgspec.UNSET
     raised: str | None = None
     reason: str | None = None
@@ -217,17 +217,17 @@ class BlockDocuments:
             if event.kind:
                 value = fill_defaults(decode_plain(event.data), decode_shape(event.shape))
                 return EventDocument(event.command, event.kind, value_as_json(value), event.hook)
-        return EventDocument(event.command, event.kind, event.data, event.hook)
+        return EventDocument(event.command, event.kind, event.data.hex(), event.hook)
 
     def command(
         self, schema: Schema | None, caller: bytes, command: bytes, result: bytes | CommandFailure
     ) -> CommandDocument:
         """Convert a command and its result to a JSON document, using the group's schema."""
-        document = CommandDocument(caller.hex(), data=command)
+        document = CommandDocument(caller.hex(), data=command.hex())
         if isinstance(result, CommandFailure):
             document.raised, document.reason = result.exception, result.reason or None
         else:
-            document.result = result
+            document.result = result.hex()
         if self._interface is None or schema is None:
             return document
         if isinstance(result, bytes) and (state := decode_outcome(result).state) is not ClaimState.EXECUTED:
@@ -239,7 +239,7 @@ class BlockDocuments:
             if found := method_conflicts(procedure.name, theirs, procedure.schema):
                 document.mismatch = "; ".join(found)
                 return document
-        # These bytes are untrusted. Values that JSON cannot represent stay in base64, so that one client cannot break
+        # These bytes are untrusted. Values that JSON cannot represent stay raw bytes, so that one client cannot break
         # other clients' streams.
         with suppress(ValueError, TypeError, RecursionError):
             if procedure is not None:

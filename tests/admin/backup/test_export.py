@@ -142,8 +142,8 @@ async def test_an_export_overwrites_nothing(origin, tmp_path):
 def test_every_key_type_is_exported_as_it_was_imported(tmp_path):
     rest = [str(UUID(int=1)), "2030-01-02"]
     keys = [
-        ["a\0", "AP8=", -5, *rest, "2030-01-02T03:04:05.000006Z", "-1.5", "s", []],
-        [{"$str": "7aCA"}, "", str(2**200), *rest, "0001-01-01T00:00:00", "Infinity", "s", [1, 2]],
+        ["a\0", "00ff", -5, *rest, "2030-01-02T03:04:05.000006Z", "-1.5", "s", []],
+        [{"$str": "eda080"}, "", str(2**200), *rest, "0001-01-01T00:00:00", "Infinity", "s", [1, 2]],
     ]
     rows = [*({"table": "keyed", "key": key, "value": None} for key in keys), order(1)]
     net = new_shop(tmp_path / "net", initial_state=write_lines(tmp_path / "in", [HEADER, *rows, END]))

@@ -166,7 +166,7 @@ class Bank(Replicated):
 def test_each_organization_verifies_the_initial_state(tmp_path):
     agreed, forged, genesis = tmp_path / "agreed.jsonl", tmp_path / "forged.jsonl", tmp_path / "genesis.toml"
     for file, value in ((agreed, 1), (forged, 9)):
-        lines = ({"format": "bftkit export 1"}, {"table": "accounts", "key": "dune", "value": value}, {"end": True})
+        lines = ({"format": "bftkit export 2"}, {"table": "accounts", "key": "dune", "value": value}, {"end": True})
         file.write_text("".join(json.dumps(line) + "\n" for line in lines))
     fingerprint = assemble(tmp_path, application=f"{__name__}:Bank", initial_state=forged).fingerprint
     founding.join_cluster(tmp_path / "dune", genesis, fingerprint, initial_state=forged)

@@ -14,7 +14,7 @@ import msgspec
 from bftkit import Cluster, Index, Table, caller, command, genesis, now, query, schedule, unschedule
 from bftkit.batteries.store import Store
 
-HEADER, END = {"format": "bftkit export 1"}, {"end": True}
+HEADER, END = {"format": "bftkit export 2"}, {"end": True}
 
 
 class Size(Enum):

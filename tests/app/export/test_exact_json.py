@@ -128,7 +128,7 @@ def test_typed_values_need_no_escapes_and_show_their_defaults():
     assert encoded_to_json(codec.encode(Owner(2**60, MOMENT, [Cat()])), codec.layout.shape) == {
         "wealth": str(2**60),
         "since": "2030-01-02T03:04:05.000006Z",
-        "pets": [{"type": "Cat", "tattoo": "AQ=="}],
+        "pets": [{"type": "Cat", "tattoo": "01"}],
     }
 
 
@@ -140,7 +140,7 @@ def test_typed_values_need_no_escapes_and_show_their_defaults():
         (dict[Decimal, int], {"1.0": 1, "1.00": 2}, "Duplicate key"),
         (Any, {"$map": [[1, 1], [1, 2]]}, "Duplicate key"),
         (Any, {"$map": [1]}, "Invalid"),
-        (Any, {"$msgpack": "AQE="}, "trailing"),
+        (Any, {"$msgpack": "0101"}, "trailing"),
     ],
 )
 def test_lossy_input_is_refused(annotation, value, words):

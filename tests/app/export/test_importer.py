@@ -22,7 +22,8 @@ KEYED = {"table": "keyed", "key": KEY, "value": None}
 REFUSED = {
     "empty": ([], "1: missing header"),
     "no header": ([order(1), END], "1: missing header"),
-    "other format": ([{"format": "bftkit export 2"}], "1: .*export 2"),
+    "format with base64": ([{"format": "bftkit export 1"}], "1: .*convert them to hexadecimal"),
+    "other format": ([{"format": "bftkit export 3"}], "1: .*export 3"),
     "truncated": ([HEADER, order(1)], "2: truncated file"),
     "lost line": ([HEADER, order(1), "", END | {"lines": 2}], "4: wrong number .* expected 2, found 1"),
     "added line": ([HEADER, ENTRY, END | {"lines": 0}], "3: wrong number .* expected 0, found 1"),

@@ -1,6 +1,5 @@
 """A relay orders only transactions that pass their check, or that may depend on one that does."""
 
-from base64 import b64encode
 from typing import Any
 
 import anyio
@@ -120,7 +119,7 @@ class Lagging:
 
 async def test_a_stale_state_does_not_refuse():
     lagging = Lagging()
-    lagging.current.run(signed(arguments=f'{{"to": "{b64encode(BOB.public_key).decode()}", "amount": 50}}'))
+    lagging.current.run(signed(arguments=f'{{"to": "{BOB.public_key.hex()}", "amount": 50}}'))
     lagging.decide.set()
     assert await together(lagging.send, [SignedTransaction.decode(signed(150, BOB))]) == [ClaimState.EXECUTED]
 

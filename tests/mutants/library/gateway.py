@@ -9,6 +9,7 @@ import pytest
 from tests.client import test_admin_queries as queries
 from tests.mutants.runner import Mutant, fails, rewriting
 from tests.web import (
+    test_documents as documents,
     test_frame_limit as frames,
     test_guard as guard,
     test_relay as relay,
@@ -27,6 +28,13 @@ def _in_a_directory(test):
 
 
 MUTANTS = (
+    Mutant(
+        "gateway: bytes are read as base64",
+        "A printed key names the same account in every interface (decision 0143).",
+        "bftkit.app.typed.json_values:scalar_from_json",
+        rewriting("bytes_from_text(value)", "msgspec.convert(value, bytes)"),
+        fails(lambda: documents.test_a_printed_key_is_read_as_that_key("url")),
+    ),
     Mutant(
         "gateway: a watch costs one unit, whatever its size",
         "One token cannot use up the gateway's allowance of watches at the members.",

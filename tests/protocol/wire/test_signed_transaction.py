@@ -14,7 +14,7 @@ VECTORS = json.loads(_PAGE.read_text(encoding="utf-8").partition("```json")[2].p
 @pytest.mark.parametrize("vector", VECTORS)
 def test_the_published_vectors(vector):
     lines = [str(vector[name]) for name in ("cluster_id", "signer", "nonce", "expires_ms", "method", "arguments")]
-    data = "\n".join(["bftkit/transaction/1", *lines, vector["signature"]]).encode()
+    data = "\n".join(["bftkit/transaction/2", *lines, vector["signature"]]).encode()
     transaction, key = SignedTransaction.decode(data), SigningKey(bytes.fromhex(vector["seed"]))
     assert (transaction.encode(), transaction.hash.hex()) == (data, vector["hash"])
     assert (transaction.signer, transaction.signature) == (key.public_key, key.sign(transaction.statement))

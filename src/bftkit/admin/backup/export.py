@@ -7,7 +7,7 @@ import msgspec
 
 from bftkit.admin.backup.restore import new_generation, require_certified
 from bftkit.app.export.exporter import exported_lines
-from bftkit.app.export.lines import EXPORT_FORMAT, SIZE_LIMITS, EndLine, ExportHeader, name_of
+from bftkit.app.export.lines import EXPORT_FORMAT, SIZE_LIMITS, EndLine, ExportHeader, encode_line, name_of
 from bftkit.core.checkpoint import block_count
 from bftkit.core.epoch import Limits
 from bftkit.errors import ConfigurationError
@@ -52,15 +52,15 @@ def export_backup(
         require_certified(backup)
     if (schema := backup.schema()) is None:
         raise ConfigurationError(f"cannot export {path}: its application is not a `Replicated` class")
-    header, counts, encode = _header(backup, generation), Counter[str](), msgspec.json.Encoder().encode
+    header, counts = _header(backup, generation), Counter[str]()
     meter = ProgressMeter(show, f"writing {target}", backup.manifest.head.size)
     with writing_private_file(target) as file:
-        file.write(encode(header) + b"\n")
+        file.write(encode_line(header))
         rows = ((meter.count(key), meter.count(value)) for key, value in rows_in_stream(backup.chunks))
         for line in exported_lines(rows, schema):
             counts[name_of(line)] += 1
-            file.write(encode(line) + b"\n")
-        file.write(encode(EndLine(True, counts.total())) + b"\n")
+            file.write(encode_line(line))
+        file.write(encode_line(EndLine(True, counts.total())))
     return ExportedBackup(
         generation=header.generation,
         lines=dict(sorted(counts.items())),

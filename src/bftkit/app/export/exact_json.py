@@ -8,7 +8,6 @@ jq, which may read every number as a double.
 import json
 import math
 import re
-from base64 import b64decode, b64encode
 from collections.abc import Callable
 from datetime import datetime
 from functools import lru_cache
@@ -17,7 +16,7 @@ from typing import Any
 import msgspec
 
 from bftkit.app.typed.encoding import decode_plain, decoder_for, dump
-from bftkit.app.typed.json_values import LARGEST_SAFE_INTEGER, scalar_from_json, takes_text
+from bftkit.app.typed.json_values import LARGEST_SAFE_INTEGER, bytes_from_text, scalar_from_json, takes_text
 from bftkit.app.typed.shapes import ANY, Shape, fill_defaults, wire_type
 from bftkit.core.ids import DECODE_ERRORS
 
@@ -32,12 +31,12 @@ _decode_raw = decoder_for(msgspec.Raw)
 
 
 _ESCAPES: dict[str, Callable[[str], Any]] = {
-    "$bytes": lambda text: b64decode(text, validate=True),
+    "$bytes": bytes_from_text,
     "$datetime": lambda text: msgspec.convert(text, datetime),
     "$float": float,
     "$int": lambda text: int(text, 0),
-    "$msgpack": lambda text: _decode_raw(b64decode(text, validate=True)),
-    "$str": lambda text: b64decode(text, validate=True).decode("utf-8", "surrogatepass"),
+    "$msgpack": lambda text: _decode_raw(bytes_from_text(text)),
+    "$str": lambda text: bytes_from_text(text).decode("utf-8", "surrogatepass"),
 }
 """The parser for each escape that holds a string."""
 
@@ -59,7 +58,7 @@ def _is_escape(value: dict[Any, Any]) -> bool:
 def encoded_to_json(data: bytes, shape: Shape) -> Any:
     """Convert an encoded value to JSON types, including the attributes that have their default."""
     if _is_opaque(shape):
-        return {"$msgpack": b64encode(data).decode()}
+        return {"$msgpack": data.hex()}
     return to_json(fill_defaults(decode_plain(data), shape), shape)
 
 
@@ -68,7 +67,7 @@ def to_json(value: Any, shape: Shape) -> Any:
     match value:
         case str():
             if _SURROGATE.search(value):
-                return {"$str": b64encode(value.encode("utf-8", "surrogatepass")).decode()}
+                return {"$str": value.encode("utf-8", "surrogatepass").hex()}
             return value
         case int() | float():
             return _number_to_json(value, shape)
@@ -76,7 +75,7 @@ def to_json(value: Any, shape: Shape) -> Any:
             return list(map(to_json, value, (shape.alternative_for(value) or ANY).item_shapes(len(value))))
         case dict():
             return _map_to_json(value, shape.alternative_for(value))
-    text, kind = msgspec.to_builtins(value), type(value).__name__
+    text, kind = value.hex() if isinstance(value, bytes) else msgspec.to_builtins(value), type(value).__name__
     return text if value is None or kind in _kinds(shape) else {f"${kind}": text}
 
 
@@ -127,7 +126,7 @@ def from_json(value: Any, shape: Shape, path: str = "$") -> Any:
         shapes = own.item_shapes(len(value))
         return tuple(from_json(item, shapes[index], f"{path}[{index}]") for index, item in enumerate(value))
     if not isinstance(value, dict):
-        return scalar_from_json(value, shape, path, in_hex=False)
+        return scalar_from_json(value, shape, path)
     if not _is_escape(value):
         return _map_from_json(list(value.items()), shape.alternative_for(value), path)
     ((escape, content),) = value.items()

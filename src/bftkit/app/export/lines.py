@@ -2,7 +2,7 @@
 
 ::
 
-    {"format": "bftkit export 1", "generation": 1}
+    {"format": "bftkit export 2", "generation": 1}
     {"field": "deposits", "value": 7}
     {"table": "accounts", "key": "eve", "value": 5}
     {"end": true, "lines": 2}
@@ -17,13 +17,13 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.app.execution.blocks import UNIX_EPOCH
-from bftkit.app.typed.json_values import parse_json
+from bftkit.app.typed.json_values import bytes_from_text, parse_json
 from bftkit.core.bounds import Digest, PublicKey
 from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
 from bftkit.core.epoch import Limits
 from bftkit.core.limits import limits_problems
 
-EXPORT_FORMAT: Final = "bftkit export 1"
+EXPORT_FORMAT: Final = "bftkit export 2"
 SIZE_LIMITS = tuple(name for name in Limits.__struct_fields__ if name.endswith("_bytes"))
 
 _Moment = Annotated[datetime, Meta(tz=True)]
@@ -37,7 +37,7 @@ def _require_in_range(moment: datetime) -> None:
 class ExportHeader(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The first line."""
 
-    format: Literal["bftkit export 1"]
+    format: Literal["bftkit export 2"]
     generation: Annotated[int, Meta(ge=0, le=LAST_GENERATION)] = 0
     """The generation of the new cluster."""
     blocks: Annotated[int, Meta(ge=0, le=GENERATION_SPAN // 2)] = 0
@@ -120,6 +120,8 @@ _BY_MEMBER: dict[str, type[ExportLine]] = {
     "format": ExportHeader,
     "end": EndLine,
 }
+_BYTES = "caller", "idempotency_key", "outcome"
+"""The members that hold bytes, which msgspec would write in base64."""
 
 
 def name_of(line: DataLine) -> str:
@@ -134,6 +136,14 @@ def name_of(line: DataLine) -> str:
     return "idempotency keys"
 
 
+def encode_line(line: ExportLine) -> bytes:
+    """Encode one line, including its line feed."""
+    if not isinstance(line, TimerLine | IdempotencyLine):
+        return msgspec.json.encode(line) + b"\n"
+    members = msgspec.to_builtins(line, builtin_types=(bytes,))
+    return msgspec.json.encode(members | {name: members[name].hex() for name in _BYTES if name in members}) + b"\n"
+
+
 def parse_line(text: bytes) -> ExportLine:
     """Parse one line.
 
@@ -143,5 +153,11 @@ def parse_line(text: bytes) -> ExportLine:
     value = parse_json(text)
     for member, kind in _BY_MEMBER.items():
         if isinstance(value, dict) and member in value:
+            if value.get("format") == "bftkit export 1":
+                raise ValueError(
+                    "this export has its bytes in base64: convert them to hexadecimal digits, "
+                    f'and set the format to "{EXPORT_FORMAT}"'
+                )
+            value |= {name: bytes_from_text(value[name]) for name in _BYTES if isinstance(value.get(name), str)}
             return msgspec.convert(value, kind)
     raise ValueError(f"unknown kind of line: expected an object with one of {', '.join(_BY_MEMBER)}")

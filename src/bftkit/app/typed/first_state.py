@@ -69,7 +69,7 @@ class GenesisMethod:
             if name in values:
                 layout = Layout(parameter.annotation, f"{self._title}: {name}")
                 try:
-                    arguments[name] = value_from_json(values[name], layout, in_hex=True)
+                    arguments[name] = value_from_json(values[name], layout)
                 except (TypeError, *DECODE_ERRORS) as error:
                     raise ConfigurationError(f"invalid genesis argument {name} of {self._title}: {error}") from None
             elif parameter.default is parameter.empty:

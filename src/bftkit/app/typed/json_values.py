@@ -1,15 +1,15 @@
 """Lossless JSON conversion of arguments and results, for HTTP, the command line and the genesis file.
 
 JavaScript reads every number as a double. So an integer may be sent as a string of digits, and one that a double cannot
-hold is returned as such a string. NaN and the infinities are strings too. Bytes are base64 in HTTP, and hexadecimal in
-handwritten input (`in_hex`).
+hold is returned as such a string. NaN and the infinities are strings too. Bytes are hexadecimal digits, like keys
+and hashes (decision 0143).
 """
 
 import json
 import math
 import re
 import reprlib
-from base64 import b64decode, b64encode
+from binascii import unhexlify
 from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
@@ -27,8 +27,9 @@ INTEGER_PATTERN = "^-?(0|[1-9][0-9]*)$"
 """Matches an integer written as a string."""
 NOT_FINITE_PATTERN = "^(NaN|-?Infinity)$"
 """Matches the string form of a float that JSON cannot represent as a number."""
+BYTES_PATTERN = "^([0-9a-fA-F]{2})*$"
+"""Matches the strings that `bytes_from_text` accepts."""
 
-BASE64_PATTERN = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 MAX_DIGITS = 4_300
 """Maximum length of a JSON integer. Python's own limit is configurable, so it may differ between members."""
 
@@ -102,13 +103,12 @@ def parse_word(text: str, shape: Shape) -> Any:
     return parse_bare(text, shape)
 
 
-def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False) -> bytes:
+def call_from_json(procedure: Procedure, arguments: Any) -> bytes:
     """Encode a call from JSON arguments.
 
     Args:
         procedure: The command or query.
         arguments: A result of `parse_json`: the arguments by name.
-        in_hex: Whether bytes are hexadecimal digits, and not base64.
 
     Returns:
         The same bytes as a call from Python.
@@ -118,7 +118,7 @@ def call_from_json(procedure: Procedure, arguments: Any, *, in_hex: bool = False
         Exception: Any exception raised by a `__post_init__` of the application.
     """
     try:
-        values = value_from_json(arguments, procedure.by_name, in_hex=in_hex)
+        values = value_from_json(arguments, procedure.by_name)
         return procedure.encode_fields(msgspec.structs.astuple(values))
     except (TypeError, RecursionError, ArithmeticError) as error:
         raise ValueError(str(error)) from None
@@ -135,23 +135,23 @@ def call_for_shape(name: str, shape: Shape, arguments: Mapping[str, Any]) -> byt
     for key, value in arguments.items():
         if key not in shapes:
             raise ValueError(f"unknown argument {key!r}")
-        values[key] = dump(_plain(value, shapes[key], f"$.{key}", False))
+        values[key] = dump(_plain(value, shapes[key], f"$.{key}"))
     encoded = [msgspec.Raw(data) for data in values.values() if data is not None]
     if len(encoded) < len(values):
         raise ValueError(f"missing arguments: {', '.join(key for key in values if values[key] is None)}")
     return dump((name, *encoded))
 
 
-def value_from_json(value: Any, layout: Layout, *, in_hex: bool) -> Any:
+def value_from_json(value: Any, layout: Layout) -> Any:
     """Convert parsed JSON or TOML to the types described by `layout`.
 
     Raises:
         ValueError, TypeError: The value does not match the layout.
     """
-    return with_defaults(layout.decode(dump(_plain(value, layout.shape, "$", in_hex))))
+    return with_defaults(layout.decode(dump(_plain(value, layout.shape, "$"))))
 
 
-def _plain(value: Any, shape: Shape, path: str, in_hex: bool) -> Any:
+def _plain(value: Any, shape: Shape, path: str) -> Any:
     """Convert a JSON value to msgpack types.
 
     Values of the wrong type are left for the decoder to reject.
@@ -161,13 +161,13 @@ def _plain(value: Any, shape: Shape, path: str, in_hex: bool) -> Any:
         shapes = own.item_shapes(len(value))
         if own.kind == "array" and len(value) > len(own.attributes) + bool(own.tag):
             raise ValueError(f"Array has too many items - at `{path}`")
-        return tuple(_plain(item, shapes[index], f"{path}[{index}]", in_hex) for index, item in enumerate(value))
+        return tuple(_plain(item, shapes[index], f"{path}[{index}]") for index, item in enumerate(value))
     if isinstance(value, dict):
-        return _plain_map(value, shape.alternative_for(value), path, in_hex)
-    return scalar_from_json(value, shape, path, in_hex=in_hex)
+        return _plain_map(value, shape.alternative_for(value), path)
+    return scalar_from_json(value, shape, path)
 
 
-def scalar_from_json(value: Any, shape: Shape, path: str, *, in_hex: bool) -> Any:
+def scalar_from_json(value: Any, shape: Shape, path: str) -> Any:
     """Convert a JSON value other than an array or object to a msgpack type.
 
     Raises:
@@ -187,7 +187,7 @@ def scalar_from_json(value: Any, shape: Shape, path: str, *, in_hex: bool) -> An
             if kinds - {"NoneType"} == {"enum"} and not takes_text(shape, value):
                 values = dict.fromkeys(repr(member) for each in shape.alternatives for _, member in each.members)
                 raise ValueError(f"Invalid enum value {reprlib.repr(value)}: expected one of {', '.join(values)}")
-            return _bytes(value, in_hex) if "bytes" in kinds else value
+            return bytes_from_text(value) if "bytes" in kinds else value
         if type(value) is int and any(
             each.is_open or value in dict(each.members).values() for each in shape.alternatives
         ):
@@ -197,13 +197,16 @@ def scalar_from_json(value: Any, shape: Shape, path: str, *, in_hex: bool) -> An
         raise ValueError(f"{error} - at `{path}`") from None
 
 
-def _bytes(text: str, in_hex: bool) -> bytes:
-    if in_hex:
-        with suppress(ValueError):
-            return bytes.fromhex(text)
-    elif re.fullmatch(BASE64_PATTERN, text):  # Python versions differ in the padding that `b64decode` accepts
-        return b64decode(text)
-    raise ValueError(f"invalid bytes value: expected {'hexadecimal digits' if in_hex else 'base64'}")
+def bytes_from_text(text: str) -> bytes:
+    """Convert hexadecimal digits to bytes.
+
+    Raises:
+        ValueError: The number of digits is odd, or there is any other character.
+    """
+    try:
+        return unhexlify(text)  # `bytes.fromhex` would skip whitespace
+    except ValueError:
+        raise ValueError("invalid bytes value: expected hexadecimal digits, two per byte and without 0x") from None
 
 
 def _number(value: int | Decimal, kinds: set[str]) -> Any:
@@ -226,42 +229,40 @@ def _number(value: int | Decimal, kinds: set[str]) -> Any:
     return value if isinstance(value, int) and "enum" in kinds else near
 
 
-def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str, in_hex: bool) -> dict[Any, Any]:
+def _plain_map(value: Mapping[str, Any], shape: Shape | None, path: str) -> dict[Any, Any]:
     if shape is None or shape.kind == "dict":
         keys, items = (ANY, ANY) if shape is None else shape.items
         if keys.kind in ("Any", "str"):
-            return {name: _plain(item, items, f"{path}[...]", in_hex) for name, item in value.items()}
-        names = [_plain(parse_bare(key, keys), keys, f"{path}[...]", in_hex) for key in value]
+            return {name: _plain(item, items, f"{path}[...]") for name, item in value.items()}
+        names = [_plain(parse_bare(key, keys), keys, f"{path}[...]") for key in value]
         limit = None if shape is None else shape.max_keys
         if (limit and len(names) > limit) or sum(map(_may_collide, names)) > MAX_COLLIDING_KEYS:
             raise ValueError(f"{TOO_MANY_KEYS} - at `{path}`")
         with suppress(msgspec.ValidationError):  # the decoder names the key that does not fit
             if len(set(map(decoder_for(wire_type(keys)), map(dump, names)))) < len(names):
                 raise ValueError(f"Duplicate key after type conversion - at `{path}`")
-        return {
-            name: _plain(item, items, f"{path}[...]", in_hex) for name, item in zip(names, value.values(), strict=True)
-        }
+        return {name: _plain(item, items, f"{path}[...]") for name, item in zip(names, value.values(), strict=True)}
     known = {each.name: each.shape for each in shape.attributes} | ({shape.tag[0]: ANY} if shape.tag else {})
     for name in value:
         if name not in known:
             raise ValueError(
                 f"Object contains unknown field `{name}` - at `{path}`; expected {', '.join(known) or 'none'}"
             )
-    return {name: _plain(item, known[name], f"{path}.{name}", in_hex) for name, item in value.items()}
+    return {name: _plain(item, known[name], f"{path}.{name}") for name, item in value.items()}
 
 
 def _may_collide(key: Any) -> bool:
     return key.bit_length() > 64 if isinstance(key, int) else not isinstance(key, str | bytes)
 
 
-def json_form(value: Any, layout: Layout | None = None, *, in_hex: bool = False) -> Any:
+def json_form(value: Any, layout: Layout | None = None) -> Any:
     """Convert an application value, including default attributes, to types that any JSON parser reads losslessly.
 
     Non-string keys, such as tuples, are written as JSON text. If two keys would have the same text, the dictionary
     becomes a list of pairs.
     """
     plain = msgspec.to_builtins(with_defaults(value), builtin_types=(bytes, bytearray, memoryview), enc_hook=bytes)
-    return _rendered(rename(plain, layout.aliased) if layout is not None and layout.has_aliases else plain, in_hex)
+    return _rendered(rename(plain, layout.aliased) if layout is not None and layout.has_aliases else plain)
 
 
 def value_as_json(value: Any, layout: Layout | None = None) -> msgspec.Raw:
@@ -269,18 +270,18 @@ def value_as_json(value: Any, layout: Layout | None = None) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(json_form(value, layout)))
 
 
-def _rendered(value: Any, in_hex: bool) -> Any:
+def _rendered(value: Any) -> Any:
     match value:
         case int() if abs(value) > LARGEST_SAFE_INTEGER:
             return str(value)
         case float() if not math.isfinite(value):
             return json.dumps(value)
         case bytes() | bytearray() | memoryview():
-            return value.hex() if in_hex else b64encode(value).decode()
+            return value.hex()
         case list() | tuple():
-            return [_rendered(item, in_hex) for item in value]
+            return [_rendered(item) for item in value]
         case dict():
-            pairs = [[_rendered(key, in_hex), _rendered(item, in_hex)] for key, item in value.items()]
+            pairs = [[_rendered(key), _rendered(item)] for key, item in value.items()]
             members = {key if isinstance(key, str) else json.dumps(key): item for key, item in pairs}
             return members if len(members) == len(pairs) else pairs
     return value

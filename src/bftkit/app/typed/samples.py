@@ -10,7 +10,7 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect as types
 
-from bftkit.app.typed.json_values import call_from_json, parse_word
+from bftkit.app.typed.json_values import bytes_from_text, call_from_json, parse_word
 from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.shapes import Attribute
 from bftkit.core.ids import DECODE_ERRORS
@@ -108,7 +108,7 @@ def call_from_words(procedures: Mapping[str, Procedure], words: Sequence[str]) -
     given = zip((attributes[each.name] for each in parameters), words[1:], strict=False)
     try:
         arguments = {each.name: _argument(word, each) for each, word in given}
-        return procedure, call_from_json(procedure, arguments, in_hex=True)
+        return procedure, call_from_json(procedure, arguments)
     except ValueError as error:
         raise Rejected(f"{error}; usage: {usage(procedure)}") from None
 
@@ -154,9 +154,11 @@ def usage(procedure: Procedure) -> str:
 def _value(word: str, annotation: Any, name: str) -> Any:
     try:
         if annotation is bytes:
-            return bytes.fromhex(word)
+            return bytes_from_text(word)
     except ValueError:
-        raise Rejected(f"invalid {name.upper()}: expected bytes in hexadecimal digits") from None
+        raise Rejected(
+            f"invalid {name.upper()}: expected bytes in hexadecimal digits, two per byte and without 0x"
+        ) from None
     try:
         return msgspec.convert(word, annotation, strict=False)
     except msgspec.ValidationError as error:

@@ -104,7 +104,8 @@ def replica_documents(replicas: Sequence[NodeStatus | SilentNode]) -> list[dict[
     known = [replica.peer_addresses for replica in replicas if isinstance(replica, NodeStatus)]
     addresses = {name: address for each in known for name, address in each.items()}
     return [
-        {**dict.fromkeys(COLUMNS), "address": addresses.get(replica.id), **msgspec.to_builtins(replica)}
+        {**dict.fromkeys(COLUMNS), "address": addresses.get(replica.id)}
+        | msgspec.to_builtins(replica, builtin_types=(bytes,))
         for replica in replicas
     ]
 

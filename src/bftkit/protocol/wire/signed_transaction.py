@@ -12,7 +12,7 @@ import msgspec
 
 from bftkit.protocol.error_codes import ErrorCode, rejection
 
-TRANSACTION_LABEL = b"bftkit/transaction/1\n"
+TRANSACTION_LABEL = b"bftkit/transaction/2\n"
 """The first line of a transaction.
 
 No other signed statement and no encoded call starts with these bytes.

@@ -77,7 +77,7 @@ def _command(command: CommandDocument) -> str:
     call = _value(command.data) if command.arguments is None else f"{command.name}({_named(command.arguments)})"
     if command.raised is not None:
         return f"{call} raised {command.raised}" + (f": {command.reason}" if command.reason else "")
-    result = "null" if command.result in (msgspec.UNSET, b"") else _value(command.result)
+    result = "null" if command.result in (msgspec.UNSET, "") else _value(command.result)
     return call if result == "null" else f"{call} → {result}"
 
 
@@ -92,8 +92,6 @@ def _named(values: Mapping[str, Any]) -> str:
 
 
 def _value(value: Any) -> str:
-    if isinstance(value, bytes):
-        return repr(value[:MAX_LINE_LENGTH])
     return msgspec.json.encode(value)[: 4 * MAX_LINE_LENGTH].decode(errors="ignore")
 
 
