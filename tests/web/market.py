@@ -27,13 +27,17 @@ class Paid(msgspec.Struct):
     note: str = "none"
 
 
+class Other(msgspec.Struct):
+    """An event that is never emitted."""
+
+
 @dataclass(frozen=True)
 class Stall:
     name: str
     rent: int = 5
 
 
-class Market(Replicated, events=[Paid]):
+class Market(Replicated, events=[Paid, Other]):
     accounts: Table[str, int]
     offers: Table[tuple[str, int], Offer]
 

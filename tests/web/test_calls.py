@@ -8,7 +8,7 @@ import httpx
 import pytest
 import trustme
 from starlette.applications import Starlette
-from starlette.routing import Mount
+from starlette.routing import Mount, Route
 
 from bftkit import Client, ConfigurationError
 from bftkit.app.typed.row_proof import RowProof
@@ -69,11 +69,29 @@ async def test_a_dataclass_shows_the_attributes_that_have_their_default(site, cl
         ("GET", "/events?after=-1", "", (400, "malformed")),
         ("GET", "/events?from=0", "", (400, "malformed")),
         ("GET", "/blocks?kind=Paid", "", (400, "malformed")),
+        ("GET", "/events?kind=Paid&kind=Payd", "", (400, "malformed")),
+        ("GET", "/events?after=1&after=2", "", (400, "malformed")),
+        ("GET", "/watch/balance?name=a&after=1&after=2", "", (400, "malformed")),
+        ("POST", "/queries/page?limit=1", "{}", (400, "malformed")),
+        ("GET", "/queries/page", '{"limit": 1}', (400, "malformed")),
+        ("POST", "/commands/deposit?times=2", '{"name": "a", "amount": 1}', (400, "malformed")),
+        ("POST", "/commands/deposit", '{"name": "a", "amount": 1, "amount": 2}', (400, "malformed")),
         ("GET", "/nothing", "", (404, "not_found")),
     ],
 )
 async def test_an_error_is_a_problem_with_a_code(site, method, path, body, expected):
     assert code_of(await site.http.request(method, path, content=body, headers=JSON)) == expected
+
+
+async def test_every_route_refuses_an_unknown_parameter(site, directory):
+    headers = bearer(Tokens.of_client(directory).add("all", tuple(Right)))
+    routes = [each for each in site.gateway._routes.routes if isinstance(each, Route)]
+    for route in (each for each in routes if each.path_format not in ("/", "/page/{name}")):
+        path = route.path_format.format_map(dict.fromkeys(route.param_convertors, "page"))
+        for method in route.methods - {"HEAD"}:
+            response = await site.http.request(method, f"{site.url}{path}?height=1", headers=headers)
+            assert code_of(response) == (400, "malformed"), path
+            assert "parameter 'height'" in response.json()["detail"]
 
 
 async def test_a_body_must_be_declared_as_json(site):

@@ -183,7 +183,7 @@ class CallRoutes:
 
     async def query(self, request: Request) -> Response:
         """Run a linearizable query."""
-        admission = require(request, Right.READ)
+        admission = require(request, Right.READ, () if request.method == "POST" else None)
         calls = named_call(self._calls, request, is_query=True)
         if request.method == "POST":
             call = calls.from_body(await self._body(request))

@@ -4,7 +4,7 @@ Any peer reaches these checks, so they take time linear in a bounded input, and 
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from functools import lru_cache
 from urllib.parse import urlsplit
 
@@ -91,16 +91,21 @@ def check_head(scope: Scope) -> None:
             )
 
 
-def require(request: HTTPConnection, right: Right) -> Admission:
-    """Check that a request has `right`, and return its `Admission`.
+def require(request: HTTPConnection, right: Right, parameters: Collection[str] | None = ()) -> Admission:
+    """Check that a request has `right` and no input that its route would ignore, and return its `Admission`.
 
-    Every route that serves data must call this function.
+    Every route that serves data must call this function. `parameters` names the URL parameters that the route reads.
+    It is None if they are the arguments of a query, which the route must check itself.
 
     Raises:
-        HttpProblem: The request lacks the right.
+        HttpProblem: The request lacks the right, or has an unknown parameter or an unexpected body.
     """
     admission: Admission = request.scope[ADMISSION]
     if right in admission.rights:
+        if parameters is not None and request.scope["query_string"]:
+            check_parameters(request, parameters)
+        if request.scope.get("method") != "POST" or right is Right.CONTROL:
+            _refuse_body(request)
         return admission
     if admission.token is None:
         raise HttpProblem(
@@ -109,6 +114,21 @@ def require(request: HTTPConnection, right: Right) -> Admission:
             "one with `bftkit gateway token add`",
         )
     raise HttpProblem(ProblemCode.FORBIDDEN, f"permission denied: {admission.user} lacks the '{right}' permission")
+
+
+def check_parameters(request: HTTPConnection, known: Collection[str]) -> None:
+    """Raise HttpProblem if a URL parameter is not in `known`, or is repeated. Only the filter `kind` is a list."""
+    for name in request.query_params:
+        if name not in known:
+            expected = f"expected {', '.join(known)}" if known else "this request takes no parameters in its URL"
+            raise HttpProblem(ProblemCode.MALFORMED, f"unknown parameter {name[:100]!r}; {expected}")
+        if name != "kind" and len(request.query_params.getlist(name)) > 1:
+            raise HttpProblem(ProblemCode.MALFORMED, f"repeated parameter {name!r}")
+
+
+def _refuse_body(request: HTTPConnection) -> None:
+    if request.headers.get("content-length", "").strip("0") or "transfer-encoding" in request.headers:
+        raise HttpProblem(ProblemCode.MALFORMED, "unexpected body: this request takes parameters only in its URL")
 
 
 class Guard:

@@ -21,7 +21,7 @@ from bftkit.errors import BftkitError
 from bftkit.host.embedding.background import BackgroundTask
 from bftkit.web.calls import check_call_size, named_call
 from bftkit.web.documents import BlockDocuments, JsonCalls
-from bftkit.web.guard import TOKEN_PARAMETER, Admission, require
+from bftkit.web.guard import TOKEN_PARAMETER, Admission, check_parameters, require
 from bftkit.web.problems import HttpProblem, ProblemCode, problem_of
 from bftkit.web.settings import GatewaySettings
 from bftkit.web.tokens import Right, Tokens
@@ -212,18 +212,24 @@ class StreamRoutes:
 
     async def blocks(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
         """Stream the blocks after a given height."""
-        await self._follow("block", require(request, Right.BLOCKS), request, receive, send)
+        await self._follow("block", require(request, Right.BLOCKS, ["after", TOKEN_PARAMETER]), request, receive, send)
 
     async def events(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
         """Stream the events that follow the request's resume position."""
-        await self._follow("event", require(request, Right.EVENTS), request, receive, send)
+        admission = require(request, Right.EVENTS, ["after", "kind", TOKEN_PARAMETER])
+        if kinds := set(request.query_params.getlist("kind")) - {""}:  # raw bytes have the empty kind
+            schema = await ClientInternals(self._client).schema_check.schema(self._timeout_s)
+            known = schema.events if schema else {}
+            if unknown := kinds - known.keys():
+                raise HttpProblem(
+                    ProblemCode.MALFORMED,
+                    f"unknown event kind {min(unknown)[:100]!r}; available: {', '.join(known) or 'none'}",
+                )
+        await self._follow("event", admission, request, receive, send)
 
     async def _follow(
         self, name: str, admission: Admission, request: HTTPConnection, receive: Receive, send: Send
     ) -> None:
-        known = ["after", "kind"] if name == "event" else ["after"]
-        if unknown := sorted(request.query_params.keys() - {*known, TOKEN_PARAMETER}):
-            raise HttpProblem(ProblemCode.MALFORMED, f"unknown parameter {unknown[0]!r}; allowed: {', '.join(known)}")
         cursor = _resume_cursor(request, request.query_params.get("after"))
         reader = _Reader(request, admission, send, cursor or (0, WHOLE))
         reader.kinds = frozenset(request.query_params.getlist("kind"))
@@ -243,8 +249,9 @@ class StreamRoutes:
 
     async def watch(self, request: HTTPConnection, receive: Receive, send: Send) -> None:
         """Stream a query's current answer and its later changes."""
-        admission, calls = require(request, Right.READ), named_call(self._calls, request, is_query=True)
+        admission, calls = require(request, Right.READ, None), named_call(self._calls, request, is_query=True)
         own = {"after", TOKEN_PARAMETER} - calls.fields.keys()
+        check_parameters(request, [*calls.fields, *sorted(own)])
         query = calls.from_parameters(each for each in request.query_params.multi_items() if each[0] not in own)
         check_call_size(query, self._client)
         known = _resume_cursor(request, request.query_params.get("after") if "after" in own else None)

@@ -123,12 +123,14 @@ def _control_routes(owner: ClusterOwner) -> list[Route]:
         return Response(status_code=204)
 
     async def engine(request: Request) -> Response:
-        require(request, Right.CONTROL)
+        require(request, Right.CONTROL, ["allow_downgrade"])
+        if (downgrade := request.query_params.get("allow_downgrade", "false")) not in ("true", "false"):
+            raise HttpProblem(ProblemCode.MALFORMED, f"allow_downgrade must be true or false, not {downgrade[:100]!r}")
         if (name := request.path_params["name"]) not in installed_engines():
             raise HttpProblem(
                 ProblemCode.NOT_FOUND, f"unknown engine {name[:100]!r}; available: {', '.join(installed_engines())}"
             )
-        await owner.change_engine(name, allow_downgrade=request.query_params.get("allow_downgrade") == "true")
+        await owner.change_engine(name, allow_downgrade=downgrade == "true")
         return Response(status_code=204)
 
     return [
