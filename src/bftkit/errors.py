@@ -40,6 +40,7 @@ from msgspec import Meta
 
 LIBRARY_CODES = "bftkit."
 """The prefix of the library's own error codes."""
+_LONGEST_CODE = 256  # `bftkit.core.bounds.MAX_NAME`, from a layer above this one
 
 
 class BftkitError(Exception):
@@ -319,6 +320,8 @@ class Rejected(ClientError):
     A state machine raises this exception to send the client a reason of up to 1,000 characters. The reason must be
     identical on every replica. When a command of a typed application raises, its changes are rolled back.
 
+    A subclass reaches the caller as itself, with its `code` and `reason` but no other attributes.
+
     Replicas also raise it for commands that they refuse to execute. Such a command never runs, unless `is_final` is
     false.
 
@@ -327,16 +330,29 @@ class Rejected(ClientError):
     """
 
     code: str = "Rejected"
-    """Identifies the error for programs: an `ErrorCode` if the library refused the call during its execution."""
+    """Identifies the error for programs.
+
+    It is the name of the class, unless the class sets this attribute. The library's own codes are in `ErrorCode`.
+    """
     parameters: tuple[str, ...] = ()
     """The names and numbers in the message of an `ErrorCode`."""
+    is_final: bool = True
+    """False for a signed transaction that may still be executed: any relay can submit it until it expires."""
 
-    def __init__(self, reason: str) -> None:
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        code = vars(cls).get("code", cls.__qualname__.rpartition("<locals>.")[2])
+        if not isinstance(code, str) or not 0 < len(code) <= _LONGEST_CODE or code.startswith(LIBRARY_CODES):
+            raise TypeError(
+                f"invalid code of {cls.__name__}: expected a string of 1 to {_LONGEST_CODE} characters that does not "
+                f"start with {LIBRARY_CODES!r}"
+            )
+        cls.code = code
+
+    def __init__(self, reason: str = "") -> None:
         super().__init__(reason)
         self.reason = reason
         """Human-readable reason for the rejection."""
-        self.is_final: bool = True
-        """False for a signed transaction that may still be executed: any relay can submit it until it expires."""
 
 
 class CommandFailed(ClientError):

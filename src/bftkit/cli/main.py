@@ -18,12 +18,14 @@ from bftkit.cli.help import Command
 from bftkit.cli.signals import Interrupted
 from bftkit.errors import (
     BftkitError,
+    CommandFailed,
     ConfigurationError,
     DiskRolledBack,
     EngineError,
     HandshakeRefused,
     NotReady,
     OutcomeUnknown,
+    Rejected,
     StateDiverged,
     UnsupportedFormat,
 )
@@ -334,7 +336,9 @@ def _emit_error(text: str, error: BaseException, *, as_json: bool) -> None:
     if as_json:
         with suppress(OSError):  # the error may be that standard output is full
             activity = error.activity if isinstance(error, NotReady | OutcomeUnknown) else None
-            cause = {} if activity is None else {"activity": activity.code}
+            cause: dict[str, str] = {} if activity is None else {"activity": activity.code}
+            if isinstance(error, Rejected | CommandFailed):
+                cause["code"] = error.code if isinstance(error, Rejected) else error.kind
             click.echo(json.dumps({"error": text, "kind": type(error).__name__, **cause}))
 
 

@@ -9,7 +9,7 @@ from bftkit.app.execution.blocks import BlockHeader, after_block, block_body, bl
 from bftkit.app.execution.events import BlockEvent, with_shapes
 from bftkit.app.execution.first_state import run_genesis
 from bftkit.app.execution.requests import Result
-from bftkit.app.execution.user_code import CommandRunner, FailedCall
+from bftkit.app.execution.user_code import CommandRunner, FailedCall, failure_of
 from bftkit.app.typed.calls import value_in
 from bftkit.app.typed.events import events_of
 from bftkit.app.typed.machine import TypedMachine
@@ -208,4 +208,4 @@ class Sandbox:
             first = self._failures[0]
             self._failures.clear()
             is_hook = first.index is not None and first.index < 0
-            raise CommandFailed(type(first.error).__name__, "in a timer or a hook" * is_hook) from first.error
+            raise CommandFailed(failure_of(first.error).exception, "in a timer or a hook" * is_hook) from first.error

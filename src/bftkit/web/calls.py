@@ -118,7 +118,7 @@ class CallRoutes:
             require_authentic(transaction, self._client.cluster_id)
             require_few_values(transaction)
         except Rejected as error:
-            raise HttpProblem(ProblemCode.MALFORMED, error.reason) from None
+            raise HttpProblem(ProblemCode.MALFORMED, error.reason, error=error.code) from None
         calls = self._calls.get(transaction.method)
         if calls is None or not calls.procedure.is_open:
             raise HttpProblem(ProblemCode.NOT_FOUND, f"no such open command: {transaction.method!r}")

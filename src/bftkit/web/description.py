@@ -44,6 +44,7 @@ _PROBLEM = {
         "title": _TEXT,
         "code": {"enum": [code.name.lower() for code in ProblemCode]},
         "detail": _TEXT,
+        "error": _TEXT | {"description": "The code of a rejection, or the name of the application's exception."},
         "retry_after": _INTEGER,
         "activity": {"type": "string"},
         "final": {"type": "boolean"},

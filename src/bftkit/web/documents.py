@@ -98,7 +98,7 @@ class JsonCalls:
         except Exception as error:  # raised by the application's `__post_init__`
             failure = failure_of(error)
             raise HttpProblem(
-                ProblemCode.MALFORMED, f"{self.procedure.name}: {failure.reason or failure.kind}"
+                ProblemCode.MALFORMED, f"{self.procedure.name}: {failure.reason or failure.code}", error=failure.code
             ) from None
         if self._interface.procedure_in(call) is None:
             raise HttpProblem(

@@ -39,7 +39,7 @@ class ProblemCode(Enum):
     NOT_FOUND = 404, "There is no such route, method, table, block or transaction."
     METHOD_NOT_ALLOWED = 405, "The route supports only the methods in `Allow`."
     TOO_SLOW = 408, "The request body did not arrive in time, or a stream reader fell behind."
-    REJECTED = 409, "The application rejected the call. The state is unchanged."
+    REJECTED = 409, "The application rejected the call with the code in `error`. The state is unchanged."
     TRIMMED = 410, "The members no longer keep this block; `oldest` is the first available height."
     HISTORY_LOST = 410, "The block is from another generation; `backup_blocks` survived, and `oldest` comes next."
     RESULT_NOT_KEPT = 410, "The command with this key was executed, but its result was too large to keep."
@@ -48,7 +48,7 @@ class ProblemCode(Enum):
     UNKNOWN_HOST = 421, "The name in the `Host` header is not allowed."
     KEY_REUSED = 422, "The `Idempotency-Key` was used for another call."
     TOO_MANY = 429, "The token exceeded its rate limit or quota."
-    FAILED = 500, "The application raised an exception. The state is unchanged."
+    FAILED = 500, "The application raised the exception named in `error`. The state is unchanged."
     DEFECT = 500, "An internal error occurred; see the gateway's log."
     UNAVAILABLE = 503, "The gateway or the group is temporarily unavailable. No command was executed."
     OUTCOME_UNKNOWN = 504, "The command may have been executed. Retry only the same transaction or `Idempotency-Key`."
@@ -119,9 +119,9 @@ def problem_of(error: HttpProblem | BftkitError) -> HttpProblem:
         case HttpProblem():
             return error
         case Rejected():
-            return HttpProblem(ProblemCode.REJECTED, error.reason, **_finality_of(error))
+            return HttpProblem(ProblemCode.REJECTED, error.reason, error=error.code, **_finality_of(error))
         case CommandFailed():
-            return HttpProblem(ProblemCode.FAILED, str(error), exception=error.kind)
+            return HttpProblem(ProblemCode.FAILED, str(error), error=error.kind)
         case HistoryLost():
             return HttpProblem(
                 ProblemCode.HISTORY_LOST, str(error), oldest=error.oldest, backup_blocks=error.backup_blocks

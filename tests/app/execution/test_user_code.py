@@ -93,8 +93,8 @@ class Silent(Rejected):
         (Rejected("sold out"), CommandFailure("", "sold out")),
         (Rejected("é" * 5_000), CommandFailure("", "é" * MAX_REASON_CHARACTERS)),
         (Rejected("\ud800!"), CommandFailure("", "?!")),
-        (Rejected(5), CommandFailure("Rejected")),  # type: ignore[arg-type]  # what a careless program does
-        (Silent(), CommandFailure("Silent")),
+        (Rejected(5), CommandFailure("")),  # type: ignore[arg-type]  # what a careless program does
+        (Silent(), CommandFailure("", "", ("Silent",))),
         (KeyError(id(object())), CommandFailure("KeyError")),
         (type("x" * 5_000, (Exception,), {})(), CommandFailure("x" * MAX_REASON_CHARACTERS)),
         (OSError("no errno"), CommandFailure("OSError")),
@@ -291,7 +291,7 @@ class EvilMemory(MemoryError):
 
 @BOTH
 def test_exceptions_that_raise_when_they_are_looked_at_do_no_harm(kind):
-    assert run(kind(evil=raising(Evil())), b"evil") == [CommandFailure("Evil")]
+    assert run(kind(evil=raising(Evil())), b"evil") == [CommandFailure("", "", ("Evil",))]
     with pytest.raises(ApplicationError, match="EvilMemory"):
         run(kind(evil=raising(EvilMemory())), b"evil")
 

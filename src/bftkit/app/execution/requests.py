@@ -24,6 +24,7 @@ from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, canonical
 from bftkit.core.limits import excess
 from bftkit.core.statement import PrivateKey, SignedBytes
 from bftkit.errors import LIBRARY_CODES, CommandFailed, Rejected
+from bftkit.protocol.error_classes import MAX_CODES, rebuild_rejection
 from bftkit.protocol.error_codes import Parameters, message_of
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
@@ -35,9 +36,6 @@ LAST_SEQUENCE = LARGEST_NUMBER // 2
 
 The limit ensures that all sequence numbers in the envelope fit in a `Number`.
 """
-
-MAX_CODES = 8
-"""Maximum number of codes in a `CommandFailure`."""
 
 Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 Commands = Annotated[list[Payload], Meta(max_length=MAX_ENVELOPE_COMMANDS)]
@@ -315,8 +313,8 @@ def error_of(failure: CommandFailure) -> Rejected | CommandFailed:
     """Return the exception that reports a failure to the caller."""
     if failure.kind:
         return CommandFailed(failure.kind, failure.reason)
-    error = Rejected(failure.reason)
-    error.code, error.parameters = failure.code, failure.parameters
+    error = rebuild_rejection(failure.codes, failure.reason or failure.code)
+    error.parameters = failure.parameters
     return error
 
 

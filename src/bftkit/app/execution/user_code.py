@@ -30,6 +30,7 @@ from bftkit.core.bounds import clipped
 from bftkit.core.epoch import EpochConfig, Limits
 from bftkit.core.skip import skip_advice
 from bftkit.errors import LIBRARY_CODES, ApplicationError, Rejected
+from bftkit.protocol.error_classes import codes_of, exception_name
 from bftkit.protocol.error_codes import MAX_PARAMETERS, ErrorCode, is_replicated, parameters_of, restore_message
 from bftkit.protocol.state.rows import QueryInterrupted, RunningQuery, StateFailure
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
@@ -462,16 +463,16 @@ def is_local(error: BaseException) -> bool:
 def failure_of(error: BaseException) -> CommandFailure:
     """Convert an exception into a result that is identical on every replica."""
     # Omit the message, which may contain a memory address or depend on set order.
-    if type(error) is Rejected and isinstance(error.code, str) and error.code.startswith(LIBRARY_CODES):
+    if type(error) is Rejected and str(error.code).startswith(LIBRARY_CODES):
         return CommandFailure("", "", parameters_of(error.code), parameters_of(*error.parameters[:MAX_PARAMETERS]))
     if isinstance(error, Rejected):
         try:
             reason = error.reason
         except Exception:  # a subclass may lack it, or compute it
             reason = None
-        if isinstance(reason, str):
-            return CommandFailure("", clipped(reason, MAX_REASON_CHARACTERS))
-    return CommandFailure(clipped(type(error).__name__, MAX_REASON_CHARACTERS))
+        text = clipped(reason, MAX_REASON_CHARACTERS) if isinstance(reason, str) else ""
+        return CommandFailure("", text, codes_of(error))
+    return CommandFailure(clipped(exception_name(error), MAX_REASON_CHARACTERS))
 
 
 def call(what: str, function: Callable[P, T], /, *arguments: P.args, **options: P.kwargs) -> T:
