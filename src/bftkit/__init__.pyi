@@ -1,5 +1,6 @@
 from .app.execution.blocks import (
     BlockHeader as BlockHeader,
+    CommandStatus as CommandStatus,
     block as block,
     generation as generation,
     next_number as next_number,

@@ -40,6 +40,7 @@ async def test_transactions_are_relayed_by_any_gateway_or_client(tmp_path):
         (shown,) = (await public.http.get(f"/blocks/{first['height']}")).json()["commands"]
         assert shown == {
             "caller": ANN.public_key.hex(),
+            "status": "executed",
             "name": "pay",
             "arguments": {"to": "78", "amount": 60},
             "result": 40,

@@ -74,6 +74,20 @@ class ErrorCode(StrEnum):
     INDEX_NOT_READY = "index_not_ready", "index not ready: the index on {0}({1}) is still being built; try again later"
 
     # Signed transactions and idempotency keys
+    REPEATED = "repeated", "the call was already executed at height {0}"
+    NONCE_REUSED = (
+        "nonce_reused",
+        "nonce reused: the caller has already used this nonce or idempotency key in a different call",
+    )
+    TOO_MANY_CALLS = (
+        "too_many_calls",
+        "too many recent calls: this client's share of limits.replay_bytes is exhausted; retry later",
+    )
+    EXPIRED = "expired", "transaction expired: the agreed time has reached its expiry"
+    NOT_VALID_YET = (
+        "not_valid_yet",
+        "transaction not valid yet: its expiry is further ahead than the limit replay_s allows",
+    )
     TRANSACTION_TOO_LARGE = "transaction_too_large", "transaction too large: {0:,} bytes, but the limit is {1:,}"
     MALFORMED_TRANSACTION = (
         "malformed_transaction",

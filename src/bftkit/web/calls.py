@@ -16,7 +16,7 @@ from bftkit.app.typed.json_values import value_as_json
 from bftkit.app.typed.machine import Interface
 from bftkit.app.typed.replay import SKEW_MS, ClaimOutcome, ClaimState, KeyedCall, decode_outcome
 from bftkit.app.typed.samples import key_from_words
-from bftkit.app.typed.signed import NO_ROOM_S, REFUSALS, require_authentic, require_few_values
+from bftkit.app.typed.signed import NO_ROOM_S, require_authentic, require_few_values
 from bftkit.client.client import Client
 from bftkit.client.following.transactions import ExecutedTransaction
 from bftkit.client.internals import ClientInternals
@@ -25,6 +25,7 @@ from bftkit.client.replies import value_of
 from bftkit.core.ids import LARGEST_NUMBER
 from bftkit.errors import BftkitError, ClientError, NotReady, Rejected
 from bftkit.host.clock import SystemClock
+from bftkit.protocol.error_codes import ErrorCode
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 from bftkit.web.clients import TokenClients
 from bftkit.web.documents import BlockDocuments, JsonCalls, result_json
@@ -125,12 +126,12 @@ class CallRoutes:
         call = calls.from_body(transaction.arguments.encode())
         lifetime_ms = transaction.expires_ms - milliseconds_of(SystemClock().wall_time())
         if lifetime_ms > 1_000 * self._client.limits.replay_s + SKEW_MS:
-            raise HttpProblem(ProblemCode.MALFORMED, REFUSALS[ClaimState.EARLY])
+            raise HttpProblem(ProblemCode.MALFORMED, ErrorCode.NOT_VALID_YET.template, error=ErrorCode.NOT_VALID_YET)
         await ClientInternals(self._client).schema_check.require(calls.procedure, call, self._settings.timeout_s)
         with self._traced(request):
             outcome = await _while_connected(request, lambda: self._check_and_submit(admission, transaction, data))
         if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
-            raise Rejected(REFUSALS[outcome.state])
+            raise outcome.error()
         await admission.user.await_time()
         return _command_response(calls, outcome, hash=transaction.hash.hex())
 
@@ -173,7 +174,7 @@ class CallRoutes:
             )
         signed = found.transaction
         schema = await ClientInternals(self._client).schema_check.schema(timeout)
-        command = self._documents.command(schema, signed.signer, signed.encode(), found.result)
+        command = self._documents.command(schema, signed.signer, signed.encode(), found.result, found.status)
         return json_response({"height": found.height, "time": found.time, "command": command})
 
     async def cluster_id(self, request: Request) -> Response:
@@ -329,7 +330,7 @@ def _command_response(calls: JsonCalls, outcome: ClaimOutcome, **members: str) -
                 "Idempotency-Key was already used for a different call; if this is a retry, the first attempt has run",
             )
         case ClaimState.NO_ROOM:
-            raise HttpProblem(ProblemCode.TOO_MANY, REFUSALS[outcome.state], retry_after=NO_ROOM_S)
+            raise HttpProblem(ProblemCode.TOO_MANY, outcome.error().reason, retry_after=NO_ROOM_S)
         case ClaimState.LATE | ClaimState.EARLY:
             detail = (
                 f"call not executed: its block's time differs from the gateway's by more than {SKEW_MS // 1000} s; "

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect as types
 
+from bftkit.app.execution.blocks import CommandStatus
 from bftkit.app.execution.events import BlockEvent
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.execution.user_code import failure_of
@@ -21,7 +22,7 @@ from bftkit.app.typed.encoding import decode_plain
 from bftkit.app.typed.json_values import call_from_json, parse_json, parse_word, value_as_json
 from bftkit.app.typed.machine import Interface
 from bftkit.app.typed.procedures import Procedure
-from bftkit.app.typed.replay import ClaimState, decode_outcome, keyed_call_in
+from bftkit.app.typed.replay import keyed_call_in
 from bftkit.app.typed.schema import Schema, method_conflicts
 from bftkit.app.typed.shapes import decode_shape, fill_defaults
 from bftkit.app.typed.signed import transaction_call
@@ -147,20 +148,20 @@ def json_calls_of(interface: Interface | None) -> dict[str, JsonCalls]:
 
 
 class CommandDocument(msgspec.Struct, omit_defaults=True):
-    """A command in a block, with its result or exception.
+    """A command in a block, with its result or error.
 
     If the command cannot be decoded, `data` holds its raw bytes.
     """
 
     caller: str
+    status: CommandStatus
     name: str | None = None
     arguments: dict[str, Any] | None = None
     data: str | None = None
     result: Any = msgspec.UNSET
-    raised: str | None = None
+    error: str | None = None
+    """The code that explains why the command has no result."""
     reason: str | None = None
-    skipped: str | None = None
-    """Why a transaction or a call with an idempotency key was not executed."""
     transaction: str | None = None
     """The hash of the signed transaction, if `caller` is its signer."""
     mismatch: str | None = None
@@ -202,7 +203,9 @@ class BlockDocuments:
 
     def block(self, block: Block, schema: Schema | None) -> BlockDocument:
         """Convert a block to a JSON document, using the group's schema."""
-        commands = list(map(partial(self.command, schema), block.callers, block.commands, block.results))
+        commands = list(
+            map(partial(self.command, schema), block.callers, block.commands, block.results, block.statuses)
+        )
         events = list(map(self.event, block.events))
         return BlockDocument(
             block.height, block.time, block.hash.hex(), block.parent.hex(), block.origin, commands, events
@@ -220,18 +223,21 @@ class BlockDocuments:
         return EventDocument(event.command, event.kind, event.data.hex(), event.hook)
 
     def command(
-        self, schema: Schema | None, caller: bytes, command: bytes, result: bytes | CommandFailure
+        self,
+        schema: Schema | None,
+        caller: bytes,
+        command: bytes,
+        result: bytes | CommandFailure,
+        status: CommandStatus,
     ) -> CommandDocument:
         """Convert a command and its result to a JSON document, using the group's schema."""
-        document = CommandDocument(caller.hex(), data=command.hex())
+        document = CommandDocument(caller.hex(), status, data=command.hex())
         if isinstance(result, CommandFailure):
-            document.raised, document.reason = result.exception, result.reason or None
+            document.error, document.reason = result.code, result.reason or None
         else:
             document.result = result.hex()
         if self._interface is None or schema is None:
             return document
-        if isinstance(result, bytes) and (state := decode_outcome(result).state) is not ClaimState.EXECUTED:
-            document.result, document.skipped = msgspec.UNSET, state.name.lower()
         call, document.transaction = _unwrapped(command, caller, self._interface)
         procedure, arguments = self._interface.commands.decode(call)
         if procedure is not None:
@@ -247,7 +253,7 @@ class BlockDocuments:
                     value_as_json(msgspec.structs.asdict(arguments), procedure.by_name), type=dict[str, msgspec.Raw]
                 )
                 document.name, document.data = procedure.name, None
-                if isinstance(result, bytes) and not document.skipped:
+                if isinstance(result, bytes):
                     document.result = value_as_json(procedure.decode_result(result), procedure.results.layout)
         return document
 

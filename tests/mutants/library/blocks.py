@@ -1,6 +1,6 @@
 """Blocks, timers and hooks, broken on purpose."""
 
-from tests.app.execution import test_blocks
+from tests.app.execution import test_blocks, test_statuses
 from tests.app.typed import test_timers
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
@@ -8,8 +8,23 @@ from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
 _COVERS = fails(test_blocks.test_the_roots_cover_commands_results_hooks_time_and_origin_of_earlier_blocks)
 _ONCE = fails(test_timers.test_a_timer_runs_once_when_its_time_has_come_and_keeps_its_caller)
 _FULL = fails(test_timers.test_a_block_that_is_full_of_events_loses_no_timer_and_no_hook)
+_STATUSES = fails(test_statuses.test_all_readers_see_a_payment_executed_once)
 
 MUTANTS = (
+    Mutant(
+        "blocks: a repeated call has a result",
+        "A reader cannot mistake a repeated call for an executed one (decision 0140).",
+        "bftkit.app.execution.blocks:block_body",
+        rewriting("emitted.skipped.get(index) or ", ""),
+        _STATUSES,
+    ),
+    Mutant(
+        "blocks: a refused transaction has failed",
+        "A transaction that has failed is never executed later (decision 0140).",
+        "bftkit.app.execution.blocks:BlockBody.statuses",
+        rewriting("in self.skipped", "in ()"),
+        _STATUSES,
+    ),
     Mutant(
         "blocks: a full block refuses the events of hooks",
         "The events of other calls make no timer or hook fail.",

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
+from enum import StrEnum
 from hashlib import sha256
 from typing import Annotated, Any, Protocol, Self
 
@@ -71,6 +72,28 @@ class LastBlock(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     hash: OptionalDigest = b""
 
 
+class CommandStatus(StrEnum):
+    """What a block did with one of its commands."""
+
+    EXECUTED = "executed"
+    """The command ran and took effect."""
+    FAILED = "failed"
+    """The command was rejected or raised an exception. The state of a typed application is unchanged."""
+    SKIPPED = "skipped"
+    """The command did not run in this block.
+
+    It is a repeated, expired, forged or refused transaction, its idempotency key was used or refused, or the operators
+    excluded it. Another block may execute the same call.
+    """
+
+
+def status_of(result: Result) -> CommandStatus:
+    """Return the status of a command that is not listed in `BlockBody.skipped`."""
+    if not isinstance(result, CommandFailure) or result.kind == ErrorCode.RESULT_DROPPED:
+        return CommandStatus.EXECUTED
+    return CommandStatus.SKIPPED if result.kind == ErrorCode.SKIPPED else CommandStatus.FAILED
+
+
 class BlockBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
     """The commands of an executed block, with their results and events."""
 
@@ -83,6 +106,15 @@ class BlockBody(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     events: Annotated[Sequence[BlockEvent], _ENTRIES]
     transactions: Annotated[Sequence[Number], _ENTRIES] = ()
     """The indexes of the commands that were executed as signed transactions."""
+    skipped: Annotated[Sequence[Number], _ENTRIES] = ()
+    """The indexes of the transactions and keyed calls that were not executed. Their results give the reasons."""
+
+    def statuses(self) -> tuple[CommandStatus, ...]:
+        """Return the status of each command."""
+        statuses = list(map(status_of, self.results))
+        for index in self.skipped:
+            statuses[index] = CommandStatus.SKIPPED
+        return tuple(statuses)
 
     def executed_transactions(self) -> dict[int, SignedTransaction]:
         """Return the transactions that this block executed, by their index in `commands` and `results`.
@@ -148,7 +180,10 @@ def block_body(
     emitted: BlockEvents,
 ) -> bytes:
     """Encode the body of an executed block, including the hook failures in `failures`."""
-    return canonical(BlockBody(batch.clients, batch.commands, results, failures, emitted.events, emitted.transactions))
+    if emitted.skipped:  # the reply to a repeated call contains the first result, which must not look like a new one
+        results = [emitted.skipped.get(index) or result for index, result in enumerate(results)]
+    indexes = emitted.transactions, list(emitted.skipped)
+    return canonical(BlockBody(batch.clients, batch.commands, results, failures, emitted.events, *indexes))
 
 
 def block_hash(header: BlockHeader, body_digest: bytes, body_bytes: int) -> bytes:

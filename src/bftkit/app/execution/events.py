@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from bftkit.app.execution.requests import CommandFailure
 from bftkit.core.bounds import Number
 from bftkit.protocol.error_codes import ErrorCode, rejection
 
@@ -50,7 +51,7 @@ def with_shapes(events: Iterable[BlockEvent]) -> list[BlockEvent]:
 
 
 class BlockEvents:
-    """Collects the events of one block, and the indexes of its signed transactions."""
+    """Collects the events of one block, and the indexes of its signed transactions and skipped commands."""
 
     def __init__(self, running: Callable[[], int]) -> None:
         """Create an empty event collector.
@@ -65,6 +66,8 @@ class BlockEvents:
         self._indexes: list[int] = []
         """The index of the call that emitted each event."""
         self.transactions: list[int] = []
+        self.skipped: dict[int, CommandFailure | None] = {}
+        """The commands that were not executed, each with the failure that replaces its result in the block, if any."""
         self._described: set[str] = set()
         self._bytes = 0
         self._call, self._bytes_before_call = 0, 0
@@ -84,7 +87,12 @@ class BlockEvents:
 
     def begin_transaction(self) -> None:
         """Mark the running command as a signed transaction whose outcome is final."""
-        self.transactions.append(self._running())
+        self.transactions.append(index := self._running())
+        self.skipped.pop(index, None)
+
+    def skip(self, failure: CommandFailure | None = None) -> None:
+        """Mark the running command as not executed. Unless the command raises, `failure` must give the reason."""
+        self.skipped[self._running()] = failure
 
     def add(self, kind: str, data: bytes, shape: bytes = b"") -> None:
         """Append an event for the running call.

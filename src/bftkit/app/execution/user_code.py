@@ -225,7 +225,7 @@ class CommandRunner:
             ApplicationError: The state machine raised an exception that requires this node to stop.
         """
         self._progress, self.hooks_run, self.hook_failures = (header.height, results), 0, []
-        if self.emitted.events or self.emitted.transactions:
+        if self.emitted.events or self.emitted.transactions or self.emitted.skipped:
             self.emitted = BlockEvents(self._running_index)
         self.group_calls = None if group is None else GroupCalls(group, header.height, header.time_ms)
         try:

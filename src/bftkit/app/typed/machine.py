@@ -291,13 +291,15 @@ class TypedMachine:
 
     def _apply_transaction(self, command: bytes, commands: Calls) -> bytes:
         """Execute a signed transaction, without trusting that its relay has checked it."""
+        if (events := current_events.get()) is not None:
+            events.skip()  # until it is admitted: a refused transaction may be forged, or be executed later
         relay = command_context()
         self._state.limits = relay.limits
         claim, procedure, call, arguments = verified_call(command, commands, relay)
 
         def admit() -> None:
             self._run_checks(procedure, call)
-            if (events := current_events.get()) is not None:
+            if events is not None:
                 events.begin_transaction()
 
         with acting_as(claim.caller):

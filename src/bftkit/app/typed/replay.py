@@ -35,7 +35,8 @@ from bftkit.core.batch import MAX_TIME_MS
 from bftkit.core.bounds import Digest, Number, Payload
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import DECODE_ERRORS, DIGEST_BYTES
-from bftkit.errors import StorageError
+from bftkit.errors import Rejected, StorageError
+from bftkit.protocol.error_codes import ErrorCode, rejection
 
 SKEW_MS = 600_000
 """Maximum difference between the sender's clock when it sends a keyed call and the agreed time of the call's block."""
@@ -113,6 +114,15 @@ class ClaimState(IntEnum):
     EARLY = 5
 
 
+SKIP_CODES = {
+    ClaimState.REPEATED: ErrorCode.REPEATED,
+    ClaimState.REUSED: ErrorCode.NONCE_REUSED,
+    ClaimState.NO_ROOM: ErrorCode.TOO_MANY_CALLS,
+    ClaimState.LATE: ErrorCode.EXPIRED,
+    ClaimState.EARLY: ErrorCode.NOT_VALID_YET,
+}
+
+
 class ClaimOutcome(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The outcome of a transaction or a keyed call.
 
@@ -128,6 +138,11 @@ class ClaimOutcome(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     def encode(self) -> bytes:
         """Return the result of a call that was not executed."""
         return _NOT_EXECUTED + _encode(self)
+
+    def error(self) -> Rejected:
+        """Return the reason why the call was not executed."""
+        heights = [self.height] if self.state is ClaimState.REPEATED else []
+        return rejection(SKIP_CODES[self.state], *heights)
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -286,10 +301,12 @@ class ReplayRecords:
             admit: Runs before a new call. If it raises, the call leaves no record.
             execute: Runs the call. Its exception is recorded, so that a retry cannot succeed after a rejection.
         """
-        counters = self._prepare(claim, relay)
+        counters, events = self._prepare(claim, relay), current_events.get()
         if not isinstance(counters, list):
+            if events is not None:
+                events.skip(failure_of(counters.error()))
             return counters.encode()
-        if (events := current_events.get()) is not None:
+        if events is not None:
             events.require_room()
         if admit is not None:
             admit()

@@ -33,13 +33,6 @@ MAX_VALUES = 256
 _STRING = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"?([ \t\r]*:)?')
 _VALUE_MARKS = ",", "[", "{", "\\u00"
 
-REFUSALS = {
-    ClaimState.REUSED: "nonce reused: the signer has already used this nonce in a different transaction",
-    ClaimState.NO_ROOM: "too many recent calls: this client's share of limits.replay_bytes is exhausted; retry later",
-    ClaimState.LATE: "transaction expired: the agreed time has reached its expiry",
-    ClaimState.EARLY: "transaction not valid yet: its expiry is further ahead than the limit replay_s allows",
-}
-
 
 def sign_transaction(
     key: SigningKey,
@@ -161,9 +154,11 @@ def first_result(outcome: ClaimOutcome) -> bytes:
     See `TypedCalls.relay` for the errors.
     """
     if outcome.state is ClaimState.NO_ROOM:
-        raise Overloaded(REFUSALS[outcome.state], NO_ROOM_S)
-    if outcome.state in REFUSALS:
-        raise (NotReady if outcome.state is ClaimState.EARLY else Rejected)(REFUSALS[outcome.state])
+        raise Overloaded(outcome.error().reason, NO_ROOM_S)
+    if outcome.state is ClaimState.EARLY:
+        raise NotReady(outcome.error().reason)
+    if outcome.state in (ClaimState.REUSED, ClaimState.LATE):
+        raise outcome.error()
     if outcome.result is None:
         raise CommandFailed(
             ErrorCode.RESULT_DROPPED.value,

@@ -1,5 +1,6 @@
 """`bftkit blocks`: print the blocks of a cluster."""
 
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,7 @@ from bftkit.cli.signals import ends_on_signals, until_signal
 from bftkit.errors import HistoryTrimmed, NotReady
 
 if TYPE_CHECKING:
+    from bftkit.app.execution.requests import CommandFailure
     from bftkit.client.client import Client
     from bftkit.client.following.subscriptions import Block
 
@@ -85,16 +87,23 @@ async def _read(
 
 def _line(block: "Block") -> str:
     time, digits = block.time.isoformat(timespec="milliseconds"), block.hash.hex()[:HASH_DIGITS]
-    return (
-        f"{block.height}  {time}  {digits}  {block.origin}  commands {len(block.commands)}  events {len(block.events)}"
-    )
+    counts = Counter(status.value for status in block.statuses)
+    others = "".join(f"  {name} {counts[name]}" for name in ("failed", "skipped") if counts[name])
+    contents = f"commands {len(block.commands)}{others}  events {len(block.events)}"
+    return f"{block.height}  {time}  {digits}  {block.origin}  {contents}"
+
+
+def _error(failure: "CommandFailure") -> dict[str, str]:
+    return {"error": failure.code} | ({"reason": failure.reason} if failure.reason else {})
 
 
 def _document(block: "Block") -> dict[str, Any]:
     commands = [
-        {"caller": caller.hex(), "command_hex": command.hex()}
-        | ({"result_hex": result.hex()} if isinstance(result, bytes) else {"raised": result.exception})
-        for caller, command, result in zip(block.callers, block.commands, block.results, strict=True)
+        {"caller": caller.hex(), "status": status.value, "command_hex": command.hex()}
+        | ({"result_hex": result.hex()} if isinstance(result, bytes) else _error(result))
+        for caller, command, result, status in zip(
+            block.callers, block.commands, block.results, block.statuses, strict=True
+        )
     ]
     return {
         "height": block.height,

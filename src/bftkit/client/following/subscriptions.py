@@ -10,7 +10,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 import anyio
 import msgspec
 
-from bftkit.app.execution.blocks import BlockBody, BlockSummary
+from bftkit.app.execution.blocks import BlockBody, BlockSummary, CommandStatus
 from bftkit.app.execution.command_proof import NotProved
 from bftkit.app.execution.events import BlockEvent, with_shapes
 from bftkit.app.execution.requests import CommandFailure
@@ -48,11 +48,13 @@ class Block(msgspec.Struct, frozen=True):
     origin: str
     """Name of the member that created the block's batch."""
     commands: tuple[bytes, ...]
-    """The client commands in execution order, including those that raised an exception."""
+    """The client commands in execution order, including those that failed or were skipped."""
     callers: tuple[bytes, ...]
-    """The public key of each command's client or, if the command is an executed transaction, of its signer."""
+    """The public key of each command's client or, for a transaction that was not skipped, of its signer."""
     results: tuple[bytes | CommandFailure, ...]
-    """The encoded return value or the failure of each command."""
+    """The encoded return value of each command, or the reason why it has none."""
+    statuses: tuple[CommandStatus, ...]
+    """Whether each command was executed, failed or was skipped."""
     events: tuple[BlockEvent, ...]
     """The events emitted by commands and hooks, in order."""
 
@@ -76,7 +78,8 @@ class Block(msgspec.Struct, frozen=True):
         callers = [client for client, count in body.clients for _ in range(count)]
         for index, transaction in body.executed_transactions().items():
             callers[index] = transaction.signer
-        contents = tuple(body.commands), tuple(callers), tuple(body.results), tuple(with_shapes(body.events))
+        events = tuple(with_shapes(body.events))
+        contents = tuple(body.commands), tuple(callers), tuple(body.results), body.statuses(), events
         return cls(header.height, header.time, summary.hash, header.parent, header.origin, *contents)
 
 

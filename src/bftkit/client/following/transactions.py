@@ -13,7 +13,7 @@ from typing import TypeVar, cast
 
 import msgspec
 
-from bftkit.app.execution.blocks import UNIX_EPOCH
+from bftkit.app.execution.blocks import UNIX_EPOCH, CommandStatus, status_of
 from bftkit.app.execution.requests import CommandFailure
 from bftkit.app.typed.calls import value_in
 from bftkit.app.typed.procedures import procedure_of
@@ -36,6 +36,11 @@ class ExecutedTransaction(msgspec.Struct, frozen=True):
     height: int
     time: datetime
     """The agreed time of the block, in UTC."""
+
+    @property
+    def status(self) -> CommandStatus:
+        """Whether the command was executed or failed. Both outcomes are final."""
+        return status_of(self.result)
 
     def value(self, method: Callable[..., R]) -> R:
         """Decode the result, as `relay` does.

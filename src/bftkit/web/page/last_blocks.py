@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from bftkit.app.execution.blocks import CommandStatus
 from bftkit.app.typed.schema import Schema
 from bftkit.client.client import Client
 from bftkit.client.following.subscriptions import Block
@@ -60,7 +61,9 @@ class LastBlocks:
 
 def excerpt_of(block: Block, documents: BlockDocuments, schema: Schema | None) -> BlockExcerpt:
     """Build an excerpt of a block, decoding only the commands and events that are shown."""
-    first = {name: getattr(block, name)[:LINES_SHOWN] for name in ("commands", "callers", "results", "events")}
+    first = {
+        name: getattr(block, name)[:LINES_SHOWN] for name in ("commands", "callers", "results", "statuses", "events")
+    }
     document = documents.block(msgspec.structs.replace(block, **first), schema)
     return BlockExcerpt(
         block.height,
@@ -75,8 +78,9 @@ def excerpt_of(block: Block, documents: BlockDocuments, schema: Schema | None) -
 
 def _command(command: CommandDocument) -> str:
     call = _value(command.data) if command.arguments is None else f"{command.name}({_named(command.arguments)})"
-    if command.raised is not None:
-        return f"{call} raised {command.raised}" + (f": {command.reason}" if command.reason else "")
+    if command.error is not None:
+        verb = "was skipped as" if command.status is CommandStatus.SKIPPED else "raised"
+        return f"{call} {verb} {command.error}" + (f": {command.reason}" if command.reason else "")
     result = "null" if command.result in (msgspec.UNSET, "") else _value(command.result)
     return call if result == "null" else f"{call} → {result}"
 
