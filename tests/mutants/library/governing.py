@@ -82,8 +82,8 @@ MUTANTS = (
         "requests are not checked",
         "A request is accepted although the group must not make its change.",
         "bftkit.app.execution.governing:next_step",
-        "change_problem(Genesis(before, EMPTY_CHECKPOINT), change) or ",
-        "",
+        "_require_allowed(before, change)",
+        "pass",
         by_the_log.test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated,
     ),
     Mutant(
