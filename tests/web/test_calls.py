@@ -140,7 +140,9 @@ async def test_a_block_shows_calls_results_and_events(site):
     (call,) = block["commands"]
     assert (call["name"], call["result"]) == ("deposit", 3)
     assert call["arguments"] == {"name": "shown", "amount": 3, "times": 1}
-    assert block["events"] == [{"command": 0, "kind": "Paid", "data": {"name": "shown", "amount": 3, "note": "none"}}]
+    assert block["events"] == [
+        {"command": 0, "hook": None, "kind": "Paid", "data": {"name": "shown", "amount": 3, "note": "none"}}
+    ]
     assert block["hash"] == (await site.client.block_at(height)).hash.hex()
 
 

@@ -171,7 +171,7 @@ class CommandDocument(msgspec.Struct, omit_defaults=True):
     """
 
 
-class EventDocument(msgspec.Struct, omit_defaults=True):
+class EventDocument(msgspec.Struct):
     """An event emitted by the command at index `command`, or by the hook or scheduled command named `hook`.
 
     `kind` is the event's class name, or empty for raw bytes.
@@ -180,7 +180,7 @@ class EventDocument(msgspec.Struct, omit_defaults=True):
     command: int | None
     kind: str
     data: Any
-    hook: str | None = None
+    hook: str | None
 
 
 class BlockDocument(msgspec.Struct):

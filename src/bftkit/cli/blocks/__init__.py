@@ -113,8 +113,7 @@ def _document(block: "Block") -> dict[str, Any]:
         "origin": block.origin,
         "commands": commands,
         "events": [
-            {"command": each.command, "kind": each.kind, "data_hex": each.data.hex()}
-            | ({"hook": each.hook} if each.hook else {})
+            {"command": each.command, "kind": each.kind, "data_hex": each.data.hex(), "hook": each.hook}
             for each in block.events
         ],
     }
