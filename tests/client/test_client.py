@@ -24,6 +24,7 @@ from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.epoch import Limits
 from bftkit.core.ids import canonical
 from bftkit.errors import ClientError, CommandFailed, NotReady, OutcomeUnknown, Overloaded, Rejected
+from bftkit.protocol.error_codes import ErrorCode
 from tests.client.client_world import BAD, World, envelope_of
 from tests.node.patience import refusal_says
 
@@ -479,6 +480,8 @@ async def test_open_reads_are_bounded_and_end_when_the_client_closes():
 async def test_a_replica_that_does_not_know_of_raised_limits_refuses_no_command_for_good():
     client, _, world = make()
     async with client:
-        world.busy |= dict.fromkeys(range(3), (Reason.too_long("a command", 3, Limits(max_command_bytes=2)), 0))
+        world.busy |= dict.fromkeys(
+            range(3), (Reason.too_long(ErrorCode.COMMAND_TOO_LARGE, 3, Limits(max_command_bytes=2)), 0)
+        )
         await client.submit(b"abc")
     assert world.diaries[3].entries == [b"abc"]

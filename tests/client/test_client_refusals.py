@@ -78,14 +78,17 @@ def test_a_failing_check_affects_only_its_command():
     assert (world.diaries[0].entries, len(world.sent)) == ([b"good", b"better"], 1)
 
 
-@pytest.mark.parametrize(("fault_model", "outcome"), [(CRASH, RunRefused), (FaultModel.BYZANTINE, NoAnswer)])
+@pytest.mark.parametrize(
+    ("fault_model", "outcome"),
+    [(CRASH, RunRefused(Reason(RefusalCode.TOO_LONG, "too long"))), (FaultModel.BYZANTINE, NoAnswer("too long"))],
+)
 def test_a_final_refusal_is_a_rejection_only_if_no_copy_can_be_ordered(fault_model, outcome):
     world = opened(fault_model=fault_model)
     world.busy = dict.fromkeys(world.busy, (Reason(RefusalCode.TOO_LONG, "too long"), 0))
     refused, _ = world.session.submit_one(b"x")
     world.flush()
     world.settle()
-    assert refused.outcome == outcome("too long")
+    assert refused.outcome == outcome
     world.busy = dict.fromkeys(world.busy)
     world.session.submit_one(b"y")
     world.flush()

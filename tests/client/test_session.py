@@ -206,7 +206,7 @@ def test_f_plus_one_refusals_are_final():
     reply_to(world, 0, Refusal((1, 0), 1, 1, Reason.invalid("too long")))
     assert run.outcome is None
     reply_to(world, 1, Refusal((1, 0), 1, 1, Reason.invalid("too long")))
-    assert run.outcome == RunRefused("too long")
+    assert run.outcome == RunRefused(Reason.invalid("too long"))
 
 
 def test_a_command_executed_without_a_result_is_not_refused():

@@ -166,7 +166,7 @@ class ClientCommands:
             case RunExecuted():
                 return Receipt(outcome.height, value_of(outcome.results[offset]), None, run.command_id(offset))
             case RunRefused():
-                raise Rejected(outcome.reason)
+                raise outcome.reason.error()
             case NotAccepted():
                 raise refusal_error(outcome.reason, outcome.retry_after_ms)
             case NoAnswer():

@@ -28,7 +28,6 @@ from bftkit.client.opening import SessionHolder
 from bftkit.client.retry_policy import SessionPolicy
 from bftkit.core.authority import Grant
 from bftkit.core.epoch import Genesis, Limits
-from bftkit.core.limits import excess
 from bftkit.core.membership import Member
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, HandshakeRefused, NotReady, Rejected
@@ -48,6 +47,7 @@ from bftkit.host.network.credentials import CredentialFiles, read_credentials, r
 from bftkit.host.network.dialer import dial as dial_address
 from bftkit.host.storage.plain_file import reading_files
 from bftkit.plugins import load_engines
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.handshake import OTHER_ROLE, UNTRUSTED, LocalIdentity
@@ -126,7 +126,7 @@ def check_command(command: object, limits: Limits) -> None:
     if not command:
         raise Rejected("a command must contain at least one byte")
     if len(command) > limits.max_command_bytes:
-        raise Rejected(excess("a command", len(command), limits, "max_command_bytes"))
+        raise rejection(ErrorCode.COMMAND_TOO_LARGE, len(command), limits.max_command_bytes)
 
 
 def check_commands(commands: Sequence[Any], limits: Limits) -> None:
@@ -142,7 +142,7 @@ def check_query(request: object, limits: Limits) -> None:
     if type(request) is not bytes:
         raise Rejected(f"a query must be bytes, not {type(request).__name__}")
     if len(request) > limits.max_command_bytes:
-        raise Rejected(excess("a query", len(request), limits, "max_command_bytes"))
+        raise rejection(ErrorCode.QUERY_TOO_LARGE, len(request), limits.max_command_bytes)
 
 
 CLIENT_DIR = "client"

@@ -18,7 +18,7 @@ from bftkit.core.authority import Grant
 from bftkit.core.ids import canonical
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import NotReady, Rejected
+from bftkit.errors import NotReady
 from bftkit.host.clock import SystemClock
 
 RETRY_MS = 500
@@ -264,5 +264,5 @@ class ClientReads:
                     case ReadReply(problem=Reason() as problem) if not problem.is_temporary:
                         raise read_error(problem)
                     case Busy(reason=refusal):
-                        raise Rejected(refusal.text)
+                        raise refusal.error()
         raise NotReady(self._closed or reason)

@@ -32,7 +32,6 @@ from bftkit.errors import (
     MalformedMessage,
     NotReady,
     OutcomeUnknown,
-    Rejected,
 )
 
 
@@ -106,7 +105,7 @@ def read_error(refusal: Reason) -> ClientError:
     """Return the exception for a refused read."""
     if refusal.code is RefusalCode.QUERY_TOO_SLOW:
         return NotReady(refusal.text, QUERY_INTERRUPTED)
-    return NotReady(refusal.text) if refusal.is_temporary else Rejected(refusal.text)
+    return NotReady(refusal.text) if refusal.is_temporary else refusal.error()
 
 
 def blame_slow_code(error: NotReady | OutcomeUnknown, slow: Activity | None) -> None:

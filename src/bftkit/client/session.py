@@ -72,7 +72,7 @@ class RunExecuted(msgspec.Struct, frozen=True, gc=False):
 class RunRefused(msgspec.Struct, frozen=True, gc=False):
     """The outcome of a command run that was permanently refused without being executed."""
 
-    reason: str
+    reason: Reason
 
 
 class NoAnswer(msgspec.Struct, frozen=True, gc=False):
@@ -578,7 +578,7 @@ class ClientSession(RequestSender[CommandRun]):
             return self._on_evicted(run, refusal.reason, now)
         if refusal.executed:
             return self._finish(run, NoAnswer(refusal.reason.text), now)
-        return self._finish(run, RunRefused(refusal.reason.text), now)
+        return self._finish(run, RunRefused(refusal.reason), now)
 
     def _on_evicted(self, run: CommandRun, reason: Reason, now: int) -> list[Transmit]:
         """Handle a reply reporting that the session was evicted.
@@ -628,8 +628,8 @@ class ClientSession(RequestSender[CommandRun]):
                 return self._lose(now)
         if self.is_open and not busy.retry_after_ms and has_refusal_quorum(run.refusals, self.quorum):
             # The envelope is invalid or too long, but a copy could still be ordered under other limits.
-            outcome = RunRefused if self._is_unaccepted(run) else NoAnswer
-            return self._finish(run, outcome(busy.reason.text), now)
+            outcome = RunRefused(busy.reason) if self._is_unaccepted(run) else NoAnswer(busy.reason.text)
+            return self._finish(run, outcome, now)
         # A repeated refusal must not extend the pause before the next attempt.
         if run.sent_to or not (was_held or self._is_unaccepted(run)):
             return []

@@ -63,6 +63,35 @@ class ErrorCode(StrEnum):
         "the block has no room for more events: the events of one block may have {0:,} bytes; send the call again",
     )
 
+    # Requests and sessions
+    COMMAND_TOO_LARGE = "command_too_large", "a command" + _EXCESS + "max_command_bytes"
+    QUERY_TOO_LARGE = "query_too_large", "a query" + _EXCESS + "max_command_bytes"
+    ANSWER_TOO_LARGE = "answer_too_large", "the answer" + _EXCESS + "max_answer_bytes"
+    READS_ARE_ORDERED = "reads_are_ordered", "the read must be ordered in the log"
+    TOO_MANY_READS = "too_many_reads", "other reads used up this batch's budget; try again"
+    WRONG_COUNT = "wrong_count", "the request declares {0} commands, but contains {1}"
+    TRANSACTION_NOT_ALONE = "transaction_not_alone", "a signed transaction must be the only command in its request"
+    TOO_MANY_COMMANDS = "too_many_commands", "the envelope has more commands than session_window allows"
+    BELOW_WINDOW = "below_window", "executed and acknowledged earlier, or below the window"
+    BEYOND_WINDOW = "beyond_window", "the sequences are beyond the session's window: {0:,}, and session_window is {1:,}"
+    SEQUENCES_USED = "sequences_used", "some of the sequence numbers were executed in another envelope"
+    EVICTED_BEFORE = "evicted_before", "the session was evicted before these commands"
+    EVICTED = "evicted", "the session was evicted, perhaps after these commands"
+    STALE_OPENING = "stale_opening", "the request to open a session was already used, or is too old"
+    MISSING_GRANT = "missing_grant", "the request has no grant, but the group admits only its authorities' clients"
+    INVALID_GRANT = "invalid_grant", "the grant contains an invalid name"
+    UNKNOWN_ISSUER = "unknown_issuer", "the certificate of {0} was not issued by a current key of the authority {1}"
+    CERTIFICATE_EXPIRED = (
+        "certificate_expired",
+        "the certificate of {0} has expired by the group's agreed time; renew it with `bftkit certs renew`",
+    )
+    CERTIFICATE_REVOKED = "certificate_revoked", "the certificate of {0} is revoked"
+    TOO_MANY_REVOCATIONS = (
+        "too_many_revocations",
+        "too many revocations: this key of {0} has revoked {1:,} unexpired certificates; replace the key with `bftkit"
+        " org rotate`, which invalidates all that it issued",
+    )
+
     # State
     KEY_TOO_LARGE = "key_too_large", "a key of {2}" + _EXCESS + "max_key_bytes"
     ROW_TOO_LARGE = "row_too_large", "a row of {2}" + _EXCESS + "max_row_bytes"

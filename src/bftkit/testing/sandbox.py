@@ -24,8 +24,8 @@ from bftkit.core.checkpoint import GENERATION_SPAN, LAST_GENERATION
 from bftkit.core.epoch import Limits
 from bftkit.core.genesis_arguments import encode_arguments
 from bftkit.core.ids import PUBLIC_KEY_BYTES, ZERO_DIGEST
-from bftkit.core.limits import excess
-from bftkit.errors import CommandFailed, Rejected
+from bftkit.errors import CommandFailed
+from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
 P = ParamSpec("P")
@@ -143,7 +143,8 @@ class Sandbox:
 
     def _execute(self, call: bytes, *, is_query: bool) -> bytes:
         if len(call) > self._limits.max_command_bytes:
-            raise Rejected(excess("the call", len(call), self._limits, "max_command_bytes"))
+            code = ErrorCode.QUERY_TOO_LARGE if is_query else ErrorCode.COMMAND_TOO_LARGE
+            raise rejection(code, len(call), self._limits.max_command_bytes)
         if is_query:
             with after_block(self._header, self._limits):
                 result = self._runner.query(call, self._header.height)

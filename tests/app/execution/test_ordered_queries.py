@@ -13,13 +13,14 @@ from bftkit.app.execution.requests import (
     ReadReply,
     ReadRequest,
     Reason,
+    RefusalCode,
     decode_request,
     request_key,
 )
 from bftkit.app.execution.user_code import NO_QUERIES
 from bftkit.core.batch import make_batch
 from bftkit.core.ids import canonical
-from bftkit.core.limits import excess
+from bftkit.protocol.error_codes import ErrorCode
 from bftkit.protocol.wire.auth import verify
 from tests.replication.replica.parts import (
     CLIENT,
@@ -118,8 +119,8 @@ def test_a_read_changes_neither_state_nor_sessions():
 @pytest.mark.parametrize(
     ("request_", "problem"),
     [
-        (b"size 16777217", Reason.invalid(excess("the answer", 16_777_217, LIMITS, "max_answer_bytes"))),
-        (b"x" * (LIMITS.max_command_bytes + 1), Reason.too_long("a query", 65, LIMITS)),
+        (b"size 16777217", Reason.of(RefusalCode.INVALID, ErrorCode.ANSWER_TOO_LARGE, 16_777_217, 16_777_216)),
+        (b"x" * (LIMITS.max_command_bytes + 1), Reason.too_long(ErrorCode.QUERY_TOO_LARGE, 65, LIMITS)),
     ],
 )
 def test_what_cannot_be_answered_is_said_in_the_same_words_everywhere(request_, problem):

@@ -606,7 +606,7 @@ MUTANTS = (
         "client: a Byzantine refusal is final",
         "A caller gets `Rejected` only if no member can order a copy of the command.",
         "bftkit.client.session:ClientSession._on_busy",
-        rewriting("RunRefused if self._is_unaccepted(run) else NoAnswer", "RunRefused"),
+        rewriting(" if self._is_unaccepted(run) else NoAnswer(busy.reason.text)", ""),
         fails(test_contacts.test_no_refusals_deny_a_command_that_a_correct_member_has_accepted, FaultModel.BYZANTINE),
     ),
     Mutant(

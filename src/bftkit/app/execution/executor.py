@@ -39,6 +39,7 @@ from bftkit.app.execution.requests import (
     ReadRequest,
     Reason,
     Refusal,
+    RefusalCode,
     Result,
     RevokeGrant,
     SessionClosed,
@@ -74,6 +75,7 @@ from bftkit.core.public_key import public_key_problem
 from bftkit.core.skip import BATCH, READS
 from bftkit.core.statement import SignedBytes, VerifySignature
 from bftkit.errors import ApplicationError, ConfigurationError, StorageError
+from bftkit.protocol.error_codes import ErrorCode
 from bftkit.protocol.reconfig.change import unpack_schema
 from bftkit.protocol.reconfig.commands import (
     AnyControl,
@@ -412,7 +414,9 @@ class Executor:
             if problem is None and request.grant.expires_ms > self.time_ms:
                 problem = self.sessions.revoke(request.grant, height)
             # Without a height, so that the replies to all copies of the request match.
-            return ReadReply(request.nonce, 0, b"", problem and Reason.invalid(problem.text))
+            return ReadReply(
+                request.nonce, 0, b"", problem and msgspec.structs.replace(problem, code=RefusalCode.INVALID)
+            )
         return None if public_key_problem(request.public_key) else self._open_session(request, height, index)
 
     def _open_session(self, request: OpenSession, height: int, index: int) -> SessionOpened | SessionRefused:
@@ -423,7 +427,7 @@ class Executor:
             return SessionOpened(nonce, sessions.open(key, nonce, height, index).id)
         grant = SessionGrant.of(endorsement, key, nonce)
         if sessions.find(key, nonce) is None and (fresh_ms := sessions.grants.fresh_ms(grant, self.time_ms)):
-            stale = Reason.unavailable("the request to open a session was already used, or is too old")
+            stale = Reason.of(RefusalCode.UNAVAILABLE, ErrorCode.STALE_OPENING)
             return SessionRefused(nonce, endorsement.signed_ms, stale, fresh_ms)
         return SessionOpened(nonce, sessions.open(key, nonce, height, index, endorsement.grant.holder, grant).id)
 

@@ -23,6 +23,7 @@ from bftkit.core.authority import CERTIFICATE_NAME, Authorities, Grant
 from bftkit.core.batch import MAX_TIME_MS, TimeMs
 from bftkit.core.bounds import MAX_NAME, Digest, Number, PublicKey
 from bftkit.core.ids import canonical
+from bftkit.protocol.error_codes import ErrorCode
 
 MAX_REVOCATIONS = 4_096
 """Maximum number of unexpired revocations for each key of an authority.
@@ -102,14 +103,10 @@ _PERIODS: GrantKey = ("periods", "")
 def issuer_problem(grant: Grant, authorities: Authorities) -> Reason | None:
     """Return a refusal reason unless a current key of the named authority issued the grant, under a valid name."""
     if not CERTIFICATE_NAME.fullmatch(grant.name):
-        return Reason.invalid("the grant contains an invalid name")
+        return Reason.of(RefusalCode.INVALID, ErrorCode.INVALID_GRANT)
     if grant.has_issuer_in(authorities):
         return None
-    return _not_admitted(grant, f"was not issued by a current key of the authority {grant.authority}")
-
-
-def _not_admitted(grant: Grant, problem: str) -> Reason:
-    return Reason(RefusalCode.NOT_ADMITTED, f"the certificate of {grant.holder} {problem}")
+    return Reason.of(RefusalCode.NOT_ADMITTED, ErrorCode.UNKNOWN_ISSUER, grant.holder, grant.authority)
 
 
 class GrantTable:
@@ -136,11 +133,11 @@ class GrantTable:
         if not authorities:
             return None
         if grant is None:
-            return Reason.invalid("the request has no grant, but the group admits only its authorities' clients")
+            return Reason.of(RefusalCode.INVALID, ErrorCode.MISSING_GRANT)
         if grant.expires_ms <= time_ms:
-            return _not_admitted(grant, "has expired by the group's agreed time; renew it with `bftkit certs renew`")
+            return Reason.of(RefusalCode.NOT_ADMITTED, ErrorCode.CERTIFICATE_EXPIRED, grant.holder)
         if grant.digest() in self._revoked:
-            return _not_admitted(grant, "is revoked")
+            return Reason.of(RefusalCode.NOT_ADMITTED, ErrorCode.CERTIFICATE_REVOKED, grant.holder)
         return issuer_problem(grant, authorities)
 
     def begin_period(self, last_height: int) -> None:
@@ -160,10 +157,7 @@ class GrantTable:
         if (digest := grant.digest()) in self._revoked:
             return None
         if self._counts[grant.issuer] >= MAX_REVOCATIONS:
-            return Reason.invalid(
-                f"too many revocations: this key of {grant.authority} has revoked {MAX_REVOCATIONS:,} unexpired "
-                "certificates; replace the key with `bftkit org rotate`, which invalidates all that it issued"
-            )
+            return Reason.of(RefusalCode.INVALID, ErrorCode.TOO_MANY_REVOCATIONS, grant.authority, MAX_REVOCATIONS)
         self._revoked[digest] = Revocation(msgspec.structs.replace(grant, signature=b""), height)
         self._counts[grant.issuer] += 1
         heappush(self._by_expiry, (grant.expires_ms, digest))

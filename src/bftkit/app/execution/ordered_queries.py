@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from bftkit.app.execution.requests import QUERY_TOO_SLOW, ReadReply, ReadRequest, Reason, RefusalCode, Result
 from bftkit.app.execution.user_code import INTERRUPTED, CommandRunner
 from bftkit.core.epoch import Limits
-from bftkit.core.limits import excess
+from bftkit.protocol.error_codes import ErrorCode
 
 MAX_ANSWERS_BYTES = 4 * 1024 * 1024
 """Maximum total size of the answers to one batch of reads, in bytes.
@@ -22,7 +22,7 @@ Once the limit is reached, the remaining reads are refused.
 RECENT_READS, RECENT_BYTES = 16_384, 32 * 1024 * 1024
 """Maximum entry count and total answer size of the cache for retried reads."""
 
-CROWDED = Reason(RefusalCode.OVERLOADED, "other reads used up this batch's budget; try again")
+CROWDED = Reason.of(RefusalCode.OVERLOADED, ErrorCode.TOO_MANY_READS)
 """Refusal of a read that exceeds the batch's budget of bytes or time.
 
 The client may retry with a new nonce.
@@ -34,7 +34,7 @@ def answer_problem(answer: Result, limits: Limits) -> Reason | None:
     if answer is INTERRUPTED:
         return QUERY_TOO_SLOW
     if isinstance(answer, bytes) and len(answer) > limits.max_answer_bytes:
-        return Reason.invalid(excess("the answer", len(answer), limits, "max_answer_bytes"))
+        return Reason.of(RefusalCode.INVALID, ErrorCode.ANSWER_TOO_LARGE, len(answer), limits.max_answer_bytes)
     return None
 
 
@@ -79,7 +79,7 @@ class OrderedQueries:
         if query is None:
             return b"", None
         if len(query) > limits.max_command_bytes:
-            return b"", Reason.too_long("a query", len(query), limits)
+            return b"", Reason.too_long(ErrorCode.QUERY_TOO_LARGE, len(query), limits)
         answer = self._runner.query(query, height)
         return answer, answer_problem(answer, limits)
 

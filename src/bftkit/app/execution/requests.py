@@ -21,11 +21,10 @@ from bftkit.core.batch import MAX_ENVELOPE_COMMANDS, TimeMs, cost_us, full_us
 from bftkit.core.bounds import MAX_RESULT_BYTES, Name, Number, Payload, PublicKey, Signature, Text, clipped
 from bftkit.core.epoch import Genesis, Limits
 from bftkit.core.ids import DECODE_ERRORS, LARGEST_NUMBER, canonical
-from bftkit.core.limits import excess
 from bftkit.core.statement import PrivateKey, SignedBytes
 from bftkit.errors import LIBRARY_CODES, CommandFailed, Rejected
 from bftkit.protocol.error_classes import MAX_CODES, rebuild_rejection
-from bftkit.protocol.error_codes import Parameters, message_of
+from bftkit.protocol.error_codes import ErrorCode, Parameters, message_of, parameters_of
 from bftkit.protocol.wire.signed_transaction import TRANSACTION_LABEL
 
 NONCE_BYTES = 16
@@ -184,11 +183,30 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """Why a request was refused, as a machine-readable `code` and a human-readable `text`."""
 
     code: RefusalCode
-    text: Text
+    message: Text
+    """An `ErrorCode` if there are `parameters`, and otherwise one replica's own explanation."""
+    parameters: Parameters | None = None
 
     def __post_init__(self) -> None:
-        # The text may quote a client or the application, and its receiver must be able to decode it.
-        msgspec.structs.force_setattr(self, "text", clipped(self.text))
+        # The message may quote a client or the application, and its receiver must be able to decode it.
+        msgspec.structs.force_setattr(self, "message", clipped(self.message))
+
+    @property
+    def text(self) -> str:
+        """Return the explanation."""
+        return self.message if self.parameters is None else message_of(self.message, self.parameters)
+
+    def error(self) -> Rejected:
+        """Return the exception that reports a permanent refusal to the caller."""
+        error = Rejected(self.text)
+        if self.parameters is not None:
+            error.code, error.parameters = self.message, self.parameters
+        return error
+
+    @classmethod
+    def of(cls, code: RefusalCode, error: ErrorCode, *values: str | int) -> "Reason":
+        """Return a refusal reason that is identical in all releases, for a reply that clients compare."""
+        return cls(code, error.value, parameters_of(*values))
 
     @classmethod
     def invalid(cls, text: str) -> "Reason":
@@ -201,9 +219,9 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return cls(RefusalCode.UNAVAILABLE, text)
 
     @classmethod
-    def too_long(cls, what: str, size: int, limits: Limits, setting: str = "max_command_bytes") -> "Reason":
-        """Return the refusal reason for a request that exceeds a size limit."""
-        return cls(RefusalCode.TOO_LONG, excess(what, size, limits, setting))
+    def too_long(cls, error: ErrorCode, size: int, limits: Limits) -> "Reason":
+        """Return the refusal reason for a command or query that exceeds `max_command_bytes`."""
+        return cls.of(RefusalCode.TOO_LONG, error, size, limits.max_command_bytes)
 
     @property
     def is_temporary(self) -> bool:
@@ -231,12 +249,10 @@ _FINAL = (
 
 OVERLOADED = Reason(RefusalCode.OVERLOADED, "overloaded")
 UNKNOWN_SESSION = Reason(RefusalCode.UNKNOWN_SESSION, "the session is not known")
-EVICTED = Reason(RefusalCode.EVICTED, "the session was evicted before these commands")
+EVICTED = Reason.of(RefusalCode.EVICTED, ErrorCode.EVICTED_BEFORE)
 SESSION_NOT_OPEN_YET = Reason(RefusalCode.SESSION_NOT_OPEN_YET, "the session is not open here yet")
-READS_ARE_ORDERED = Reason(RefusalCode.READS_ARE_ORDERED, "the read must be ordered in the log")
-QUERY_TOO_SLOW = Reason(
-    RefusalCode.QUERY_TOO_SLOW, "the query was interrupted: it exceeded query_timeout_s or held up too many commands"
-)
+READS_ARE_ORDERED = Reason.of(RefusalCode.READS_ARE_ORDERED, ErrorCode.READS_ARE_ORDERED)
+QUERY_TOO_SLOW = Reason.of(RefusalCode.QUERY_TOO_SLOW, ErrorCode.QUERY_INTERRUPTED)
 STILL_READING = Reason(RefusalCode.STILL_READING, "the query is running")
 
 
@@ -618,16 +634,16 @@ def open_batch(blob: bytes | memoryview, count: int, *, reads: bool = False) -> 
 def contents_problem(envelope: SignedCommands, commands: list[bytes], limits: Limits) -> Reason | None:
     """Return a refusal reason if the count is wrong, a command is too long or a transaction is not alone."""
     if len(commands) != envelope.count:
-        return Reason.invalid(f"the request declares {envelope.count} commands, but contains {len(commands)}")
+        return Reason.of(RefusalCode.INVALID, ErrorCode.WRONG_COUNT, envelope.count, len(commands))
     # A batch is charged for one signature per request, and not for one per command.
     may_mix = envelope.count > 1 and TRANSACTION_LABEL in bytes(envelope.commands)
     if may_mix and any(command.startswith(TRANSACTION_LABEL) for command in commands):
-        return Reason.invalid("a signed transaction must be the only command in its request")
+        return Reason.of(RefusalCode.INVALID, ErrorCode.TRANSACTION_NOT_ALONE)
     # Fast path: if the whole envelope is within the limit, so is every command.
     if len(envelope.commands) <= limits.max_command_bytes:
         return None
     longest = max(map(len, commands))
-    return Reason.too_long("a command", longest, limits) if longest > limits.max_command_bytes else None
+    return Reason.too_long(ErrorCode.COMMAND_TOO_LARGE, longest, limits) if longest > limits.max_command_bytes else None
 
 
 def decode_commands(commands: msgspec.Raw | bytes) -> list[bytes]:

@@ -52,6 +52,7 @@ from bftkit.core.bounds import Number
 from bftkit.core.epoch import MAX_SESSION_WINDOW, Limits
 from bftkit.core.ids import PUBLIC_KEY_BYTES, canonical
 from bftkit.core.limits import HIGHEST
+from bftkit.protocol.error_codes import ErrorCode
 
 TAG_BYTES = 8
 """Length of the suffix shared by all of a client's nonces.
@@ -418,7 +419,7 @@ class SessionTable:
 
         The reason is `EVICTED` only if none of the envelope's commands ran.
         """
-        unknown = Reason(RefusalCode.UNKNOWN_SESSION, "the session was evicted, perhaps after these commands")
+        unknown = Reason.of(RefusalCode.UNKNOWN_SESSION, ErrorCode.EVICTED)
         return Refusal(tombstone.id, first, count, EVICTED if first > tombstone.low else unknown)
 
     def admit(self, session: Session, first: int, count: int, acknowledged: int) -> Reply | Refusal | None:
@@ -429,25 +430,23 @@ class SessionTable:
         """
         window = self._limits.session_window
         if count > window:
-            reason = Reason.invalid("the envelope has more commands than session_window allows")
+            reason = Reason.of(RefusalCode.INVALID, ErrorCode.TOO_MANY_COMMANDS)
         # This comes before the check of `low`: an envelope is kept until all of its sequences are acknowledged, so its
         # first one may be at or below `low` already.
         elif (kept := session.kept.get(first)) is not None and kept.count == count:
             return Reply(session.id, first, count, kept.height, kept.results)
         elif first <= session.low:
-            reason = Reason(RefusalCode.EXECUTED, "executed and acknowledged earlier, or below the window")
+            reason = Reason.of(RefusalCode.EXECUTED, ErrorCode.BELOW_WINDOW)
         # Use what this envelope acknowledges, not `low`: that rises later, and a refused envelope must never execute.
         elif (ahead := first + count - 1 - acknowledged) > window:
-            reason = Reason.invalid(
-                f"the sequences are beyond the session's window: {ahead:,}, and session_window is {window:,}"
-            )
+            reason = Reason.of(RefusalCode.INVALID, ErrorCode.BEYOND_WINDOW, ahead, window)
         elif session.executed >> (first - session.low - 1) & ((1 << count) - 1):
             # After a restore, a client repeats a single command, whose original envelope may have held more.
             if count == 1:
                 start = session.kept_order[bisect_right(session.kept_order, first) - 1]
                 whole = session.kept[start]
                 return Reply(session.id, first, 1, whole.height, (whole.results[first - start],))
-            reason = Reason.invalid("some of the sequence numbers were executed in another envelope")
+            reason = Reason.of(RefusalCode.INVALID, ErrorCode.SEQUENCES_USED)
         else:
             return None
         return Refusal(session.id, first, count, reason)

@@ -29,6 +29,7 @@ from bftkit.node.monitoring.versions import own_versions
 from bftkit.node.reconfig.dry_run import dry_run
 from bftkit.node.reconfig.epoch_history import epoch_history
 from bftkit.node.view import NodeView
+from bftkit.protocol.error_codes import ErrorCode
 from bftkit.replication.member.disk import DISK_IS_FULL
 from bftkit.replication.member.reads import Read
 from bftkit.replication.replica.inputs import ConfirmationsWanted
@@ -155,7 +156,7 @@ class AdminHandler:
                 problem = Reason.unavailable(REPLAYING if node.apply_loop.is_replaying else NO_STATE)
         # The limits of the client's epoch apply. A member in a different epoch refuses linearizable reads anyway.
         if len(query) > limits.max_command_bytes and read.epoch in (None, node.replica.settings.epoch):
-            problem = Reason.too_long("a query", len(query), limits)
+            problem = Reason.too_long(ErrorCode.QUERY_TOO_LARGE, len(query), limits)
         if problem is not None:
             reply(admin_messages.AdminResponse(number, refusal=problem))
         else:

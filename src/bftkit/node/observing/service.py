@@ -20,6 +20,7 @@ from bftkit.node.history.store import BlockStore
 from bftkit.node.history.waiting import MAX_WAITING, Waiter
 from bftkit.node.history.watches import Watches
 from bftkit.node.reconfig.epoch_history import links_after
+from bftkit.protocol.error_codes import ErrorCode
 from bftkit.replication.member.effects import RunQueries
 from bftkit.replication.member.reads import Read
 from bftkit.replication.observer.machine import ObserverMachine
@@ -97,7 +98,7 @@ class ObserverService:
         if isinstance(query, admin_messages.LinearizableQuery):
             return Reason.invalid("an observer cannot serve linearizable reads: ask the members")
         if len(query.query) > limits.max_command_bytes:
-            return Reason.too_long("a query", len(query.query), limits)
+            return Reason.too_long(ErrorCode.QUERY_TOO_LARGE, len(query.query), limits)
         return Reason.unavailable(why) if (why := self.why_no_reads()) else None
 
     def epochs_after(self, epoch: int) -> bytes:

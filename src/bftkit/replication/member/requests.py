@@ -44,6 +44,7 @@ from bftkit.core.epoch import Limits
 from bftkit.core.fair_share import Usage, fair_queue
 from bftkit.core.ids import DECODE_ERRORS
 from bftkit.core.pipeline import Ticket
+from bftkit.protocol.error_codes import ErrorCode
 from bftkit.protocol.wire.codec import Codec
 from bftkit.protocol.wire.framing import FrameType, message_header
 from bftkit.protocol.wire.permissions import ALLOWED, BARRIER, SenderRole, denial
@@ -359,7 +360,7 @@ class ClientRequests(ABC):
         elif isinstance(request, ReadRequest):
             size, limits = len(request.request or b""), self._limits
             if size > limits.max_command_bytes:
-                return Reason.too_long("a query", size, limits)
+                return Reason.too_long(ErrorCode.QUERY_TOO_LARGE, size, limits)
         # The signature comes last, because it costs more than all other checks.
         statement = request_statement(self.domain, request)
         if not self._verifier.verify(signer, statement, request.signature):

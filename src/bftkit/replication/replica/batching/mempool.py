@@ -11,9 +11,10 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from bftkit.app.execution.requests import OVERLOADED, Reason
+from bftkit.app.execution.requests import OVERLOADED, Reason, RefusalCode
 from bftkit.core.batch import BatchRef, cost_us, full_us
 from bftkit.core.fair_share import authority_of
+from bftkit.core.limits import excess
 from bftkit.replication.replica.batching.client_queue import RequestQueue
 from bftkit.replication.replica.batching.pacing import BatchPacer
 from bftkit.replication.replica.inputs import Submission
@@ -112,7 +113,9 @@ class Mempool:
     def _length_problem(self, submission: Submission) -> Reason:
         """Return the refusal reason for a request that is too large for a batch."""
         limits, size = self._settings.limits, len(submission.data) + _ARRAY_HEADER_BYTES
-        return Reason.too_long("a batch containing only this request", size, limits, "max_batch_bytes")
+        return Reason(
+            RefusalCode.TOO_LONG, excess("a batch containing only this request", size, limits, "max_batch_bytes")
+        )
 
     def _fits(self, requests: int, commands: int, size: int) -> bool:
         """Return whether the given numbers of requests, commands and bytes fit in one batch."""
