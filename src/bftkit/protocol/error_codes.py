@@ -248,9 +248,7 @@ def rejection(code: ErrorCode, *values: str | float) -> Rejected:
 
 
 def restore_message(error: BaseException) -> None:
-    """Give a `rejection` its full message, for a log, once the application can no longer catch it."""
+    """Give a `rejection` its full message, for a log, once `is_replicated` is false again."""
     if type(error) is Rejected and str(error.code).startswith(LIBRARY_CODES):
-        token = is_replicated.set(False)
         error.reason = message_of(error.code, error.parameters)
         error.args = (error.reason,)
-        is_replicated.reset(token)

@@ -18,6 +18,7 @@ from bftkit.core.batch import parse_body
 from bftkit.core.bounds import Number, Payload, PublicKey
 from bftkit.core.epoch import Genesis
 from bftkit.core.statement import VerifySignature
+from bftkit.protocol.error_codes import is_replicated
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, WholeChain, verify_epoch_chain
 from bftkit.protocol.reconfig.inclusion_proof import InclusionProof, genesis_for_checkpoint, inclusion_problem
 from bftkit.protocol.reconfig.trust import TrustAnchor
@@ -47,8 +48,15 @@ class CommandProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class NotProved(ValueError):
     """Raised when a proof is invalid.
 
-    The message identifies the first check that failed.
+    The message identifies the first check that failed. In a command, hook or query, which might store the message, it
+    is only "NotProved".
     """
+
+    def __str__(self) -> str:
+        return "NotProved" if is_replicated.get() else super().__str__()
+
+    def __repr__(self) -> str:
+        return f"NotProved({str(self)!r})"
 
 
 def verify_command_proof(proof: CommandProof, verify: VerifySignature, anchor: TrustAnchor | None = None) -> int:

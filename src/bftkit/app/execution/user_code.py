@@ -364,9 +364,17 @@ class CommandRunner:
             self.group_calls.undo(index)
         # No client receives a hook's rejection, so log it.
         if index < 0 or not isinstance(error, Rejected):
-            restore_message(error)
-            self._report(FailedCall(height, index, error))
+            self._log(FailedCall(height, index, error))
         return failure_of(error)
+
+    def _log(self, failed: FailedCall) -> None:
+        """Report a failure with the full messages of the library's exceptions."""
+        token = is_replicated.set(False)
+        try:
+            restore_message(failed.error)
+            self._report(failed)
+        finally:
+            is_replicated.reset(token)
 
     def query(self, request: bytes, height: int) -> Result:
         """Run a query against the current state, which is at `height`.
@@ -405,7 +413,7 @@ class CommandRunner:
             raise failure.error from None
         except BaseException as error:
             if not isinstance(error, Rejected):
-                self._report(FailedCall(height, None, error))
+                self._log(FailedCall(height, None, error))
             return INTERRUPTED if running.is_interrupted else failure_of(error)
         return answer
 
@@ -534,12 +542,13 @@ def at_fixed_depth(function: Callable[[A], T], argument: A) -> T:
         )
     token = is_replicated.set(True)
     try:
-        return _descend(calls, function, argument)
+        try:
+            return _descend(calls, function, argument)
+        finally:
+            is_replicated.reset(token)
     except Rejected as error:
         restore_message(error)
         raise
-    finally:
-        is_replicated.reset(token)
 
 
 def near_fixed_depth(function: Callable[[A], T], argument: A, room: int = WRAPPER_FRAMES) -> T:
