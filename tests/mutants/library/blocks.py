@@ -4,6 +4,7 @@ from tests.app.execution import test_blocks, test_statuses
 from tests.app.typed import test_timers
 from tests.mutants.library.battery_schedules import BatterySchedules
 from tests.mutants.runner import GroupTest, Mutant, fails, rewriting
+from tests.wording import test_wording
 
 _COVERS = fails(test_blocks.test_the_roots_cover_commands_results_hooks_time_and_origin_of_earlier_blocks)
 _ONCE = fails(test_timers.test_a_timer_runs_once_when_its_time_has_come_and_keeps_its_caller)
@@ -11,6 +12,13 @@ _FULL = fails(test_timers.test_a_block_that_is_full_of_events_loses_no_timer_and
 _STATUSES = fails(test_statuses.test_all_readers_see_a_payment_executed_once)
 
 MUTANTS = (
+    Mutant(
+        "blocks: a command sees the library's message",
+        "A command that stores a caught rejection computes the same state in every release (decision 0139).",
+        "bftkit.protocol.error_codes:message_of",
+        rewriting("is_replicated.get()", "False"),
+        fails(test_wording.test_rewording_every_message_changes_no_hash),
+    ),
     Mutant(
         "blocks: a repeated call has a result",
         "A reader cannot mistake a repeated call for an executed one (decision 0140).",
