@@ -9,8 +9,8 @@ import socket
 import sys
 import time
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from anyio.abc import SocketAttribute, SocketListener, SocketStream
 from bftkit import Client, Node, Replicated, Table, command, now, query
 from bftkit.admin.testnet import NewCluster, write_testnet
 from bftkit.host.clock import SystemClock
+from bftkit.host.config.addresses import address_hints
 from bftkit.host.storage.memory import MemoryStorage
 from bftkit.node.components import AuditParts, NodeComponents
 
@@ -91,6 +92,8 @@ class LongLinks:
         self._storages = defaultdict[str, MemoryStorage](MemoryStorage)
         self._ports: dict[int, Callable[[socket.socket, tuple[str, int]], object]] = {}
         self._links: list[asyncio.Task[None]] = []
+        self._client_ports: list[int] = []
+        self._frozen: dict[int, asyncio.Event] = {}
 
     def client(self, **options: Any) -> Client:
         """Return a client that is not open yet."""
@@ -99,6 +102,16 @@ class LongLinks:
     def follower(self) -> Node:
         """Return a node that is not the leader."""
         return next(node for node in self.nodes if node.name != node.runtime.member.leadership.leader)
+
+    @contextmanager
+    def frozen_for_clients(self, *members: int) -> Iterator[None]:
+        """Hold back all data between these members and their clients, without closing a connection."""
+        thawed = asyncio.Event()
+        self._frozen |= {self._client_ports[each]: thawed for each in members}
+        try:
+            yield
+        finally:
+            thawed.set()
 
     async def restart(self, name: str) -> None:
         """Stop a node, start it again, and wait until it is ready."""
@@ -138,17 +151,17 @@ class LongLinks:
         if port not in self._ports:
             raise ConnectionRefusedError
         (dialled, near), (accepted, far) = _socket_pair(), _socket_pair()
-        self._links.append(asyncio.create_task(self._link(near, far)))
+        self._links.append(asyncio.create_task(self._link(near, far, port)))
         self._ports[port](accepted, (host, len(self._links)))
         with anyio.CancelScope(shield=True):
             return await SocketStream.from_socket(dialled)
         raise AssertionError("nothing cancels the shielded scope")
 
-    async def _link(self, near: socket.socket, far: socket.socket) -> None:
+    async def _link(self, near: socket.socket, far: socket.socket, port: int) -> None:
         one, other = await asyncio.open_connection(sock=near), await asyncio.open_connection(sock=far)
-        await asyncio.gather(self._forward(one[0], other[1]), self._forward(other[0], one[1]))
+        await asyncio.gather(self._forward(one[0], other[1], port), self._forward(other[0], one[1], port))
 
-    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
         in_flight = deque[bytes]()  # timers with equal deadlines fire in any order
 
         def arrive() -> None:
@@ -157,6 +170,8 @@ class LongLinks:
 
         with suppress(ConnectionError):
             while data := await reader.read(1 << 20):
+                if port in self._frozen:
+                    await self._frozen[port].wait()
                 in_flight.append(data)
                 asyncio.get_running_loop().call_later(self.delay_s, arrive)
         await asyncio.sleep(self.delay_s + 1e-6)
@@ -225,4 +240,5 @@ def on_long_links(
         patch.setattr("anyio.connect_tcp", net._connect)
         patch.setattr("bftkit.host.network.listener.accept_all", net._accept_all)
         names = [member.name for member in genesis.members]
+        net._client_ports = [int(address_hints(genesis)[name][1].rpartition(":")[2]) for name in names]
         return anyio.run(net._run, names, scenario, backend_options={"loop_factory": lambda: Loop(selector)})

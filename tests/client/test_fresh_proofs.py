@@ -1,5 +1,6 @@
 """Row proofs agree with linearizable reads, whatever has changed the row. Time is virtual."""
 
+from contextlib import ExitStack
 from datetime import timedelta
 from random import Random
 from unittest.mock import patch
@@ -51,5 +52,25 @@ def test_a_member_that_withholds_proofs_does_not_delay_each_of_them():
                     balance = await client.call(Bank.deposit, "eve")
                     proof = await client.prove(Bank.accounts, "eve", timeout=ANSWER_S * 0.9)
                     assert proof.verify(net.directory) == balance
+
+    on_long_links("pbft", scenario, delay_s=0.005)
+
+
+def test_an_outage_of_all_members_does_not_delay_the_next_proof():
+    async def withhold(request: object) -> None:
+        await anyio.sleep(ANSWER_S)
+        raise NotReady("withheld")
+
+    async def scenario(net: LongLinks) -> None:
+        async with net.client() as client:
+            await client.call(Bank.deposit, "eve")
+            with ExitStack() as outage:
+                for node in net.nodes:
+                    outage.enter_context(patch.object(node.runtime.prover, "prove_row", withhold))
+                with pytest.raises(NotReady):
+                    await client.prove(Bank.accounts, "eve", timeout=3.9 * ANSWER_S)
+            began = anyio.current_time()
+            await client.prove(Bank.accounts, "eve")
+            assert anyio.current_time() - began < ANSWER_S / 2
 
     on_long_links("pbft", scenario, delay_s=0.005)

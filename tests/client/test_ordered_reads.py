@@ -196,3 +196,10 @@ def test_a_byzantine_replica_cannot_delay_a_read_by_refusing_it():
     assert receivers(rig.reads.on_connected(0, rig.now)) == [(0,)]
     assert rig.busy(0) == []
     assert rig.tick(LONGEST_RETRY_MS) == [(0, 3)]
+
+
+def test_a_read_that_has_waited_through_an_outage_leaves_a_silent_contact_promptly():
+    rig = Rig()
+    rig.reads.start(NONCE, b"q", rig.done, rig.now, took_ms=12_000)
+    assert receivers(rig.reads.on_tick(rig.now + 2_000)) == [(0, 1, 2, 3)]
+    assert not rig.reads.on_tick(rig.now + 14_000), "the query itself may be slow"

@@ -44,15 +44,15 @@ def test_pauses_double_and_are_scaled_by_the_random_share():
 def test_the_retransmission_delay_follows_measured_latencies_within_its_bounds():
     timer = RetransmissionTimer(SessionPolicy(retry_after_ms=2_000, longest_retry_ms=10_000))
     assert timer.retry_ms == 2_000
-    timer.record_latency(1_000)
+    timer.record_latency(1_000, 1_000)
     assert timer.retry_ms == 3_000
     for _ in range(50):
-        timer.record_latency(1_000)
+        timer.record_latency(1_000, 1_000)
     assert timer.retry_ms == 2_000, "steady answers within the least wait"
     for _ in range(20):
-        timer.record_latency(4_000)
+        timer.record_latency(4_000, 4_000)
     assert 4_000 < timer.retry_ms < 10_000, "a reply may take four seconds now, so two are not enough"
-    timer.record_latency(100_000)
+    timer.record_latency(100_000, 100_000)
     assert timer.retry_ms == 10_000
 
 

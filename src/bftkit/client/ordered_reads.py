@@ -27,6 +27,9 @@ RETRY_MS = 500
 The delay doubles with each retry.
 """
 
+CONTACT_MS = 2_000
+"""Maximum delay before the first retransmission, even if the query is slow."""
+
 LONGEST_RETRY_MS = 4_000
 """Maximum delay between retransmissions of a read."""
 
@@ -104,7 +107,10 @@ class OrderedReads(RequestSender[OrderedRead]):
         data = canonical(ReadRequest(public_key, nonce, request, signature))
         read = OrderedRead(nonce, done, data=data, retry_ms=RETRY_MS + 2 * took_ms)
         self._open[nonce] = read
-        return read, self._send(read, self._next_contact(read), now)
+        sends = self._send(read, self._next_contact(read), now)
+        # The previous attempt may have waited through an outage, which is no reason to wait longer for one replica.
+        read.retry_at = min(read.retry_at, now + CONTACT_MS)
+        return read, sends
 
     def start_revocation(
         self, nonce: bytes, grant: Grant, issuer: PrivateKey, done: Callable[[], None], now: int

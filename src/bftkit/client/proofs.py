@@ -116,17 +116,18 @@ class ClientProofs:
 
     async def _first_valid(self, operation: AdminOperation, verified: Callable[[bytes], T], timeout: float) -> T:
         """Ask the members in turn until `verified` accepts an answer."""
-        reason, began = "no member answers", anyio.current_time()
+        reason, began, longest_s = "no member answers", anyio.current_time(), timeout / 2
         with anyio.move_on_after(timeout):
             while True:
-                refusals, has_asked_all = 0, True
+                refusals, has_asked_all, has_answer = 0, True, False
                 for replica, name in enumerate(self._queries.names):
-                    if anyio.current_time() - began < min(self._wasted_s[replica] - PAUSE_S, timeout / 2):
+                    if anyio.current_time() - began < min(self._wasted_s[replica] - PAUSE_S, longest_s):
                         has_asked_all = False
                         continue
                     answer = await self._query_one(replica, operation)
                     if answer is None:
                         continue
+                    has_answer = True
                     try:
                         if answer.refusal is None:
                             proof, self._wasted_s[replica] = verified(answer.body), 0.0
@@ -140,6 +141,8 @@ class ClientProofs:
                 # One refusal may come from a Byzantine member; `weak` of them include a correct one.
                 if has_asked_all and refusals >= self._queries.quorum.weak:
                     raise Rejected(reason)
+                if not has_answer:  # after an outage, no member has a better record
+                    longest_s = 0
                 await anyio.sleep(PAUSE_S)
         raise NotReady(f"timed out waiting for a proof; {reason}")
 

@@ -94,14 +94,23 @@ class RetransmissionTimer:
 
     A retransmission goes to all replicas, each of which submits the request for ordering. With a fixed delay, a briefly
     slow cluster would order the same requests several times and therefore stay slow.
+
+    A latency counts only as far as the preceding request confirms it. An outage delays all requests in flight together,
+    and says nothing about later ones, whereas a slow cluster also delays the requests that are sent after a slow reply.
     """
 
     def __init__(self, policy: SessionPolicy) -> None:
         self._policy = policy
         self._smoothed_ms = self._variation_ms = 0.0
+        self.latest_ms: int = 0
+        """The latency of the last completed request."""
 
-    def record_latency(self, latency_ms: int) -> None:
-        """Record the time from a request's first transmission to its outcome."""
+    def record_latency(self, latency_ms: int, preceding_ms: int) -> None:
+        """Record the time from a request's first transmission to its outcome.
+
+        `preceding_ms` is the value of `latest_ms` at that transmission.
+        """
+        self.latest_ms, latency_ms = latency_ms, min(latency_ms, preceding_ms)
         # Latency is measured from the first transmission, even for retransmitted requests. RFC 6298 §3 excludes those
         # because TCP cannot know which transmission was acknowledged. Here the result is an upper bound, which is safe.
         if not self._smoothed_ms:
@@ -159,8 +168,9 @@ class ReplicaSelector:
         """Return the first suitable reachable replica, starting with the preferred one, or None if there is none."""
 
         # False sorts before True: silent replicas come last, before them unavailable ones, then smaller indices.
-        def rank(replica: int) -> tuple[bool, bool, bool, int]:
-            return replica in avoided.silent, replica in avoided.unavailable, replica < self.preferred, replica
+        # After an outage, all replicas may count as silent, so the one that was silent most recently is the very last.
+        def rank(replica: int) -> tuple[int, bool, bool, int]:
+            return avoided.silent.get(replica, 0), replica in avoided.unavailable, replica < self.preferred, replica
 
         avoided, preferred = self._avoided, self.preferred
         if not avoided.silent and not avoided.unavailable and preferred in self.reachable and is_suitable(preferred):

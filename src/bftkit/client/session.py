@@ -125,6 +125,8 @@ class CommandRun(RequestInFlight, eq=False):
     """Whether the command run holds a signed transaction, which must be the only command in its envelope."""
     sent_at: int = 0
     """When the command run was first sent, or resent after being deferred."""
+    preceding_ms: int = 0
+    """The latency of the last command run that was executed before `sent_at`."""
     acknowledged: int = 0
     """The highest sequence number that the command run's envelope acknowledges."""
     signed_in: SessionId | None = None
@@ -398,6 +400,7 @@ class ClientSession(RequestSender[CommandRun]):
             return []
         # Confirm an idle session first. Tombstones expire, and without one a signed run's outcome would stay unknown.
         if self._queue and not self._runs and now >= self._confirmed_until:
+            self._timer = RetransmissionTimer(self._policy)  # its measurements are out of date
             return self._open_again(now)
         sends = self._resume(now) if self._deferred else []
         # Replicas would defer later runs too.
@@ -430,7 +433,7 @@ class ClientSession(RequestSender[CommandRun]):
     def _start(self, run: CommandRun, now: int) -> list[Transmit]:
         run.acknowledged = self.acknowledged
         run.data, run.sent_at, run.retry_ms = self._signed(run), now, self._timer.retry_ms
-        run.signed_in = self.id
+        run.signed_in, run.preceding_ms = self.id, self._timer.latest_ms
         self._runs[run.first], contact = run, self._next_contact(run)
         self._route = contact[0] if contact else self._route
         return self._send(run, contact, now)
@@ -496,9 +499,12 @@ class ClientSession(RequestSender[CommandRun]):
     def _is_due(self, run: CommandRun, now: int) -> bool:
         """Return whether a command run is due for retransmission.
 
-        If replies have slowed down since the run was sent, its delay is extended by up to a factor of two.
+        If replies have slowed down since the run was sent, its delay is extended by up to a factor of two. A reply to
+        an earlier run restarts the delay (RFC 6298 §5.3), up to the policy's maximum.
         """
-        delay_ms = min(self._timer.retry_ms, 2 * run.retry_ms)
+        delay_ms, (first, served_at) = min(self._timer.retry_ms, 2 * run.retry_ms), self._served
+        if first < run.first and run.sent_at < served_at:
+            delay_ms = max(delay_ms, min(served_at - run.sent_at + run.retry_ms, self._policy.longest_retry_ms))
         return run.retry_at <= now and (not run.sent_to or run is self._opening or now - run.sent_at >= delay_ms)
 
     # -- replies ----------------------------------------------------------------------------------
@@ -538,7 +544,7 @@ class ClientSession(RequestSender[CommandRun]):
             return self._finish(run, NoAnswer("the reply of the replicas cannot be decoded"), now)
         self._unknown_session_at.clear()
         self._losses, self._confirmed_until = 0, now + self._policy.confirm_after_ms
-        self._timer.record_latency(now - run.sent_at)
+        self._timer.record_latency(now - run.sent_at, run.preceding_ms)
         self.contact.record_latency(self._route, now - run.sent_at, now, self.quorum)
         self._served = run.first, now
         if TOO_EARLY in results:  # A Byzantine origin can hold back the agreed time of an idle group.

@@ -17,7 +17,14 @@ from bftkit.protocol.wire.auth import SigningKey
 from bftkit.testing.sim.world import World
 from tests.app.execution import test_executor, test_sessions
 from tests.app.typed import test_limits
-from tests.client import test_deferred_commands, test_eviction, test_repeated, test_retry_policy, test_session_pool
+from tests.client import (
+    test_deferred_commands,
+    test_eviction,
+    test_frozen_member,
+    test_repeated,
+    test_retry_policy,
+    test_session_pool,
+)
 from tests.client.test_runtime import Rig
 from tests.client.test_session_pool import open_pool, receivers
 from tests.hostile import test_contacts, test_denials
@@ -233,6 +240,13 @@ def _in_the_name_of_the_key(original: Any) -> Any:
 _EVICTING = msgspec.structs.replace(REPEATING, max_sessions=2, loss=0.2)
 
 MUTANTS = (
+    Mutant(
+        "client: an outage counts as latency",
+        "A client leaves a frozen member as quickly after an outage as before it.",
+        "bftkit.client.retry_policy:RetransmissionTimer.record_latency",
+        rewriting("min(latency_ms, preceding_ms)", "latency_ms"),
+        fails(lambda: test_frozen_member.test_a_frozen_contact_costs_one_shortest_timeout_after_any_outage(12, 1)),
+    ),
     Mutant(
         "sessions: a tombstone covers only acknowledged commands",
         "A command whose reply was lost before the eviction is executed again in the next session.",
