@@ -6,6 +6,7 @@ from pathlib import Path
 
 from bftkit.admin.node_dir import (
     consensus_key,
+    default_history,
     has_run,
     keys_dir,
     listen_for,
@@ -207,6 +208,7 @@ class ClusterDirectory:
             directory,
             name,
             genesis,
+            history=default_history(self.where, len(operator.genesis.config.authorities)),
             chain=CHAIN_FILE,
             failure_domain=self.domains.get(name, ""),
             insecure=self._client.insecure,

@@ -20,6 +20,8 @@ from bftkit.host.config.environment import apply_environment
 from bftkit.host.config.hosts import is_loopback
 from bftkit.host.config.loader import (
     NODE_FILE,
+    PUBLIC_FILE,
+    HistorySection,
     KeysSection,
     NodeFile,
     NodeSection,
@@ -147,11 +149,20 @@ def listen_for(address: str) -> str:
     return f"[::]:{port}" if ":" in host else f"0.0.0.0:{port}"
 
 
+def default_history(cluster: Path, authorities: int) -> HistorySection:
+    """Return the `[history]` for a new member or observer of the cluster in the directory `cluster`.
+
+    Organizations keep all blocks, because they audit each other, and a block that no node has kept is lost permanently.
+    """
+    return HistorySection(max_bytes="all" if authorities > 1 or (cluster / PUBLIC_FILE).is_file() else 0)
+
+
 def write_node(
     directory: Path,
     name: str,
     genesis: str,
     *,
+    history: HistorySection | None = None,
     chain: str = "",
     insecure: bool = False,
     peers: Mapping[str, str] | None = None,
@@ -174,6 +185,7 @@ def write_node(
             tls_certificate=f"{KEYS_DIR}/{CERTIFICATE_FILE}",
         ),
         runtime=RuntimeSection(insecure=insecure),
+        history=history or HistorySection(),
     )
     # The node's own file comes last, because the directory counts as complete once it is there.
     replace_file(directory / NODE_FILE, render_node(node).encode())

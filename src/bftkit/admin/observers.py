@@ -9,7 +9,7 @@ from pathlib import Path
 
 from bftkit.admin.certificates import newest_config, require_issuer, valid_authority
 from bftkit.admin.deploy import write_unit
-from bftkit.admin.node_dir import listen_for
+from bftkit.admin.node_dir import default_history, listen_for
 from bftkit.admin.testnet import AUTHORITY_DIR, HOST, ISSUED_DIR, choose_ports, record_issued
 from bftkit.client.config import cluster_of, find_client_file, read_client_file
 from bftkit.core.membership import name_problem
@@ -51,6 +51,7 @@ def new_observer(
     client, address = read_client_file(model), address or f"{HOST}:{choose_ports(0, 1)[0]}"
     credentials = issue(valid_authority(authority), "observer", name)
     require_issuer(credentials.grant, model.parent / client.genesis, authority)
+    history = default_history(cluster, len((newest_config(cluster, ()) or cluster_of(cluster)).authorities))
     own = ObserverSection(
         name=name,
         address=address,
@@ -67,7 +68,7 @@ def new_observer(
             shutil.copyfile(anchor, directory / CHAIN_FILE)
         (directory / own.data).parent.mkdir(mode=0o700)
         write_unit(directory)
-        file = ObserverFile(observer=own, metrics=MetricsSection(address=metrics))
+        file = ObserverFile(observer=own, metrics=MetricsSection(address=metrics), history=history)
         replace_file(directory / OBSERVER_FILE, render_node(file).encode())
         record_issued(authority, name, credentials)
     except (OSError, ConfigurationError) as error:

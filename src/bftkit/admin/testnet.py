@@ -26,7 +26,15 @@ import msgspec
 
 from bftkit.admin.backup.initial_state import import_initial_state, move_start_file
 from bftkit.admin.deploy import write_instructions
-from bftkit.admin.node_dir import KEYS_DIR, has_run, listen_for, machine_problem, write_identity, write_node
+from bftkit.admin.node_dir import (
+    KEYS_DIR,
+    default_history,
+    has_run,
+    listen_for,
+    machine_problem,
+    write_identity,
+    write_node,
+)
 from bftkit.admin.organizations.public_file import Organization, PublishedMember
 from bftkit.client.config import CLIENT_FILE, OPERATOR_TLS_DIR, SIGNING_KEY_FILE, find_client_file, read_client_file
 from bftkit.core.authority import CertificateRole
@@ -290,7 +298,8 @@ def write_configuration(
         if chain is not None:
             advance_chain(directory / name / CHAIN_FILE, chain)
             settings |= {"address": address, "chain": CHAIN_FILE}
-        write_node(directory / name, name, text, insecure=insecure, **settings)
+        history = default_history(directory, len(genesis.authorities))
+        write_node(directory / name, name, text, history=history, insecure=insecure, **settings)
     if machines:
         write_instructions(directory, genesis, machines)
 

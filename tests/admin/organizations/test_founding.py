@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import tomllib
 from hashlib import sha256
 
 import pytest
@@ -10,9 +11,10 @@ from msgspec.structs import replace
 from bftkit import Replicated, Table, command
 from bftkit.admin.certificates import renew
 from bftkit.admin.cluster_dir import ClusterDirectory
+from bftkit.admin.observers import new_observer
 from bftkit.admin.organizations import founding
 from bftkit.admin.organizations.public_file import MAX_PUBLIC_BYTES, read_public_file, write_public_file
-from bftkit.admin.testnet import NewCluster, OwnKeys
+from bftkit.admin.testnet import NewCluster, OwnKeys, write_testnet
 from bftkit.cli.main import FINE, run
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
 from bftkit.core.epoch import Genesis
@@ -51,6 +53,19 @@ def test_each_directory_is_complete_and_has_only_its_own_keys(tmp_path):
     holders = {path.relative_to(tmp_path).parts[1] for path in tmp_path.glob("bolt/**/*.key")}
     assert holders == {"authority", "operator", "client", "bolt-1"}
     assert ClusterDirectory(tmp_path / "bolt").new_member(config, "next", "next.example:1").authority == "bolt"
+
+
+@pytest.mark.parametrize(("founders", "expected"), [(4, "all"), (1, "all"), (0, 0)])
+def test_members_and_observers_of_organizations_keep_all_blocks(tmp_path, founders, expected):
+    own, genesis = tmp_path / "acme", tmp_path / "genesis.toml"
+    if founders:
+        founded = founding.assemble_genesis(publish(tmp_path, NAMES[:founders]), genesis, NewCluster(engine="raft"))
+        founding.join_cluster(own, genesis, founded.fingerprint)
+    else:
+        write_testnet(own, NewCluster(engine="raft", replicas=1, base_port=0))
+    new_observer(own / "o1", own, ["127.0.0.1:1"])
+    files = [*own.glob("*/bftkit.toml"), own / "o1/observer.toml"]
+    assert [tomllib.loads(each.read_text())["history"]["max_bytes"] for each in files] == [expected] * 2
 
 
 def test_repeating_a_step_changes_nothing(tmp_path):

@@ -300,7 +300,8 @@ class HistorySection(msgspec.Struct, frozen=True, kw_only=True):
         int | Literal["all"],
         key(
             "Bytes of blocks to keep on disk, in addition to the log, or all. 0 keeps only the last 4 to 8 MiB, "
-            "in memory. With any other value, missing blocks are fetched from other nodes.",
+            "in memory. With any other value, missing blocks are fetched from other nodes. The tools write all "
+            "for the nodes of organizations.",
             RESTART,
             _history_rule,
         ),
