@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import assert_type
 
 import pytest
@@ -189,3 +190,17 @@ def test_a_program_that_forgets_to_close_ends(tmp_path, way, code, output):
     command = [sys.executable, "-c", PROGRAM, way]
     run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert (run.returncode, run.stdout, run.stderr) == (code, output, "")
+
+
+@pytest.mark.parametrize(
+    ("module", "check"), [("gevent.monkey", "is_module_patched"), ("eventlet.patcher", "is_monkey_patched")]
+)
+def test_green_threads_are_refused_but_a_mere_import_is_not(tmp_path, monkeypatch, module, check):
+    patched = set()
+    monkeypatch.setitem(sys.modules, module, SimpleNamespace(**{check: patched.__contains__}))
+    write_testnet(tmp_path, NewCluster(replicas=1, engine="raft", base_port=0))
+    with Node.open(tmp_path / "n0", Bank()) as node:
+        patched.add("socket")
+        for use in (node.newest_height, lambda: Client.open(tmp_path), lambda: Node.open(tmp_path / "n0", Bank())):
+            with pytest.raises(ConfigurationError, match=module.partition(".")[0]):
+                use()

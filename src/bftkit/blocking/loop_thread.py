@@ -1,6 +1,7 @@
 """Run an async client or node in a background thread, and call it from other threads."""
 
 import os
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import Future
@@ -15,7 +16,7 @@ from anyio.from_thread import start_blocking_portal
 
 from bftkit.app.typed.row_proof import RowProof
 from bftkit.app.typed.table import Table
-from bftkit.errors import NotReady
+from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.embedding.home import Home
 from bftkit.protocol.wire.signed_transaction import SignedTransaction
 
@@ -30,6 +31,22 @@ T = TypeVar("T", bound="Client | Node")
 R = TypeVar("R")
 K = TypeVar("K")
 
+_PATCHERS = ("gevent", "gevent.monkey", "is_module_patched"), ("eventlet", "eventlet.patcher", "is_monkey_patched")
+
+
+def _refuse_green_threads() -> None:
+    """Raise ConfigurationError if gevent or eventlet has patched a module that the event loop's thread needs.
+
+    In a green thread, uvloop would block the whole process, and asyncio would allow only one client.
+    """
+    for library, module, check in _PATCHERS:
+        is_patched = getattr(sys.modules.get(module), check, None)
+        if is_patched and any(map(is_patched, ("thread", "threading", "queue", "select", "selectors", "socket"))):
+            raise ConfigurationError(
+                f"bftkit.blocking needs native threads, but {library} has patched the standard library: use a threaded "
+                "worker, such as `gunicorn --threads 8`, or call the cluster through its HTTP gateway"
+            )
+
 
 class LoopThread(Generic[T]):
     """An open client or node whose event loop runs in a background thread.
@@ -41,7 +58,11 @@ class LoopThread(Generic[T]):
         """Start the event loop and enter the context returned by `make`.
 
         `name` identifies the object in errors.
+
+        Raises:
+            ConfigurationError: gevent or eventlet has patched the standard library.
         """
+        _refuse_green_threads()
         self._home = Home(name)
         self._closed = f"{name} is closed"
         self._closing = threading.Event()
@@ -262,8 +283,10 @@ class LoopThread(Generic[T]):
 
         Raises:
             NotReady: The client or node is closed, or the caller is in a forked child process.
+            ConfigurationError: gevent or eventlet has patched the standard library since the object was opened.
         """
         self._home.require_process()
+        _refuse_green_threads()
         with self._lock:  # A call submitted while the event loop shuts down would never start.
             if self._closing.is_set():
                 raise NotReady(self._closed, is_final=True)
