@@ -60,7 +60,7 @@ def test_an_option_takes_exactly_one_value(verb, refusal):
 @pytest.mark.parametrize("verb", VERBS)
 def test_a_hyphen_is_not_a_file(verb, refusal):
     for parameter in VERBS[verb].params:
-        if isinstance(parameter.type, click.Path):
+        if isinstance(parameter.type, click.Path) and not parameter.type.allow_dash:
             first = parameter.opts[0] if isinstance(parameter, click.Option) else "-"
             assert "standard input and output" in refusal(verb, first, "-")
 

@@ -129,7 +129,7 @@ def _checked_arguments(context: click.Context, arguments: Sequence[str]) -> list
             paths = value if isinstance(value, list | tuple) else [value]
             if "" in paths:  # Path("") is the current directory
                 raise click.BadParameter("the path is empty: specify a file or directory", context, parameter)
-            if "-" in paths:
+            if "-" in paths and not parameter.type.allow_dash:
                 raise click.BadParameter(
                     "standard input and output ('-') are not supported: specify a file", context, parameter
                 )

@@ -1,6 +1,12 @@
 """`bftkit snapshot save`: write a backup and report the height that it covers."""
 
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 import anyio
@@ -18,6 +24,7 @@ from bftkit.cli.options import (
     refuse_options,
     timeout_option,
 )
+from bftkit.cli.signals import ends_on_signals
 from bftkit.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -25,8 +32,13 @@ if TYPE_CHECKING:
     from bftkit.core.epoch import Genesis
 
 
+def _destination(context: click.Context, parameter: click.Parameter, name: str) -> Path | None:
+    """Return the backup's path, or None for standard output."""
+    return None if name in ("-", "/dev/stdout") else in_a_dir(context, parameter, Path(name))
+
+
 @click.command()
-@click.argument("file", type=click.Path(path_type=Path), callback=in_a_dir)
+@click.argument("file", type=click.Path(allow_dash=True), callback=_destination)
 @click.option("--from", "member", metavar="MEMBER", help="Save this running member's latest snapshot. Needs no quorum.")
 @click.option(
     "--from-dir",
@@ -44,7 +56,7 @@ if TYPE_CHECKING:
 @json_option
 def save(
     *,
-    file: Path,
+    file: Path | None,
     member: str | None,
     directory: Path | None,
     replay: bool,
@@ -56,7 +68,8 @@ def save(
 ) -> int:
     """Write a certified snapshot to FILE, including every command acknowledged so far.
 
-    The cluster directory must contain an operator key.
+    The cluster directory must contain an operator key. If FILE is -, the backup is verified in $TMPDIR and then written
+    to standard output.
     """
     from bftkit.admin.backup.from_dir import replay_dir, save_from_dir
     from bftkit.admin.backup.from_members import BackupOptions, save_backup, save_from_member
@@ -67,23 +80,53 @@ def save(
         raise click.UsageError("--replay needs --from-dir")
     if directory is not None:
         refuse_options(("--wait", "--timeout"), "does not apply with --from-dir")
-    if file.is_dir():
+    if file is None:
+        refuse_options(("--json",), "cannot be combined with a backup to standard output")
+        if sys.stdout.isatty():
+            raise click.UsageError("standard output is a terminal: redirect the backup to a file or a pipe")
+    elif file.is_dir():
         raise click.UsageError(f"{file} is a directory: specify a file name for the backup")
-    if (member is not None or directory is not None) and file.exists():
+    elif (member is not None or directory is not None) and file.exists():
         raise click.UsageError(f"{file} already exists, and may be a newer backup: choose another name")
     options = BackupOptions(application=application, address=cluster.address, timeout_s=timeout, wait_s=wait)
     is_own = True
-    if directory is not None:
-        saved, first = (replay_dir if replay else save_from_dir)(directory, file, application)
-        is_own = _is_dir_of(first, cluster)
-    elif member is not None:
-        saved = anyio.run(save_from_member, cluster.directory, file, member, options)
-    else:
-        saved = anyio.run(save_backup, cluster.directory, file, options)
+    with _copied_to_stdout() if file is None else nullcontext(file) as path:
+        if directory is not None:
+            saved, first = (replay_dir if replay else save_from_dir)(directory, path, application)
+            is_own = _is_dir_of(first, cluster)
+        elif member is not None:
+            saved = anyio.run(save_from_member, cluster.directory, path, member, options)
+        else:
+            saved = anyio.run(save_backup, cluster.directory, path, options)
     if is_own:
-        _record(cluster.directory, saved, file)
-    emit(msgspec.to_builtins(saved), _described(file, saved), as_json=as_json)
+        _record(cluster.directory, saved, "standard output" if file is None else saved.file)
+    if file is None:
+        print_progress(_described("standard output", saved))
+    else:
+        emit(msgspec.to_builtins(saved), _described(file, saved), as_json=as_json)
     return FINE
+
+
+@contextmanager
+def _copied_to_stdout() -> Iterator[Path]:
+    """Yield a private temporary path, and copy that file to standard output if the block succeeds.
+
+    A stream could not take back the bytes of a snapshot that fails verification. Meanwhile, anything that the
+    application or its child processes print goes to standard error.
+    """
+    with (
+        ends_on_signals(),
+        TemporaryDirectory(prefix="bftkit-backup-") as scratch,
+        os.fdopen(os.dup(1), "wb") as output,
+    ):
+        os.dup2(2, 1)
+        try:
+            with redirect_stdout(sys.stderr):
+                yield (path := Path(scratch, "backup"))
+            with path.open("rb") as backup:
+                shutil.copyfileobj(backup, output)
+        finally:
+            os.dup2(output.fileno(), 1)
 
 
 def _is_dir_of(first: "Genesis", cluster: ClusterLocation) -> bool:
@@ -96,16 +139,16 @@ def _is_dir_of(first: "Genesis", cluster: ClusterLocation) -> bool:
         return False  # a surviving machine may have only its node directory
 
 
-def _record(where: Path, saved: "SavedBackup", file: Path) -> None:
+def _record(where: Path, saved: "SavedBackup", file: str) -> None:
     from bftkit.admin.backup.writing import record_backup
 
     try:
-        record_backup(where, saved.at, saved.height, str(file.absolute()))
+        record_backup(where, saved.at, saved.height, file)
     except ConfigurationError as error:
         print_progress(f"the backup was written, but could not be recorded for `bftkit doctor`: {error}")
 
 
-def _described(file: Path, saved: "SavedBackup") -> str:
+def _described(file: Path | str, saved: "SavedBackup") -> str:
     kind = "certified" if saved.is_certified else "uncertified"
     lines = [f"{file}: the {kind} state at height {saved.height}, {saved.size:,} bytes, from {saved.source}"]
     if saved.is_complete:
