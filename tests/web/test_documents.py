@@ -10,10 +10,11 @@ import pytest
 from bftkit import Rejected, Replicated, SignedTransaction, command
 from bftkit.app.export.exact_json import encoded_to_json, from_json
 from bftkit.app.typed.encoding import dump
-from bftkit.app.typed.json_values import scalar_from_json, value_as_json, value_from_json
+from bftkit.app.typed.json_values import value_as_json, value_from_json
 from bftkit.app.typed.machine import interface_of
 from bftkit.app.typed.samples import call_from_words, key_from_words
 from bftkit.app.typed.signed import transaction_call
+from bftkit.app.typed.values import Layout
 from bftkit.cli.options import as_plain
 from bftkit.web.description import describe
 from bftkit.web.documents import json_calls_of
@@ -85,7 +86,7 @@ def with_each(mark, replacement):
 @pytest.mark.parametrize("reader", READERS)
 def test_a_printed_key_is_read_as_that_key(reader):
     for digits in (KEY.hex(), KEY.hex().upper()):
-        assert scalar_from_json(digits, PAY.by_name.shape.attributes[0].shape, "$") == KEY
+        assert value_from_json(digits, Layout(bytes, "key")) == KEY
         assert msgspec.structs.astuple(READERS[reader](TEXT.replace("@", digits))) == VALUES
         assert key_from_words(tuple[bytes, int], [digits, "1"]) == (KEY, 1)
 
