@@ -213,17 +213,17 @@ def test_only_a_new_admission_brings_back_a_removed_key():
 
 def test_a_downgrade_must_be_allowed_and_the_faults_of_the_genesis_stay_tolerated():
     group = Group(governing(7, min_faults=2))
-    assert "allow_downgrade" in group.call(Council.swap, RAFT).reason
-    assert "the genesis requires" in group.call(Council.change, [], ["n6"]).reason
+    assert "allow_downgrade" in str(group.call(Council.swap, RAFT))
+    assert "the genesis requires" in str(group.call(Council.change, [], ["n6"]))
 
 
 def test_a_request_is_checked_against_those_that_wait_and_only_so_many_wait():
     group = Group()
     group.call(Council.change, [], ["n4"])
-    assert "cannot tolerate a byzantine fault" in group.call(Council.change, [], ["n3"]).reason
+    assert "cannot tolerate a byzantine fault" in str(group.call(Council.change, [], ["n3"]))
     results = [group.call(Council.swap, replace(RAFT, version=str(number)), True) for number in range(MAX_REQUESTS)]
     assert results[:-1] == [None] * (MAX_REQUESTS - 1)
-    assert "too many pending" in results[-1].reason
+    assert "too many pending" in str(results[-1])
 
 
 def test_the_order_of_the_members_in_a_genesis_file_changes_no_request():

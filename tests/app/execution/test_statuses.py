@@ -6,7 +6,8 @@ from typing import Any
 import msgspec
 
 from bftkit import Block, CommandFailure, ErrorCode, Replicated, command, emit, encode_call, end_of_block, now, schedule
-from bftkit.app.execution.blocks import BlockHeader, BlockSummary, block_body
+from bftkit.app.execution import blocks
+from bftkit.app.execution.blocks import BlockHeader, BlockSummary
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.app.typed.machine import TypedMachine
 from bftkit.app.typed.replay import KeyedCall
@@ -20,7 +21,7 @@ from tests.app.typed.test_signed import ANN, CLUSTER, Coins, signed
 def block_of(runner: CommandRunner, *commands: bytes, height: int = 1, **limits: int) -> Block:
     clients = ((ANN.public_key, len(commands)),)
     batch = CommittedBatch(0, height, list(commands), clients, limits=Limits(**limits), time_ms=5)
-    body = block_body(batch, runner.run(batch), runner.hook_failures, runner.emitted)
+    body = blocks.block_body(batch, runner.run(batch), runner.hook_failures, runner.emitted)
     return Block._of(BlockSummary(BlockHeader.of(batch), sha256(body).digest(), len(body)), body)
 
 
