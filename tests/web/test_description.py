@@ -4,6 +4,7 @@ from bftkit import Replicated, command, query
 from bftkit.app.typed.machine import interface_of
 from bftkit.web.description import describe
 from bftkit.web.documents import json_calls_of
+from tests.web.market import Market
 
 
 class Ledger(Replicated):
@@ -45,3 +46,8 @@ def test_docstring_sections_describe_parameters_results_and_errors():
     ]
     answer = operation["responses"]["200"]["content"]["application/json"]["schema"]
     assert answer["properties"]["result"]["description"] == "The current balance."
+
+
+def test_the_accepted_event_kinds_are_listed():
+    operation = describe(interface_of(Market), {}, is_open=True)["paths"]["/api/v1/events"]["get"]
+    assert set(operation["parameters"][-1]["schema"]["items"]["enum"]) == {"Paid", "Other", ""}

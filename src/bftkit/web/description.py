@@ -58,12 +58,7 @@ _IDEMPOTENCY_KEY = {
 }
 _RESUME = {"description": "The height or message id to resume after.", "schema": _TEXT | {"pattern": CURSOR_PATTERN}}
 _AFTER, _LAST_ID = _RESUME | {"name": "after", "in": "query"}, _RESUME | {"name": "Last-Event-ID", "in": "header"}
-_KIND = {
-    "name": "kind",
-    "in": "query",
-    "description": "The event kinds to include.",
-    "schema": {"type": "array", "items": _TEXT},
-}
+_KIND = {"name": "kind", "in": "query", "description": "The event kinds to include. Raw bytes have the empty kind."}
 _STREAM = "text/event-stream", _TEXT | {"description": "A stream of JSON objects, also available over WebSocket."}
 
 
@@ -99,13 +94,15 @@ def describe(
         "required": True,
         "schema": _INTEGER | {"minimum": 1, "maximum": LARGEST_NUMBER - 1},
     }
+    events = [each.__name__ for each in (interface.events if interface else ())]
+    chosen = _KIND | {"schema": {"type": "array", "items": _TEXT | {"enum": [*events, ""]}}}
     paths = {
         f"{API}/blocks/{{height}}": {"get": _operation("block", "Get a block.", _json(next(schemas)), [height])},
         f"{API}/cluster": {
             "get": _operation("cluster", "Get the cluster's status and history.", _json(next(schemas)), [])
         },
         f"{API}/blocks": {"get": _operation("blocks", "Stream new blocks.", _STREAM, [_AFTER, _LAST_ID])},
-        f"{API}/events": {"get": _operation("events", "Stream new events.", _STREAM, [_AFTER, _LAST_ID, _KIND])},
+        f"{API}/events": {"get": _operation("events", "Stream new events.", _STREAM, [_AFTER, _LAST_ID, chosen])},
     }
     for each in calls.values():
         body, result = next(schemas), next(schemas)
