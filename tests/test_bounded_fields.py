@@ -35,6 +35,7 @@ TRUSTED = {
             "node.signature_process",
             "node.signature_workers",
         ),
+        *("admin.kubernetes", "host.config.engine_source", "node.reconfig.config_watch", "node.setup"),
         *("node.safety.", "node.signing.guard_log", "node.state.program_file", "protocol.state.versions", "web.tokens"),
     ),
     "types of the application, within the limits on commands and rows": (
@@ -60,6 +61,7 @@ EXEMPT = {
     ("node.reconfig.dry_run", "spec.options_type"): "the same options",
     ("admin.request_file", "Any"): "the same options, only to be shown",
     ("node.audit.events", "dict[str, bool | int | float | str | None]"): "the same options, only to be shown",
+    ("client.status.approvals", "dict[str, bool | int | float | str | None]"): "the same options, only to be shown",
     ("host.config.file_format", "_Head"): "it reads one key of a file whose own decoder follows",
     ("node.monitoring.traces", "list[msgspec.Raw]"): "it splits a batch that the member has made",
     ("node.observing.source_links", "tuple[str, ...]"): "the observer's own file",

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from bftkit import Client
 from bftkit.admin import operator as operator_module
+from bftkit.admin.change_progress import confirmed_value, pending_change
 from bftkit.admin.member_changes import with_leader_share
 from bftkit.admin.operator import Operator, next_engine
 from bftkit.app.execution.requests import Reason
@@ -218,8 +219,8 @@ def operator() -> Operator:
 
 
 async def test_a_number_that_only_one_replica_reports_is_not_confirmed(operator):
-    assert operator._confirmed([7, 9, 10**15, 8]) == 9
-    assert operator._confirmed([10**15]) == 0
+    assert confirmed_value(operator.genesis.config, [7, 9, 10**15, 8]) == 9
+    assert confirmed_value(operator.genesis.config, [10**15]) == 0
 
 
 async def test_unreadable_answers_do_not_end_a_dry_run():
@@ -263,9 +264,11 @@ async def test_a_change_whose_answer_is_lost_may_still_come_and_is_not_sent_agai
 async def test_a_change_that_only_one_replica_reports_is_not_pending(operator):
     quiet = EpochHistory(0, 5, None, b"", 0, ())
     faulty, honest = replace(quiet, change=b"lie"), replace(quiet, change=b"real")
-    assert operator._pending([quiet, quiet, quiet, faulty]) == b""
-    assert operator._pending([quiet, honest, honest, faulty]) == b"real"
-    assert operator._pending([quiet, replace(honest, epoch=1), replace(honest, epoch=1)]) == b"", "another epoch's"
+    assert pending_change(operator.genesis.config, [quiet, quiet, quiet, faulty]) == b""
+    assert pending_change(operator.genesis.config, [quiet, honest, honest, faulty]) == b"real"
+    assert (
+        pending_change(operator.genesis.config, [quiet, replace(honest, epoch=1), replace(honest, epoch=1)]) == b""
+    ), "another epoch's"
 
 
 @pytest.mark.parametrize("reports", [1, 2])
@@ -276,7 +279,7 @@ async def test_a_change_that_has_ended_its_epoch_is_under_way_but_cannot_be_canc
 
     monkeypatch.setattr(operator, "refresh", refresh)
     assert await operator.is_changing() == (reports == 2), "a single report may be a lie"
-    assert not operator._pending((await refresh()).values())
+    assert not pending_change(operator.genesis.config, (await refresh()).values())
 
 
 async def test_phases_of_another_epoch_do_not_hide_that_a_change_is_over(operator, monkeypatch):

@@ -1,5 +1,7 @@
 """`bftkit org` with running nodes."""
 
+import json
+
 import pytest
 
 from tests.admin.organizations.parties import NAMES
@@ -7,6 +9,15 @@ from tests.docs.pages import Page
 
 pytestmark = [pytest.mark.processes, pytest.mark.network, pytest.mark.slow, pytest.mark.timeout(600)]
 
+TALLY = """from bftkit import Replicated, command
+
+class Tally(Replicated):
+    total: int = 0
+
+    @command
+    def add(self, amount: int) -> None:
+        self.total += amount
+"""
 BLUE = '"blue"\n'
 
 
@@ -99,3 +110,41 @@ def test_an_organization_replaces_its_lost_machine_and_revokes_its_client(shell)
     assert "only its own" in shell("bftkit clients revoke acme/client --cluster bolt  # exits with 2")
     shell("bftkit clients revoke bolt/client --cluster bolt")
     assert "its certificate is revoked" in shell("bftkit doctor bolt --json  # exits with 1")
+
+
+def test_each_organization_approves_an_upgrade_with_the_same_command(shell, tmp_path):
+    (program := tmp_path / "reader" / "tally.py").write_text(TALLY)
+    found(shell, "--application tally:Tally")
+    start(shell)
+    shell("bftkit call add 1 --cluster acme --timeout 60")
+    shell("bftkit cluster upgrade 2 --cluster acme  # exits with 1")
+    program.write_text(TALLY + "\n    @command\n    def reset(self) -> None:\n        self.total = 0\n")
+    for name in NAMES:
+        shell(f"bftkit down {name} && bftkit up {name} --detach")
+        if name in ("acme", "bolt"):
+            assert "version 2: approved by acme" in shell(f"bftkit cluster upgrade 2 --cluster {name}")
+    assert "withdrawn" in shell("bftkit engine cancel --cluster bolt")
+    assert not json.loads(shell("bftkit cluster upgrade 2 --cluster cora --json"))["live"]
+    (lodged,) = json.loads(shell("bftkit cluster status --cluster dune --json"))["approvals"]
+    assert (lodged["approved"], lodged["missing"]) == (["acme", "cora"], ["bolt", "dune"])
+    for name in lodged["missing"]:
+        assert "live after height" in shell(f"bftkit cluster upgrade 2 --cluster {name}")
+    shell("bftkit call reset --cluster acme")
+
+
+def test_edits_swap_the_engine_of_stopped_nodes_and_every_edited_file_starts(shell):
+    found(shell)
+    start(shell)
+    shell("bftkit submit put color blue --cluster acme --timeout 60")
+    seed = json.loads(shell("bftkit cluster status --cluster acme --json"))["replicas"][0]["client_address"]
+    shell(f"seed={seed.rpartition(':')[2]}")
+    shell("bftkit observer new acme/o1 --cluster acme --address 127.0.0.1:27100 --seed 127.0.0.1:$seed")
+    shell("".join(f"bftkit down {name}; " for name in NAMES))
+    shell("""sed -i.bak 's/engine = "pbft"/engine = "hotstuff"/' {acme,acme/*,bolt,cora/cora-1}/genesis.toml""")
+    start(shell)
+    shell("until bftkit engine history --cluster acme | grep hotstuff; do sleep 1; done")
+    shell("bftkit submit put color red --cluster acme && bftkit config check acme")
+    shell("bftkit node run acme/o1 >o1.log 2>&1 &")
+    shell("until grep -q 'is ready' o1.log; do kill -0 $! && sleep 1 || exit 1; done; kill $!; wait")
+    shell("bftkit engine history --export chain.json --cluster dune")
+    shell("bftkit verify --chain chain.json --genesis acme/genesis.toml")

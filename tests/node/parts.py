@@ -96,7 +96,7 @@ async def admin_answer(node: Node, ask: AdminRequest) -> AdminResponse:
 
 def proposer_of(node: Node, *, has_key: bool) -> Proposer:
     """Return what proposes changes for a node; see `Proposer`."""
-    return Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
+    return Proposer(node.runtime.changes, has_key=has_key)
 
 
 def executor_with(session: SessionId, owner: bytes, height: int = 9) -> Executor:

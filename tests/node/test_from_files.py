@@ -75,7 +75,7 @@ def test_an_edited_engine_does_not_change_the_first_epoch(tmp_path):
     write_testnet(tmp_path / "net", NewCluster(base_port=0))
     directory = tmp_path / "net" / "n0"
     first = node_parts(str(directory / "bftkit.toml")).settings.genesis
-    genesis = (directory / "genesis.toml").read_text()
+    genesis = (directory / "genesis.toml").read_text().replace('first_engine_name = "pbft"', "")  # as if handwritten
     (directory / "genesis.toml").write_text(genesis.replace('engine = "pbft"', 'engine = "hotstuff"'))
     assert node_parts(str(directory / "bftkit.toml")).settings.genesis != first, "it has never started"
     (directory / "genesis.toml").write_text(genesis)
@@ -156,6 +156,6 @@ def test_the_chain_must_begin_with_the_same_genesis(tmp_path):
 def test_a_cluster_starts_only_with_the_fault_model_that_verifiers_expect(tmp_path, written, edited):
     write_testnet(tmp_path, NewCluster(base_port=0, engine=written))
     file = tmp_path / "n0/genesis.toml"
-    file.write_text(file.read_text().replace(f'engine = "{written}"', f'engine = "{edited}"'))
+    file.write_text(file.read_text().replace(f'name = "{written}"', f'name = "{edited}"'))
     with pytest.raises(ConfigurationError, match=f"{edited} needs first_fault_model"):
         node_parts(tmp_path / "n0")

@@ -38,7 +38,6 @@ from bftkit.admin.backup.from_members import BackupOptions, save_backup
 from bftkit.admin.member_changes import with_leader_share
 from bftkit.admin.operator import Operator
 from bftkit.admin.organizations.founding import assemble_genesis, create_organization, join_cluster
-from bftkit.admin.request_file import read_operator_keys
 from bftkit.admin.testnet import AUTHORITY_DIR, NewCluster
 from bftkit.app.execution.budget import bytes_for_sessions
 from bftkit.app.execution.requests import (
@@ -62,7 +61,13 @@ from bftkit.core.statement import statement_bytes
 from bftkit.errors import HandshakeRefused, NotReady
 from bftkit.host.clock import SystemClock
 from bftkit.host.config.genesis_schema import LimitsSection
-from bftkit.host.network.credentials import issue, read_authority, read_credentials, write_credentials
+from bftkit.host.network.credentials import (
+    issue,
+    read_authority,
+    read_credentials,
+    read_operator_keys,
+    write_credentials,
+)
 from bftkit.node.audit.throttle import KINDS
 from bftkit.node.backup.server import signed_snapshot_request
 from bftkit.node.frontend import client_listener

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from bftkit import EngineChoice, Member, Rejected, load_engine
 from bftkit.admin.member_changes import with_leader_share
 from bftkit.admin.operator import Operator
-from bftkit.admin.request_file import read_operator_keys
 from bftkit.cli.main import FINE, run
 from bftkit.client.admin_messages import ChangePhase, ChangeStep
 from bftkit.client.reconfigure import MAX_HEIGHTS_PER_SECOND, ChangeConditions, with_limits
+from bftkit.host.network.credentials import read_operator_keys
 from bftkit.protocol.reconfig.commands import ProposeChange
 from tests.trust.test_hostile_organization import TIMEOUT_S, Attack, Diaries, attacked, until
 

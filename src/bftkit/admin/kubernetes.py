@@ -19,7 +19,7 @@ from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.deploy import PAGE_FILE
 from bftkit.admin.monitoring.alert_rules import as_yaml, rules
 from bftkit.admin.node_dir import CONSENSUS_KEY_FILE, KEYS_DIR, data_dir, has_run
-from bftkit.admin.operator import Operator
+from bftkit.admin.operator import Operator, next_engine
 from bftkit.admin.testnet import (
     CLIENTS_DIR,
     DEFAULT_BASE_PORT,
@@ -29,18 +29,21 @@ from bftkit.admin.testnet import (
     write_testnet,
 )
 from bftkit.client.config import CLIENT_DIR, CLIENT_FILE, cluster_of
+from bftkit.client.reconfigure import ApprovalsMissing, SwapRequest
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.errors import ConfigurationError
 from bftkit.host.config.addresses import own_addresses
 from bftkit.host.config.chain_file import CHAIN_FILE, GENESIS_FILE
+from bftkit.host.config.engine_source import ConfiguredEngine, read_configured_engine
 from bftkit.host.config.file_format import FORMAT_LINES
 from bftkit.host.config.loader import NODE_FILE, GenesisConfig, epoch_config, load_node_config
 from bftkit.host.config.observer_file import OBSERVER_FILE, is_observer, load_observer_file
 from bftkit.host.network.credentials import read_private_key
-from bftkit.host.storage.plain_file import reading_files, replace_file, writing_private_file
+from bftkit.host.storage.plain_file import decoding_file, reading_files, replace_file, write_json, writing_private_file
 from bftkit.node.backup.progress import ShowProgress, log_progress
 from bftkit.node.backup.start_state import START_FILE
+from bftkit.node.from_files import ENGINE_FILE
 from bftkit.node.safety.data_dir import prepare_data_dir
 from bftkit.node.safety.first_start import FirstStart
 from bftkit.plugins import load_engine, load_engines
@@ -130,6 +133,7 @@ def new_on_kubernetes(
     page = Template((_HELM / "page.md").read_text(encoding="utf-8"))
     replace_file(directory / PAGE_FILE, page.substitute(place._asdict()).encode())
     write_chart_files(directory)
+    write_json(directory / KUBERNETES_DIR / ENGINE_FILE, read_configured_engine(directory / GENESIS_FILE))
     return genesis
 
 
@@ -148,6 +152,37 @@ async def record_running(directory: Path, timeout: float) -> None:
     for node in filter(None, map(files.node_dir, answers)):
         prepare_data_dir(data_dir(node))
         FirstStart(data_dir(node)).mark_started()
+
+
+async def swap_if_edited(directory: Path, timeout: float) -> str:
+    """Request a hot swap if the engine in the cluster's genesis file has been edited since the last call.
+
+    The pods hold no operator key, so they cannot do this themselves.
+
+    Returns:
+        The outcome, or an empty string if no swap is needed.
+
+    Raises:
+        ConfigurationError: A file is invalid.
+        Rejected: The swap was refused or cancelled. The next call requests it again.
+    """
+    record, outcome = directory / KUBERNETES_DIR / ENGINE_FILE, ""
+    if (choice := read_configured_engine(directory / GENESIS_FILE)) is None:
+        raise ConfigurationError(f"cannot read the engine from {directory / GENESIS_FILE}: run `bftkit config check`")
+    with decoding_file(record, "record of the configured engine"):
+        seen = msgspec.json.decode(record.read_bytes(), type=ConfiguredEngine) if record.exists() else choice
+    if choice != seen:
+        request = SwapRequest(engine=choice.engine, options=choice.options)
+        async with Operator.open(directory, timeout=timeout) as operator:
+            await operator.refresh()
+            if not choice.is_met(config := operator.genesis.config, next_engine(request)(config).options, seen.engine):
+                try:
+                    outcome = f"{choice.engine} is live after height {(await operator.swap(request)).sealed_at}"
+                except ApprovalsMissing as waiting:
+                    outcome = str(waiting.approval)
+    record.parent.mkdir(exist_ok=True)
+    write_json(record, choice)
+    return outcome
 
 
 def _place_of(directory: Path) -> _Deployment:

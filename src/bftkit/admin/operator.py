@@ -11,8 +11,7 @@ proof, so it requires f + 1 matching responses, at least one of which comes from
 
 import math
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -21,13 +20,20 @@ from typing import Any, Self
 import anyio
 import msgspec
 
+from bftkit.admin.approvals import Lodging, adds_keys, confirmed_approvals, leads_to
+from bftkit.admin.change_progress import (
+    allow_missing_hint,
+    confirmed_value,
+    is_at,
+    is_in_progress,
+    pending_change,
+    readable_histories,
+    require_idle,
+)
 from bftkit.admin.dry_runs import DryRuns
-from bftkit.admin.request_file import RequestFile, keys_of_operators, read_operator_keys
-from bftkit.admin.testnet import OPERATOR_DIR
+from bftkit.admin.request_file import RequestFile, keys_of_operators
 from bftkit.client.admin import UNREADABLE, ClientAdmin, read_answer
 from bftkit.client.admin_messages import (
-    EPOCH_HISTORIES,
-    AdminResponse,
     ChangeStep,
     EpochHistory,
     GetEpochs,
@@ -48,12 +54,14 @@ from bftkit.client.reconfigure import (
     NextConfig,
     SwapRequest,
     allows_missing,
+    approvable,
     cancel,
     change_to,
     date_of,
     epoch_record,
     epoch_records,
     milliseconds,
+    require_approved,
     with_application_version,
     with_engine,
     with_limits,
@@ -63,13 +71,15 @@ from bftkit.client.status.machine_report import MachineReport
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey
-from bftkit.errors import ConfigurationError, MalformedMessage, NotReady, Rejected
+from bftkit.errors import ConfigurationError, NotReady, Rejected
 from bftkit.host.clock import SystemClock
 from bftkit.host.network.addresses.book import AddressBook
+from bftkit.host.network.credentials import OPERATOR_DIR, read_operator_keys
 from bftkit.node.reconfig.dry_run import DryRun, engine_problem
 from bftkit.plugins import load_engine
+from bftkit.protocol.reconfig.approvals import Approvals, signatures_for
 from bftkit.protocol.reconfig.change import Change, change_problem
-from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange, unready_problem
+from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
 from bftkit.protocol.reconfig.epoch_chain import BrokenChain, EpochTransition, verify_epoch_chain
 from bftkit.protocol.reconfig.lease import LEASE_MS
 from bftkit.protocol.reconfig.tolerance import Tolerance, tolerance_of
@@ -87,7 +97,6 @@ CANCEL_TIMEOUT_S = 5.0
 """How long to wait for a cancellation to take effect."""
 
 OTHER_FIRST = "another change is in progress, which was ordered first"
-ALLOW_MISSING = "with `--allow-missing` it begins without the members that are not ready"
 NO_KEY = f"there is no operator key in the cluster's {OPERATOR_DIR} directory"
 
 
@@ -166,6 +175,10 @@ class Operator:
         """The configurations of all known epochs, oldest first."""
         return [self.first.config, *(link.config for link in self.links)]
 
+    @property
+    def _config(self) -> EpochConfig:
+        return self.genesis.config
+
     # -- what the replicas report -----------------------------------------------------------------
 
     async def refresh(self, *, by_all: bool = False) -> dict[str, EpochHistory]:
@@ -183,7 +196,7 @@ class Operator:
         while True:
             known = self.genesis.config.epoch
             answers = await self._replicas.ask(GetEpochs(known), timeout=ANSWER_S, by_all=by_all, retry=True)
-            histories = dict(_readable(answers))
+            histories = dict(readable_histories(answers))
             if not histories:
                 reasons = "; ".join(
                     f"{name}: {answer.refusal.text if answer.refusal else UNREADABLE}"
@@ -224,26 +237,6 @@ class Operator:
         """
         return epoch_records(self.first, self.links, {epoch: own.values() for epoch, own in self._pauses.items()})
 
-    def _confirmed(self, reported: Sequence[int]) -> int:
-        """Return the highest reported value that at least one correct replica has reached.
-
-        Return 0 if there are too few reports to include a correct replica.
-        """
-        weak = self.genesis.config.quorum.weak
-        # At least one of the `weak` (f + 1) greatest reports is from a correct replica, and the least of them is not
-        # above it.
-        return sorted(reported)[-weak] if len(reported) >= weak else 0
-
-    def _pending(self, histories: Collection[EpochHistory]) -> bytes:
-        """Return the digest of the pending change.
-
-        The result is empty unless a correct replica in the newest epoch reports the change.
-        """
-        epoch = self.genesis.config.epoch
-        reports = Counter(history.change for history in histories if history.change and history.epoch == epoch)
-        change, count = reports.most_common(1)[0] if reports else (b"", 0)
-        return change if count >= self.genesis.config.quorum.weak else b""
-
     async def _is_over(self, change: bytes) -> bool:
         """Return whether a correct replica reports that the change with the given digest can no longer take effect."""
         answers = await self._replicas.ask(IsChangeClosed(change), timeout=ANSWER_S, by_all=False)
@@ -259,11 +252,7 @@ class Operator:
         Raises:
             NotReady: No replica responds.
         """
-        return self._is_in_progress((await self.refresh()).values())
-
-    def _is_in_progress(self, reports: Collection[EpochHistory]) -> bool:
-        """Return whether a correct member of the newest epoch reports a reconfiguration in progress."""
-        return bool(self._confirmed([bool(each.phase) for each in reports if each.epoch == self.genesis.config.epoch]))
+        return is_in_progress(self._config, (await self.refresh()).values())
 
     async def status(self) -> list[NodeStatus | SilentNode]:
         """Query the status of every replica.
@@ -340,7 +329,7 @@ class Operator:
             NotReady: No replica responds.
         """
         histories = await self.refresh()
-        height = self._confirmed([history.height for history in histories.values()])
+        height = confirmed_value(self._config, [history.height for history in histories.values()])
         config = next_config(self.genesis.config)
         if allows_missing(self.genesis.config, config):
             conditions = msgspec.structs.replace(conditions, allow_missing=True)
@@ -481,6 +470,9 @@ class Operator:
     ) -> EpochRecord:
         """Reconfigure the group, and wait until the new epoch is live or scheduled for a later height or time.
 
+        If the local keys do not reach the threshold, this lodges their approval with the members, unless the change
+        adds a key. An approval remains until the epoch ends, or until the operator replaces or cancels it.
+
         Args:
             next_config: Maps the current configuration to the next one.
             conditions: When the change may take effect.
@@ -494,11 +486,59 @@ class Operator:
             ConfigurationError: No operator key is available.
             NotReady: No replica responds.
             Rejected: The change was refused, or was cancelled because it did not take effect in time.
-            ChangePending: The outcome is unknown, and the change may still take effect.
+            ChangePending: The change needs more approvals, or its outcome is unknown. It may still take effect.
         """
+        await self.refresh()
+        if self._needs_others and before is None:
+            return await self._approve(next_config, conditions, timeout)
         await self.wait_until_idle(timeout)
         command = (await self.draft(next_config, conditions)).command()
         return await self.carry_out(command, timeout=timeout, before=before)
+
+    @property
+    def _needs_others(self) -> bool:
+        return 0 < len(self._signing_keys()) < self.genesis.config.operators.threshold
+
+    def _lodging(self) -> Lodging:
+        genesis = self.genesis
+
+        async def read() -> Approvals | None:
+            histories = await self.refresh()
+            return confirmed_approvals(genesis.config, histories) if self.genesis == genesis else None
+
+        return Lodging(genesis, self._signing_keys(), read, self._order)
+
+    async def _approve(self, next_config: NextConfig, conditions: ChangeConditions, timeout: float) -> EpochRecord:
+        """Lodge the local keys' approval, and wait for the change if it now has enough approvals."""
+        histories = await self.refresh()
+        pending = pending_change(self._config, histories.values())
+        # Do not wait for an approved change: operators replace their approvals if a member is not ready for it.
+        if pending and not signatures_for(confirmed_approvals(self.genesis.config, histories), pending):
+            await self.wait_until_idle(timeout)
+        try:
+            request = await self.draft(next_config, conditions)
+        except Rejected:
+            if self.links and self.links[-1].request.is_from_approvals and leads_to(next_config, *self.configs[-2:]):
+                return self.history()[-1]  # the other operators have reached the threshold without this one
+            raise
+        old, lodging = request.genesis.config, self._lodging()
+        if adds_keys(old, request.change.config):
+            return await self.carry_out(request.command(), timeout=timeout)
+        for change in approvable(old, request.change, conditions):
+            if not await self._is_over(change.digest()):
+                break
+        # An upgrade that was planned with the old program would differ from the one that the others approve.
+        problems = {name: each["problem"] for name, each in (await self.dry_run(change)).items() if "engine" in each}
+        if problems and all(problems.values()) and await lodging.read() is not None:
+            raise Rejected("; ".join(f"{name}: {problem}" for name, problem in problems.items()))
+        if (approvals := await lodging.lodge(change, timeout)) is not None:
+            require_approved(old, approvals, change)
+        self.requested = change.config
+        if isinstance(outcome := await self._outcome(change, timeout), EpochRecord):
+            return outcome
+        if outcome is None:
+            raise Rejected("the change was cancelled: submit a new request")
+        raise ChangePending(f"{outcome}; the change stays approved, and `bftkit engine cancel` withdraws your approval")
 
     async def request_change(
         self, next_config: NextConfig, conditions: ChangeConditions, *, timeout: float = 30.0
@@ -519,11 +559,11 @@ class Operator:
         await self.wait_until_idle(timeout)
         command = (await self.draft(next_config, conditions)).command()
         change = command.request.change
-        self._require_idle(change, (await self.refresh()).values())
+        require_idle(self._config, change, (await self.refresh()).values())
         await self._order(command)
         with anyio.move_on_after(timeout):
             while self.genesis.config.epoch < change.config.epoch:
-                if self._pending((await self.refresh()).values()) == change.digest():
+                if pending_change(self._config, (await self.refresh()).values()) == change.digest():
                     return
                 if await self._is_over(change.digest()):
                     raise Rejected(
@@ -552,21 +592,11 @@ class Operator:
             while await self.is_changing():
                 await anyio.sleep(POLL_S)
             return
-        if self._is_in_progress([each for each in (await self.refresh()).values() if not each.is_from_application]):
+        if is_in_progress(
+            self._config, [each for each in (await self.refresh()).values() if not each.is_from_application]
+        ):
             raise Rejected(
                 "another change is in progress; `bftkit engine cancel` can cancel it until its epoch is sealed"
-            )
-
-    def _require_idle(self, change: Change, histories: Collection[EpochHistory]) -> None:
-        """Raise Rejected if operators have another change pending.
-
-        In that case the signed request must not be sent, because a Byzantine member could keep the request and submit
-        it when the operator no longer expects it.
-        """
-        if self._pending([each for each in histories if not each.is_from_application]) not in (b"", change.digest()):
-            raise Rejected(
-                "cannot submit the request: another change is in progress; wait for it to finish or run "
-                "`bftkit engine cancel`"
             )
 
     async def carry_out(
@@ -590,9 +620,9 @@ class Operator:
         change, histories = command.request.change, await self.refresh()
         if self.genesis.config.epoch > command.epoch:
             return self._live_record(change)  # this request was sent before, or another one was
-        if self._confirmed([history.height for history in histories.values()]) >= change.expires:
+        if confirmed_value(self._config, [history.height for history in histories.values()]) >= change.expires:
             raise Rejected(f"the request expired at height {change.expires}: create and sign a new request")
-        self._require_idle(change, histories.values())
+        require_idle(self._config, change, histories.values())
         if before is not None:
             before()
         await self._order(command)
@@ -616,6 +646,18 @@ class Operator:
             raise Rejected(f"{outcome}; the change was cancelled")
         raise ChangePending(f"{outcome}; the change may still take effect")
 
+    async def withdraw(self) -> bool:
+        """Withdraw the approval of local keys that cannot cancel a change alone.
+
+        Returns:
+            Whether there was such an approval.
+
+        Raises:
+            Rejected: The withdrawal was not confirmed.
+        """
+        await self.refresh()
+        return self._needs_others and await self._lodging().withdraw(CANCEL_TIMEOUT_S)
+
     async def cancel_change(self, command: CancelChange | None = None) -> None:
         """Cancel a change, regardless of which operator requested it.
 
@@ -627,7 +669,7 @@ class Operator:
             Rejected: No change is pending, or the cancellation was refused or not confirmed.
         """
         histories = (await self.refresh()).values()
-        epoch, change = self.genesis.config.epoch, self._pending(histories)
+        epoch, change = self.genesis.config.epoch, pending_change(self._config, histories)
         if command is None:
             if not change:
                 raise Rejected("nothing to cancel: no change is in progress")
@@ -636,7 +678,7 @@ class Operator:
         with anyio.move_on_after(CANCEL_TIMEOUT_S):
             while self.genesis.config.epoch == epoch:
                 is_over = await self._is_over(command.change)
-                if self._pending((await self.refresh()).values()) != command.change and is_over:
+                if pending_change(self._config, (await self.refresh()).values()) != command.change and is_over:
                     return
                 await anyio.sleep(POLL_S)
         raise Rejected(
@@ -664,15 +706,18 @@ class Operator:
             now, reports = time.monotonic(), histories.values()
             own = [history for history in reports if history.change == change.digest()]
             # Another operator's change may produce the same configuration, which is visible only once it is live.
-            other_first = not is_cancelled and self._pending(reports) not in (b"", change.digest())
-            if histories and is_over and (is_cancelled or not self._is_in_progress(reports)):
+            other_first = not is_cancelled and pending_change(self._config, reports) not in (b"", change.digest())
+            if histories and is_over and (is_cancelled or not is_in_progress(self._config, reports)):
                 return None
-            unready = sum(_is_at(each, ChangeStep.NOT_READY) for each in reports if not each.is_from_application)
+            unready = sum(is_at(each, ChangeStep.NOT_READY) for each in reports if not each.is_from_application)
             is_unready = unready > (change.config.quorum.faults if change.allow_missing else 0) and not is_cancelled
             unready_since = min(unready_since, now) if is_unready else math.inf
-            ends_at = self._confirmed([history.ends_at for history in own]) if not is_cancelled else 0
-            is_waiting = self._confirmed([_is_at(each, ChangeStep.WAITS_FOR_TIME) for each in own]) and not is_cancelled
-            is_later = any(_is_at(history, ChangeStep.WAITS_FOR_TIME, ChangeStep.END_ORDERED) for history in reports)
+            ends_at = confirmed_value(self._config, [history.ends_at for history in own]) if not is_cancelled else 0
+            is_waiting = (
+                confirmed_value(self._config, [is_at(each, ChangeStep.WAITS_FOR_TIME) for each in own])
+                and not is_cancelled
+            )
+            is_later = any(is_at(history, ChangeStep.WAITS_FOR_TIME, ChangeStep.END_ORDERED) for history in reports)
             if (change.at and ends_at) or is_waiting or (other_first and is_later):
                 deadline = min(deadline, now + SCHEDULED_S)
             if now > deadline or now - unready_since > UNREADY_S:
@@ -686,22 +731,9 @@ class Operator:
         silent = [f"{name} does not answer" for name in self._replicas.names if name not in histories]
         phases = [f"{name}: {history.phase.text}" for name, history in histories.items() if history.phase]
         return (
-            "; ".join([*silent, *phases, *self._allow_missing_hint(change, histories)])
+            "; ".join([*silent, *phases, *allow_missing_hint(self._config, change, histories)])
             or "the change was not ordered in time"
         )
-
-    def _allow_missing_hint(self, change: Change, histories: Mapping[str, EpochHistory]) -> list[str]:
-        """Suggest `--allow-missing` if the change could take effect without the members that are not ready."""
-        old, members = self.genesis.config, change.config.membership()
-        ready = [
-            members.voter(name)
-            for name, history in histories.items()
-            if history.change == change.digest() and not _is_at(history, ChangeStep.NOT_READY)
-        ]
-        indices = [index for index in ready if index is not None]
-        lenient = msgspec.structs.replace(change, allow_missing=True)
-        helps = unready_problem(old, change, indices) and not unready_problem(old, lenient, indices)
-        return [ALLOW_MISSING] if helps else []
 
     def _live_record(self, change: Change) -> EpochRecord:
         """Return the record of the epoch that `change` started.
@@ -757,16 +789,3 @@ class Operator:
                     f"outcome unknown: no replica has confirmed the request, but it may have been accepted ({reasons})"
                 )
             raise Rejected(reasons)
-
-
-def _is_at(history: EpochHistory, *steps: ChangeStep) -> bool:
-    return history.phase is not None and history.phase.step in steps
-
-
-def _readable(answers: Mapping[str, AdminResponse]) -> Iterator[tuple[str, EpochHistory]]:
-    for name, answer in answers.items():
-        try:
-            if answer.refusal is None:
-                yield name, EPOCH_HISTORIES.decode(answer.body)
-        except MalformedMessage:
-            continue  # treat a malformed response as no response

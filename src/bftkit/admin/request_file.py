@@ -13,7 +13,6 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.admin.organizations.risks import trust_warnings
-from bftkit.admin.testnet import OPERATOR_DIR
 from bftkit.client.reconfigure import certificate_of, date_of, operator_signatures
 from bftkit.core.authority import Authority
 from bftkit.core.bounds import Name, Signature
@@ -24,7 +23,6 @@ from bftkit.core.membership import Member
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import ConfigurationError, Rejected
 from bftkit.host.config.file_format import read_json_file
-from bftkit.host.network.credentials import read_private_key
 from bftkit.host.storage.plain_file import decoding_file
 from bftkit.protocol.reconfig.change import (
     Change,
@@ -149,11 +147,6 @@ def read_request(path: Path) -> RequestFile:
     if problem is not None:
         raise ConfigurationError(f"{path}: {printable(problem)}")
     return request
-
-
-def read_operator_keys(where: Path) -> list[PrivateKey]:
-    """Return the operator keys stored in a cluster directory."""
-    return [read_private_key(path) for path in sorted((where / OPERATOR_DIR).glob("*.key"))]
 
 
 def keys_of_operators(genesis: Genesis, found: Sequence[PrivateKey]) -> Sequence[PrivateKey]:

@@ -61,6 +61,7 @@ from bftkit.host.config.loader import (
 from bftkit.host.config.render import toml_key, toml_value
 from bftkit.host.network.credentials import (
     CERTIFICATE_FILE,
+    OPERATOR_DIR,
     CertificateAuthority,
     Credentials,
     certificate_digest,
@@ -100,8 +101,6 @@ ISSUED_DIR = "issued"
 """Subdirectory of the CA directory that records every certificate issued to a client, observer or operator."""
 CLIENTS_DIR = "clients"
 """Subdirectory of the cluster directory that holds additional clients."""
-OPERATOR_DIR = "operator"
-"""Subdirectory of the cluster directory that holds the operator's credentials."""
 OPERATOR_KEY_FILE = "signing.key"
 
 
@@ -254,6 +253,8 @@ def write_genesis(
         cluster=ClusterSection(
             id=organizations[0].cluster,
             engine=cluster.engine,
+            first_engine_name=cluster.engine,
+            first_engine_options=cluster.options,
             first_fault_model=spec.fault_model.value,
             application=cluster.application,
             application_name=name_at(cluster.application),

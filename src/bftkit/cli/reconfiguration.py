@@ -76,7 +76,10 @@ class EpochChange:
         return FINE if report.get("possible", True) else CHECK_FAILED
 
     async def _run(self, options: ChangeOptions, operator: "Operator") -> Printed:
+        import msgspec
+
         from bftkit.admin.request_file import describe_request
+        from bftkit.client.reconfigure import ApprovalsMissing
 
         if options.dry_run:
             change = await self.plan(operator, options.conditions)
@@ -87,7 +90,10 @@ class EpochChange:
             if len(request.genesis.config.authorities) + len(request.change.config.authorities) > 2:
                 print_progress("\n".join(describe_request(request)))  # it may contain another organization's keys
             return saved_draft(options.out, request)
-        report = await self.make(operator, options.conditions, options.timeout)
+        try:
+            report = await self.make(operator, options.conditions, options.timeout)
+        except ApprovalsMissing as waiting:
+            return {"live": False, **msgspec.to_builtins(waiting.approval)}, printable(str(waiting.approval))
         return await with_tolerance(operator, self.where, report, self.words(report))
 
     async def plan(self, operator: "Operator", conditions: "ChangeConditions") -> "Change":

@@ -15,11 +15,12 @@ from bftkit.cli.signals import ends_on_signals, run_until_signal
 
 if TYPE_CHECKING:
     from bftkit.admin.processes.cluster import NodeProcess
-    from bftkit.node.reconfig.config_watch import RequestedEngines
-    from bftkit.protocol.reconfig.proposal import EngineProposal
+    from bftkit.host.config.engine_source import ConfiguredEngine
 
 WATCH_S = 0.2
 """Polling interval for the nodes and the genesis file."""
+SWAP_S = 10.0
+"""How long to wait for the outcome of an edit of the genesis file."""
 
 directory_argument: Decorator = click.argument("directory", type=click.Path(path_type=Path, exists=True), default="net")
 
@@ -51,7 +52,7 @@ def up(directory: Path, detach: bool, web: bool, port: int, as_json: bool) -> in
     DIRECTORY is a cluster or node directory. Nodes started by an earlier `up` are left running, and the directories of
     removed members are retired. On a machine without the cluster's client directory, use `node run`.
 
-    Without --detach, editing the engine or its options in the cluster's genesis.toml requests a hot swap.
+    Editing the engine or its options in the cluster's genesis.toml requests a hot swap.
     """
     from bftkit.admin.processes.cluster import NodeProcess, node_dirs, read_record
     from bftkit.errors import ConfigurationError
@@ -107,13 +108,13 @@ def _require_client(directory: Path, directories: list[Path]) -> None:
 def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, detach: bool, as_json: bool) -> int:
     from bftkit.admin.processes.cluster import stop_nodes
     from bftkit.host.config.chain_file import GENESIS_FILE
-    from bftkit.node.reconfig.config_watch import RequestedEngines
+    from bftkit.host.config.engine_source import read_configured_engine
 
-    genesis_file = RequestedEngines(directory / GENESIS_FILE, print_progress)
+    choice = read_configured_engine(directory / GENESIS_FILE)
     try:
         for node in nodes:
             node.start()
-        all_joined = _report_start(directory, nodes, genesis_file.initial, as_json=as_json)
+        all_joined = _report_start(directory, nodes, choice, as_json=as_json)
         ended = [node for node in nodes if not node.is_running]
         for node in ended:
             print_progress(node.exit_summary())
@@ -122,7 +123,7 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
         if detach or not nodes:
             return FINE if all_joined else UNREACHABLE
         if not ended:
-            watch = partial(_watch, directory, nodes, genesis_file)
+            watch = partial(_watch, directory, nodes, choice)
             run_until_signal(watch if page_port is None else partial(_serve, directory, nodes, page_port, watch))
     except KeyboardInterrupt:
         if detach:
@@ -136,18 +137,26 @@ def _run(directory: Path, nodes: "list[NodeProcess]", page_port: int | None, *, 
 
 
 async def _watch(
-    directory: Path, nodes: "list[NodeProcess]", genesis_file: "RequestedEngines", killed: Collection[str] = ()
+    directory: Path, nodes: "list[NodeProcess]", seen: "ConfiguredEngine | None", killed: Collection[str] = ()
 ) -> None:
-    """Watch the genesis file for engine changes until a node fails or all nodes exit.
+    """Report the outcome of edits of the engine until a node fails or all nodes exit.
 
     Nodes in `killed` do not count as failed, because they were stopped from the live page.
     """
+    from bftkit.host.config.chain_file import GENESIS_FILE
+    from bftkit.host.config.engine_source import read_configured_engine
+
+    invalid_reads = 0
     while not _ended(nodes, killed):
         await anyio.sleep(WATCH_S)
-        requested = genesis_file.newest()
-        # A node that was started alone watches its own genesis file.
-        if requested is not None and nodes[0].directory != directory:
-            await _swap(directory, requested)
+        choice = read_configured_engine(directory / GENESIS_FILE)
+        invalid_reads = invalid_reads + 1 if choice is None else 0
+        if invalid_reads == 2:  # a single read may coincide with a write
+            print_progress(f"cannot read the engine from {directory / GENESIS_FILE}: run `bftkit config check`")
+        if choice is not None and choice != seen:
+            print_progress(f"{GENESIS_FILE} now names the engine {choice.engine}: the nodes are requesting a swap")
+            print_progress(await _swap_outcome(_cluster_around(directory), choice, (seen or choice).engine))
+            seen = choice
 
 
 async def _serve(
@@ -177,24 +186,34 @@ def _ended(nodes: "list[NodeProcess]", killed: Collection[str]) -> "list[NodePro
     return [node for node in ended if node.exit_code not in (0, REMOVED) or all(each.name in killed for each in nodes)]
 
 
-async def _swap(directory: Path, requested: "EngineProposal") -> None:
-    """Swap to the engine that the user has written into the cluster's genesis file."""
-    from bftkit.admin.operator import Operator
+async def _swap_outcome(directory: Path, choice: "ConfiguredEngine", previous_engine: str) -> str:
+    """Wait briefly while the nodes act on an edit of the genesis file, and describe the outcome."""
+    from bftkit.admin.operator import Operator, next_engine
     from bftkit.client.reconfigure import SwapRequest
     from bftkit.errors import BftkitError
-    from bftkit.host.config.chain_file import GENESIS_FILE
+    from bftkit.protocol.reconfig.change import Change, change_problem
 
-    print_progress(f"{GENESIS_FILE} now names the engine {requested.engine}: requesting a swap of the whole cluster")
+    request = SwapRequest(engine=choice.engine, options=choice.options)
     try:
-        async with Operator.open(directory) as operator:
-            report = await operator.swap(SwapRequest(engine=requested.engine, options=requested.options))
-        print_progress(f"{report.engine} is live after height {report.sealed_at}")
+        with anyio.move_on_after(SWAP_S):
+            async with Operator.open(directory) as operator:
+                options = next_engine(request)(operator.first.config).options
+                await operator.refresh()
+                while not choice.is_met(operator.genesis.config, options, previous_engine):
+                    if problem := change_problem(
+                        operator.genesis, Change(next_engine(request)(operator.genesis.config), 0)
+                    ):
+                        return f"the engine was not swapped: {problem}"
+                    await anyio.sleep(WATCH_S)
+                    await operator.refresh()
+                return f"{choice.engine} is live after height {operator.genesis.start.height}"
     except BftkitError as error:
-        print_progress(f"the engine was not swapped: {error}")
+        return f"the engine was not swapped: {error}"
+    return f"{choice.engine} is not live yet: `bftkit cluster status` shows what the swap is waiting for"
 
 
 def _report_start(
-    directory: Path, nodes: "list[NodeProcess]", requested: "EngineProposal | None", *, as_json: bool
+    directory: Path, nodes: "list[NodeProcess]", requested: "ConfiguredEngine | None", *, as_json: bool
 ) -> bool:
     """Wait for the nodes to join, print the outcome, and return whether all nodes joined.
 
@@ -229,5 +248,8 @@ def _report_start(
     for problem in outcome.problems:
         print_progress(problem)
     if requested is not None and (engine := outcome.engine) not in ("", requested.engine):
-        print_progress(f"the cluster runs {engine}, not the engine in {GENESIS_FILE}; to swap, run `{requested}`")
+        print_progress(
+            f"the cluster runs {engine}, not the engine in {GENESIS_FILE}; "
+            "`bftkit cluster status` shows whether a swap is pending"
+        )
     return all_joined

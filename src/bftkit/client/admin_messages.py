@@ -24,8 +24,9 @@ from bftkit.core.bounds import (
 )
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.ids import PUBLIC_KEY_BYTES
+from bftkit.protocol.reconfig.approvals import Approvals
 from bftkit.protocol.reconfig.change import Change
-from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
+from bftkit.protocol.reconfig.commands import ApproveChange, CancelChange, ProposeChange
 from bftkit.protocol.reconfig.epoch_chain import MAX_EPOCHS, Links
 from bftkit.protocol.reconfig.inclusion_proof import InclusionProof
 from bftkit.protocol.state.proof import ProofSteps
@@ -64,7 +65,7 @@ SLOW_APPLICATION = -5
 `refusal` is set while commands or queries keep the node busy.
 """
 
-OperatorsCommand = ProposeChange | CancelChange
+OperatorsCommand = ProposeChange | ApproveChange | CancelChange
 """A command that operators can submit to the log."""
 
 
@@ -384,6 +385,8 @@ class EpochHistory(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """The nonce of the request, if the node confirms that it is a member of `epoch`."""
     is_from_application: bool = False
     """Whether the application requested the pending reconfiguration, so that operators can displace it."""
+    approvals: Approvals = ()
+    """The operators' approvals in this epoch."""
 
 
 class RowAnswer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -4,25 +4,30 @@
 member.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from statistics import median_low
 from typing import Any
 
 import msgspec
 
+from bftkit.client.status.approvals import approved_changes
+from bftkit.client.status.node_status import ApprovedChange
 from bftkit.core.certificate import QuorumCertificate
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig, Genesis
+from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import PrivateKey, Statement, statement_bytes
 from bftkit.errors import Rejected
+from bftkit.protocol.reconfig.approvals import Approvals, approval_of
 from bftkit.protocol.reconfig.change import (
     Change,
     ChangeRequest,
+    approval_statement,
     cancel_statement,
     config_after,
 )
-from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
+from bftkit.protocol.reconfig.commands import ApproveChange, CancelChange, ProposeChange
 from bftkit.protocol.reconfig.epoch_chain import EpochTransition
 
 EXPIRES_AFTER = 100_000
@@ -31,6 +36,8 @@ LONG_LIFETIME = 10**9
 """Lifetime in heights of a request that must last for days, even while a member orders blocks at the peak rate."""
 MAX_HEIGHTS_PER_SECOND = 2_000
 """Assumed peak block rate, used to extend the expiry of a change that is scheduled for a future time."""
+LODGE_RETRY_S = 0.1
+"""Delay before an approval that is not in the log yet is sent again."""
 LAST_HEIGHT = 10**15
 """Maximum height in a reconfiguration request.
 
@@ -78,6 +85,13 @@ NextConfig = Callable[[EpochConfig], EpochConfig]
 
 class ChangePending(Rejected):
     """Raised when a reconfiguration has not taken effect yet but may still do so."""
+
+
+class ApprovalsMissing(ChangePending):
+    """Raised when an operator's approval is lodged, and the change waits for other operators."""
+
+    approval: ApprovedChange
+    """Which operators have approved the change, and which are missing."""
 
 
 def with_engine(config: EpochConfig, spec: EngineSpec, options: Mapping[str, Any] | None = None) -> EpochConfig:
@@ -158,6 +172,29 @@ def change_to(config: EpochConfig, conditions: ChangeConditions, height: int, no
     return Change(config, expires, at, conditions.allow_missing, conditions.allow_downgrade, not_before_ms)
 
 
+def approvable(old: EpochConfig, change: Change, conditions: ChangeConditions) -> Iterator[Change]:
+    """Yield variants of a planned change that do not depend on which operator planned it, or when.
+
+    Operators approve the first variant that has not been cancelled.
+
+    Raises:
+        Rejected: A condition is relative to the current height.
+    """
+    if conditions.lasts is not None or (conditions.after and not conditions.at):
+        raise Rejected(
+            "operators that approve separately cannot use `--lasts` or `--at +N`, because each would sign another "
+            "height: give an absolute height or time, or use `--out FILE`"
+        )
+    is_downgrade = (old.fault_model, change.config.fault_model) == (FaultModel.BYZANTINE, FaultModel.CRASH)
+    change = msgspec.structs.replace(
+        change,
+        allow_downgrade=change.allow_downgrade and is_downgrade,
+        allow_missing=change.allow_missing or allows_missing(old, change.config),
+    )
+    for expires in range(LAST_HEIGHT, 0, -1):
+        yield msgspec.structs.replace(change, expires=expires)
+
+
 def milliseconds(time: datetime) -> int:
     """Convert a datetime to Unix milliseconds.
 
@@ -177,6 +214,13 @@ def date_of(time_ms: int) -> datetime:
 # -- the operators' signatures -------------------------------------------------------------------
 
 
+def operator_index(genesis: Genesis, key: PrivateKey) -> int:
+    """Return the index of an operator's key in the epoch, or raise Rejected if it is not an operator key."""
+    if key.public_key not in genesis.config.operators.keys:
+        raise Rejected(f"{key.public_key.hex()[:16]} is not an operator key of this group")
+    return genesis.config.operators.keys.index(key.public_key)
+
+
 def operator_signatures(genesis: Genesis, statement: Statement, keys: Sequence[PrivateKey]) -> dict[bytes, bytes]:
     """Sign a statement and return the signatures by public key.
 
@@ -185,8 +229,7 @@ def operator_signatures(genesis: Genesis, statement: Statement, keys: Sequence[P
     """
     content = statement_bytes(genesis.domain(), statement)
     for key in keys:
-        if key.public_key not in genesis.config.operators.keys:
-            raise Rejected(f"{key.public_key.hex()[:16]} is not an operator key of this group")
+        operator_index(genesis, key)
     return {key.public_key: key.sign(content) for key in keys}
 
 
@@ -209,6 +252,26 @@ def signed_by(genesis: Genesis, statement: Statement, keys: Sequence[PrivateKey]
 def prepare(genesis: Genesis, change: Change, keys: Sequence[PrivateKey]) -> ProposeChange:
     """Return the signed command that proposes a reconfiguration."""
     return ProposeChange(genesis.config.epoch, ChangeRequest(change, signed_by(genesis, change.statement(), keys)))
+
+
+def approve(genesis: Genesis, change: Change | None, key: PrivateKey, approvals: Approvals) -> ApproveChange:
+    """Return the signed command that replaces an operator's entry in `approvals`; without a change, it withdraws."""
+    operators, domain, index = genesis.config.operators, genesis.domain(), operator_index(genesis, key)
+    signature = b"" if change is None else key.sign(statement_bytes(domain, approval_statement(change.digest())))
+    number, epoch = approval_of(approvals, index).number + 1, genesis.config.epoch
+    command = ApproveChange(epoch, index, number, change, operators.threshold, len(operators.keys), signature)
+    return msgspec.structs.replace(command, signature=key.sign(statement_bytes(domain, command.statement())))
+
+
+def require_approved(config: EpochConfig, approvals: Approvals, change: Change) -> None:
+    """Raise ApprovalsMissing if too few operators approve a change, or Rejected if none does any longer."""
+    found = approved_changes(config, tuple(each for each in approvals if each.change == change.digest()))
+    if not found:
+        raise Rejected("the approval was replaced by another command of the same operator")
+    if len(found[0].approved) < config.operators.threshold:
+        error = ApprovalsMissing(str(found[0]))
+        error.approval = found[0]
+        raise error
 
 
 def cancel(genesis: Genesis, change: bytes, keys: Sequence[PrivateKey]) -> CancelChange:

@@ -16,12 +16,14 @@ from bftkit.core.ids import ReplicaIndex, canonical
 _PREFIX = b"bftkit/statement\x00"
 
 RESERVED_KINDS = (
+    "approval",
     "backup",
     "cancel",
     "change",
     "checkpoint",
     "clock",
     "handoff",
+    "lodge",
     "ready",
     "requested",
     "requested-root",

@@ -10,6 +10,7 @@ from bftkit.core.epoch import EpochConfig, Genesis
 from bftkit.core.statement import PrivateKey
 from bftkit.errors import ConfigurationError, NotReady
 from bftkit.host.clock import Clock, SystemClock
+from bftkit.host.config.engine_source import EngineSource
 from bftkit.host.config.node_schema import QUERY_TIMEOUT_S
 from bftkit.host.network.addresses.exchange import AddressExchange
 from bftkit.host.network.certificate_watch import CertificateWatch
@@ -129,6 +130,8 @@ class NodeComponents(msgspec.Struct, kw_only=True):
 
     Most nodes have no operator keys.
     """
+    engine_sources: tuple[EngineSource, ...] = ()
+    """The parts of the configuration in which an edit of the engine requests a hot swap."""
     on_epoch: Callable[[EpochConfig, PrivateKey], None] = lambda config, key: None
     """A callback that updates the node's handshake identity at the start of each epoch.
 

@@ -1,6 +1,7 @@
 """Assemble the components of a node from its configuration, genesis, chain and key files."""
 
 import logging
+import os
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
@@ -18,6 +19,7 @@ from bftkit.host.clock import Clock, SystemClock
 from bftkit.host.config.addresses import address_hints, own_addresses
 from bftkit.host.config.chain_file import GENESIS_FILE, ChainFile, read_proved_chain
 from bftkit.host.config.comparison import KEPT_SETTINGS
+from bftkit.host.config.engine_source import EngineSource, read_configured_engine
 from bftkit.host.config.hosts import host_key
 from bftkit.host.config.loader import (
     NODE_FILE,
@@ -36,8 +38,10 @@ from bftkit.host.network.certificate_watch import CertificateWatch
 from bftkit.host.network.connection import NetworkTuning
 from bftkit.host.network.credentials import (
     CERTIFICATE_FILE,
+    OPERATOR_DIR,
     CredentialFiles,
     credential_files,
+    read_operator_keys,
     read_signing_key,
 )
 from bftkit.host.network.hello import HelloFactory
@@ -66,6 +70,8 @@ _LOGGER = logging.getLogger("bftkit.node")
 
 FIRST_GENESIS_FILE = "first-genesis.toml"
 """File name under which a node saves a copy of its genesis file on first start."""
+ENGINE_FILE = "engine.json"
+"""File name under which a node stores the engine that its configuration last named."""
 _APPLICATION_NAME, _MIN_FAULTS = "cluster.application_name", "cluster.min_faults"
 _IMMUTABLE_SETTINGS = (_APPLICATION_NAME, _MIN_FAULTS)
 """Genesis settings that a reconfiguration cannot change."""
@@ -130,9 +136,22 @@ def parts_of(config: NodeConfig, clock: Clock) -> NodeComponents:
         chain=chain.links if chain else (),
         first_start=first_start,
         operators=(read_signing_key(Path(config.keys.operator)),) if config.keys.operator else (),
+        engine_sources=_engine_sources(config),
         audit=_audit(config),
         start_file=start_file_of(config),
     )
+
+
+def _engine_sources(config: NodeConfig) -> tuple[EngineSource, ...]:
+    """Return the node's genesis file, and the cluster's if the node's directory is still next to its operator's."""
+    data, own, cluster = Path(config.node.data), Path(config.node.genesis), Path(config.path).parent.resolve().parent
+    shared, keys = cluster / GENESIS_FILE, partial(read_operator_keys, cluster)
+    source = EngineSource(own.name, partial(read_configured_engine, own), data / ENGINE_FILE)
+    if not (os.access(cluster / OPERATOR_DIR, os.R_OK) and os.access(shared, os.R_OK)):
+        return (source,)
+    read = partial(read_configured_engine, shared)
+    outer = EngineSource(f"the cluster's {GENESIS_FILE}", read, data / f"cluster-{ENGINE_FILE}", keys)
+    return source if config.keys.operator else source._replace(operator_keys=keys), outer
 
 
 def checked_start(config: NodeConfig) -> GenesisConfig:

@@ -281,9 +281,16 @@ class Node(EmbeddedNode):
         """Wait until the node can serve both linearizable and stale reads.
 
         Waiting writes nothing to the log. While the node is not ready, the `activity` field of its status describes
-        what the node is doing. A learner is ready once it has become a member.
+        what the node is doing. A learner is ready once it has become a member. A node that starts with an edited
+        engine also waits up to five seconds for the hot swap.
 
         Raises:
             NotReady: The node is no longer running.
         """
-        await self.runtime.parts().local.ready()
+        parts = self.runtime.parts()
+        await parts.local.ready()
+        epoch = parts.replica.settings.epoch
+        for watch in parts.engine_watches:
+            await watch.wait_for_start()
+        if parts.replica.settings.epoch != epoch:
+            await parts.local.ready()

@@ -48,7 +48,6 @@ from bftkit.node.health.exit_codes import INVALID_FILES, REMOVED, exit_code, sta
 from bftkit.node.load_application import load_application
 from bftkit.node.monitoring.startup import WhyNotReady, report_readiness
 from bftkit.node.node import Node
-from bftkit.node.reconfig.config_watch import watch_genesis_file
 from bftkit.node.reconfig.proposer import Proposer
 from bftkit.node.reconfig.schedule import keep_schedule
 from bftkit.node.safety.data_dir import prepare_data_dir, raise_open_files
@@ -195,14 +194,6 @@ def _run_loop(settings: NodeConfig | ObserverFile, function: Callable[[], Awaita
     return run_near_fixed_depth(lambda: anyio.run(function, backend_options=options))
 
 
-def _propose_changes(tasks: anyio.abc.TaskGroup, node: Node, config: NodeConfig) -> None:
-    """Start the tasks that propose reconfigurations for genesis file edits and scheduled hot swaps."""
-    genesis, has_key = Path(config.node.genesis), bool(config.keys.operator)
-    proposer = Proposer(node.runtime.changes, node.runtime.audit, has_key=has_key)
-    tasks.start_soon(watch_genesis_file, genesis, proposer.propose_edit)
-    tasks.start_soon(keep_schedule, genesis, proposer)
-
-
 def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeComponents, clock: Clock | None) -> _Role:
     # The node has this process to itself, so it may block the event loop.
     parts = adapt(msgspec.structs.replace(node_parts(config.path, clock), may_block=True))
@@ -219,7 +210,8 @@ def _member(config: NodeConfig, application: StateMachine, adapt: CustomizeCompo
     async def begin(tasks: anyio.abc.TaskGroup) -> None:
         if runtime.awaited_signer:  # a signal has ended the wait
             return
-        _propose_changes(tasks, node, config)
+        proposer = Proposer(runtime.changes, has_key=bool(config.keys.operator))
+        tasks.start_soon(keep_schedule, Path(config.node.genesis), proposer)
         text = "accepting in-process calls only"
         if port is not None:
             text = f"{'listening for' if port.is_open else 'waiting to listen for'} clients at {port.address}"

@@ -64,6 +64,7 @@ from bftkit.node.monitoring.metrics import WITHOUT_SIGNER
 from bftkit.node.monitoring.metrics_source import MetricsSource
 from bftkit.node.monitoring.report_events import ReportEvents
 from bftkit.node.monitoring.traces import MemberTraces
+from bftkit.node.reconfig.config_watch import EngineWatch
 from bftkit.node.reconfig.epoch_history import epoch_notification
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.recovery import open_state, recover_replica
@@ -464,6 +465,9 @@ class NodeRuntime(NodeTasks):
             backups=BackupServer(self._parts, self.driver, disk, self.audit),
             workers=self.workers,
             changes=self.changes,
+            engine_watches=[
+                EngineWatch(each, self._parts, self.changes, self.audit) for each in self._parts.engine_sources
+            ],
             audit=self.audit,
             evidence=EvidenceStore(self.replica.settings),
             freezer=self.freezer,
@@ -533,6 +537,8 @@ class NodeRuntime(NodeTasks):
             # Members and clients are served during the replay: see decision 0043.
             await loop.replay()
         tasks.start_soon(self._guarded, loop.run)
+        for watch in self._view.engine_watches:
+            tasks.start_soon(self._guarded, watch.run, self.local.ready)
         self._events.publish(Started(self.settings.spec.name, self.replica.commits.height))
 
     def _monitoring_server(self) -> MonitoringServer:

@@ -21,6 +21,7 @@ from bftkit.node.history.block_server import BlockServer
 from bftkit.node.history.watches import Watches
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.monitoring.client_costs import ClientCosts
+from bftkit.node.reconfig.config_watch import EngineWatch
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.node.safety.evidence import EvidenceStore
 from bftkit.node.safety.freeze import Freezer
@@ -44,6 +45,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     backups: BackupServer
     workers: SignatureWorkers
     changes: Changes
+    engine_watches: Sequence[EngineWatch]
     audit: AuditRecorder
     evidence: EvidenceStore
     freezer: Freezer

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from bftkit import Client
 from bftkit.admin.backup import from_members
 from bftkit.admin.backup.from_members import BackupOptions, save_backup, save_from_member
-from bftkit.admin.request_file import read_operator_keys
 from bftkit.app.execution.requests import Reason
 from bftkit.client.admin_messages import (
     GetSnapshot,
@@ -24,7 +23,7 @@ from bftkit.client.admin_messages import (
 from bftkit.client.config import client_parts
 from bftkit.core.merkle import MerkleTree
 from bftkit.errors import ConfigurationError, NotReady, Rejected, StorageError
-from bftkit.host.network.credentials import write_signing_key
+from bftkit.host.network.credentials import read_operator_keys, write_signing_key
 from bftkit.host.storage.snapshots.store import ServedChunk
 from bftkit.node.backup.file import BackupFile
 from bftkit.node.backup.server import SnapshotList, signed_snapshot_request

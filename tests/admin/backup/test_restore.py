@@ -17,7 +17,6 @@ from bftkit.admin.backup.restore import restore_backup
 from bftkit.admin.cluster_dir import ClusterDirectory
 from bftkit.admin.operator import Operator, next_engine
 from bftkit.admin.proof_file import judge_proof
-from bftkit.admin.request_file import read_operator_keys
 from bftkit.app.execution.command_proof import CommandProof
 from bftkit.app.execution.requests import client_domain
 from bftkit.client.config import client_parts, cluster_of
@@ -27,6 +26,7 @@ from bftkit.core.merkle import MerkleTree
 from bftkit.errors import ConfigurationError, OutcomeUnknown, Rejected, UnsupportedFormat
 from bftkit.host.config.chain_file import ChainFile, verify_chain_file
 from bftkit.host.config.genesis_schema import LimitsSection
+from bftkit.host.network.credentials import read_operator_keys
 from bftkit.host.storage.file_header import PREAMBLE_BYTES, encode_preamble
 from bftkit.node.backup.file import MAGIC, VERSION, BackupFile
 from bftkit.node.backup.start_state import START_FILE

@@ -24,7 +24,6 @@ from bftkit.node.audit.entry import AuditAction
 from bftkit.node.audit.verify import History, verify_log
 from bftkit.node.cluster import Cluster
 from bftkit.node.components import AuditParts, NodeComponents
-from bftkit.protocol.reconfig.proposal import EngineProposal
 from bftkit.protocol.wire.auth import SigningKey
 from bftkit.protocol.wire.handshake import LocalIdentity
 from bftkit.replication.replica.reports import (
@@ -34,7 +33,6 @@ from bftkit.testing.faults.disk import SimulatedDisk
 from bftkit.testing.sim.workload import Sum
 from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.host.network.tcp_members import connect_client
-from tests.node.parts import proposer_of
 
 pytestmark = pytest.mark.anyio
 
@@ -121,6 +119,7 @@ async def test_a_restarted_node_records_the_changes_that_it_has_missed(tmp_path)
 
 async def test_file_changes_and_refusals_are_recorded_with_their_actor(tmp_path):
     async with loopback_net(tmp_path) as net:
+        (net.directory / "operator" / "signing.key").unlink()
         node = net.nodes["n0"]
         outsider = LocalIdentity("elsewhere", "client", "mallory", SigningKey.generate(), b"")
         members = {member.name: member.public_key for member in node.runtime.settings.membership.members}
@@ -129,11 +128,11 @@ async def test_file_changes_and_refusals_are_recorded_with_their_actor(tmp_path)
                 await connect_client(node.runtime._parts.port.address, lambda: outsider, members)
         with pytest.raises(Rejected):
             node.runtime.changes.order(cancel(node.runtime.settings.genesis, ZERO_DIGEST, []))
-        proposer = proposer_of(node, has_key=False)
-        await proposer.propose_edit(EngineProposal(engine="raft", why=""))
-        await net.stop("n0")
         genesis = net.directory / "n0" / "genesis.toml"
-        genesis.write_text(genesis.read_text() + "\n")
+        genesis.write_text((text := genesis.read_text()).replace('engine = "pbft"', 'engine = "raft"'))
+        await net.until_all(lambda _: node.runtime.parts().engine_watches[0].problem)
+        await net.stop("n0")
+        genesis.write_text(text + "\n")
         await net.start("n0")
     entries = log_of(net, "n0")
     refused = [each for each in told(entries, AuditAction.ACCESS_REFUSED) if "elsewhere" in each["reason"]]

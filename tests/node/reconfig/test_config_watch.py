@@ -1,143 +1,171 @@
-"""Edits of a genesis file: which of them request another engine, and when they are proposed."""
+"""An edit of the engine in a configuration requests a hot swap once, and any such configuration starts."""
 
-from __future__ import annotations
-
-from datetime import UTC, datetime, timedelta
+import re
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
 
 import anyio
-import msgspec
 import pytest
+from msgspec.structs import replace
 
-from bftkit.admin import operator as operator_module
+from bftkit import Member, Node, NodeSetup, SigningKey
+from bftkit.admin import operator as operator_module, swap_engine
+from bftkit.admin.kubernetes import swap_if_edited
 from bftkit.admin.operator import Operator
-from bftkit.client.reconfigure import SwapRequest
-from bftkit.host.network.credentials import read_signing_key
+from bftkit.admin.testnet import NewCluster, choose_ports, write_testnet
+from bftkit.batteries.counter import Counter
+from bftkit.client.config import client_parts
+from bftkit.client.reconfigure import ApprovalsMissing, SwapRequest
+from bftkit.host.config.engine_source import read_configured_engine
+from bftkit.node.from_files import node_parts
 from bftkit.node.reconfig import config_watch
-from bftkit.node.reconfig.config_watch import RequestedEngines, read_requested, watch_genesis_file
-from bftkit.protocol.reconfig.proposal import EngineProposal
-from tests.host.network.loopback_net import loopback_net
-from tests.node.parts import proposer_of
+from tests.host.network.loopback_net import LoopbackNet, loopback_net
 
-FILE = '[cluster]\nid = "x"\nengine = "{}"\n\n[engine_options]\n{}\n'
-
-
-def test_a_request_is_an_engine_with_its_options(tmp_path):
-    path = tmp_path / "genesis.toml"
-    path.write_text(FILE.format("raft", "heartbeat_ms = 30"))
-    requested = read_requested(path)
-    assert requested == EngineProposal(engine="raft", options={"heartbeat_ms": 30}, why="the genesis file requests it")
-    assert str(requested) == "bftkit engine swap raft --option heartbeat_ms=30"
-
-
-@pytest.mark.parametrize("text", ["", "[cluster", "[cluster]\nid = 1", "[cluster]\nengine = 7", "cluster = 1", "\xff"])
-def test_a_half_written_file_is_no_request(tmp_path, text):
-    (tmp_path / "genesis.toml").write_bytes(text.encode("latin-1"))
-    assert read_requested(tmp_path / "genesis.toml") is None
-    assert read_requested(tmp_path / "nothing") is None
-
-
-@pytest.mark.parametrize(("polls", "expected"), [(1, 0), (5, 1)])
-def test_a_file_that_stays_invalid_is_reported_once(tmp_path, polls, expected):
-    (path := tmp_path / "genesis.toml").write_text("[cluster]\nengine = hotstuff")
-    edits = RequestedEngines(path, (warnings := list[str]()).append)
-    assert not any(edits.newest() for _ in range(polls))
-    assert len(warnings) == expected
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
 
 @pytest.fixture
-def reads(monkeypatch):
-    """Read files often; return a list that grows with each read."""
-    monkeypatch.setattr(config_watch, "POLL_S", 0.002)
-    found = []
-
-    def read(path):
-        requested = read_requested(path)
-        found.append(requested)  # after reading: a test that waits for this may write the file again
-        return requested
-
-    monkeypatch.setattr(config_watch, "read_requested", read)
-    return found
+def anyio_backend(monkeypatch):
+    monkeypatch.setattr(config_watch, "POLL_S", 0.05)
+    return "asyncio"
 
 
-@pytest.mark.anyio
-async def test_each_edit_is_proposed_once(tmp_path, reads):
-    path, proposed = tmp_path / "genesis.toml", []
-    path.write_text(FILE.format("pbft", ""))
-    seen = anyio.Event()
-
-    async def propose(requested):
-        proposed.append(requested.engine)
-        seen.set()
-        return True
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(watch_genesis_file, path, propose)
-        while not reads:
-            await anyio.sleep(0.001)
-        for text in ("", FILE.format("pbft", ""), FILE.format("raft", "")):
-            path.write_text(text)
-            before = len(reads)
-            while len(reads) < before + 3:
-                await anyio.sleep(0.001)
-        await seen.wait()
-        tasks.cancel_scope.cancel()
-    assert proposed == ["raft"]
+def edit(directory: Path, engine: str, options: str = "") -> None:
+    path = directory / "genesis.toml"
+    text = re.sub(r'engine = "\w+"', f'engine = "{engine}"', path.read_text())
+    path.write_text(re.sub(r"(?m)^\[engine_options\]\n.*", f"[engine_options]\n{options}", text))
 
 
-@pytest.mark.anyio
-async def test_a_request_is_proposed_until_it_is_answered_or_replaced(tmp_path, reads):
-    path, proposed = tmp_path / "genesis.toml", []
-    path.write_text(FILE.format("pbft", ""))
-    answered = anyio.Event()
-
-    async def propose(requested):
-        proposed.append(requested.engine)
-        if len(proposed) == 3:
-            path.write_text(FILE.format("raft", ""))
-        if len(proposed) > 3 and proposed[-1] == "raft":
-            answered.set()
-        return answered.is_set()
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(watch_genesis_file, path, propose)
-        while not reads:
-            await anyio.sleep(0.001)
-        path.write_text(FILE.format("hotstuff", ""))
-        await answered.wait()
-        before = len(reads)
-        while len(reads) < before + 3:
-            await anyio.sleep(0.001)
-        tasks.cancel_scope.cancel()
-    assert proposed[:3] == ["hotstuff"] * 3
-    assert proposed.count("raft") == 1
+async def until(is_so: Callable[[], object]) -> None:
+    with anyio.fail_after(60):
+        while not is_so():
+            await anyio.sleep(0.01)
 
 
-@pytest.mark.anyio
-@pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_a_request_during_another_change_is_proposed_after_it(tmp_path, reads, monkeypatch, logged):
+def is_settled(node: Node) -> bool:
+    """Return whether a node has finished with the current content of its configuration."""
+    watches = node.runtime.parts().engine_watches
+    return all(
+        each._stored and each._stored.is_settled and each._stored.choice == each._source.read() for each in watches
+    )
+
+
+async def engines_of(net: LoopbackNet) -> list[str]:
+    await net.until_all(is_settled)
+    await net.until_not_changing()
+    await (node := net.nodes["n0"]).ready()
+    return [each.engine for each in node.runtime.changes.history()]
+
+
+@pytest.mark.parametrize(
+    "text", ["", "[cluster", "[cluster]", "members = []\n[cluster]\nengine = 7", "cluster = 1", "\xff"]
+)
+def test_a_half_written_file_is_no_request(tmp_path, text):
+    (tmp_path / "genesis.toml").write_bytes(text.encode("latin-1"))
+    assert read_configured_engine(tmp_path / "genesis.toml") is None
+
+
+def test_an_edited_file_identifies_the_same_cluster_even_if_its_founders_are_too_few_for_the_engine(tmp_path):
+    write_testnet(tmp_path, NewCluster(base_port=0, engine="raft", replicas=3, options={"heartbeat_ms": 30}))
+    first = node_parts(tmp_path / "n0").first_genesis
+    for name in ("n1", "client"):
+        edit(tmp_path / name, "pbft", "view_timeout_ms = 900")
+    assert node_parts(tmp_path / "n1").first_genesis == client_parts(tmp_path)["settings"].genesis == first
+
+
+async def test_each_edit_swaps_once_whether_the_nodes_run_or_not(tmp_path):
+    async with loopback_net(tmp_path) as net:
+        await net.until_all(is_settled)
+        for name in net.names:
+            await net.stop(name)
+        edit(net.directory, "hotstuff")
+        for name in net.names:
+            await net.start(name)
+        await net.until_epoch(1)
+        edit(net.directory / "n1", "hotstuff", "view_timeout_ms = 900")
+        await net.until_epoch(2)
+        await net.until_all(is_settled)
+        async with Operator.open(net.directory) as operator:
+            await operator.swap(SwapRequest(engine="pbft", options={"view_timeout_ms": 800}))
+        await net.until_epoch(3)
+        for name in ("n1", "n2"):
+            await net.stop(name)
+            (net.directory / "n2/data/cluster-engine.json").write_text("damaged")
+            await (await net.start(name)).ready()
+        edit(net.directory, "pbft")
+        assert await engines_of(net) == ["pbft", "hotstuff", "hotstuff", "pbft"]
+
+
+async def test_an_edit_during_another_change_is_approved_after_it(tmp_path, monkeypatch):
     monkeypatch.setattr(operator_module, "SCHEDULED_S", 0.05)
     async with loopback_net(tmp_path) as net, Operator.open(net.directory) as operator:
-        operator_key = read_signing_key(net.directory / "operator" / "signing.key")
-        await net.stop("n0")
-        net.adapt = lambda parts: msgspec.structs.replace(parts, operators=(operator_key,))
-        node = await net.start("n0")
-        path = net.directory / "n0" / "genesis.toml"
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(watch_genesis_file, path, proposer_of(node, has_key=True).propose_edit)
-            tomorrow = datetime.now(UTC) + timedelta(days=1)
-            later = SwapRequest(engine="raft", at=tomorrow, allow_downgrade=True)
-            assert not (await operator.swap(later)).live
-            await net.until_changing()
-            path.write_text(path.read_text().replace('engine = "pbft"', 'engine = "hotstuff"'))
-            while not logged:
-                await anyio.sleep(0.01)
-            before = len(reads)
-            while len(reads) < before + 3:
-                await anyio.sleep(0.001)
-            await operator.cancel_change()
-            while len(logged) < 3:
-                await anyio.sleep(0.01)
-            tasks.cancel_scope.cancel()
-        assert node.runtime.settings.spec.name == "hotstuff"
-    assert "another change is in progress (waits for " in logged[0]["detail"]
-    assert [record["event"] for record in logged] == ["cluster_change", "cluster_change", "cluster_changed"]
+        assert not (await operator.swap(SwapRequest(engine="raft", at=10_000, allow_downgrade=True))).live
+        await net.until_changing()
+        edit(net.directory / "n0", "hotstuff")
+        await until(lambda: (path := net.directory / "n0/data/engine.json").exists() and "hotstuff" in path.read_text())
+        await operator.cancel_change()
+        assert await engines_of(net) == ["pbft", "hotstuff"]
+
+
+async def test_a_downgrade_is_refused_and_withdraws_the_earlier_edit(tmp_path):
+    async with loopback_net(tmp_path, operators=2) as net:
+        edit(net.directory / "n0", "hotstuff")
+        await net.until_all(lambda node: node.runtime.changes.approved())
+        edit(net.directory / "n0", "raft")
+        await until(lambda: net.nodes["n0"].runtime.parts().engine_watches[0].problem)
+        status = await net.nodes["n0"].status()
+        assert "--allow-downgrade" in str(status.refused_edit)
+        assert not status.approvals
+
+
+async def test_the_tool_for_helm_requests_an_edit_once_because_pods_hold_no_key(tmp_path, monkeypatch):
+    monkeypatch.setattr("bftkit.node.from_files.OPERATOR_DIR", "elsewhere")
+    async with loopback_net(tmp_path) as net:
+        assert not await swap_if_edited(net.directory, 60)
+        for directory in (net.directory, net.directory / "n0"):
+            edit(directory, "hotstuff")
+        await until(lambda: "no operator's key" in net.nodes["n0"].runtime.parts().engine_watches[0].problem)
+        assert "hotstuff is live" in await swap_if_edited(net.directory, 60)
+        await net.until_epoch(1)
+        async with Operator.open(net.directory) as operator:
+            await operator.swap(SwapRequest(engine="pbft"))
+        assert not await swap_if_edited(net.directory, 60)
+        assert await engines_of(net) == ["pbft", "hotstuff", "pbft"]
+        assert (await net.nodes["n0"].status()).refused_edit is None
+
+
+async def test_a_setup_approves_the_engine_with_which_it_restarts(tmp_path, monkeypatch):
+    monkeypatch.setattr(config_watch, "START_S", 0)
+    keys = {name: SigningKey.generate() for name in "abcd"}
+    members = tuple(Member(name, key.public_key) for name, key in keys.items())
+    addresses = {name: f"127.0.0.1:{port}" for name, port in zip(keys, choose_ports(0, 8)[::2], strict=True)}
+    setups = [
+        NodeSetup(name=name, key=key, data=tmp_path / name, tls=None, cluster="c", members=members, addresses=addresses)
+        for name, key in keys.items()
+    ]
+    async with AsyncExitStack() as stack:
+
+        async def restart(engines: str) -> Node:
+            await stack.aclose()
+            nodes = [
+                await stack.enter_async_context(Node(replace(setup, engine=engine), Counter()))
+                for setup, engine in zip(setups, engines.split(), strict=True)
+            ]
+            await until(lambda: all(map(is_settled, nodes)))
+            await nodes[0].ready()
+            return nodes[0]
+
+        await (await restart("pbft pbft pbft pbft")).call(Counter.add, 1)
+        (lodged,) = (await (await restart("pbft pbft hotstuff hotstuff")).status()).approvals
+        assert (lodged.what, lodged.approved, lodged.missing) == ("engine hotstuff", ("c", "d"), ("a", "b"))
+        (lodged,) = (await (await restart("pbft pbft hotstuff pbft")).status()).approvals
+        assert lodged.approved == ("c",)
+        monkeypatch.setattr(config_watch, "START_S", 60)
+        node = await restart("hotstuff hotstuff hotstuff pbft")
+        assert (await node.status()).engine == "hotstuff"
+        assert await node.call(Counter.add, 1) == 2
+        with pytest.raises(ApprovalsMissing, match="engine raft: approved by a;"):
+            await swap_engine(node, SwapRequest(engine="raft", allow_downgrade=True))
+    late = replace(setups[0], data=tmp_path / "late", engine="hotstuff", first_engine=("pbft", {}))
+    assert late.components().first_genesis == setups[0].components().first_genesis

@@ -10,7 +10,7 @@ import pytest
 
 from bftkit import Client, Cluster, EngineChoice, load_engine
 from bftkit.admin.operator import Operator
-from bftkit.client.reconfigure import milliseconds
+from bftkit.client.reconfigure import SwapRequest, milliseconds
 from bftkit.host.config.genesis_schema import EpochSection
 from bftkit.host.network.credentials import read_signing_key
 from bftkit.node.reconfig import schedule as schedule_module
@@ -259,7 +259,8 @@ async def test_a_node_displaces_a_request_of_the_application_that_never_complete
             if is_scheduled:
                 tasks.start_soon(keep_schedule, path, proposer)
             else:
-                assert await proposer.propose_edit(EngineProposal(engine="hotstuff", why="edited"))
+                change = await proposer.changes.plan(SwapRequest(engine="hotstuff"))
+                await proposer.changes.lodge(change, cluster.nodes[0].runtime._parts.operators)
             while proposer.replica.settings.spec.name != "hotstuff":
                 await anyio.sleep(0.01)
         tasks.cancel_scope.cancel()

@@ -13,6 +13,7 @@ from bftkit.cli.main import CHECK_FAILED, FINE, run
 from bftkit.client.admin_messages import ChangePhase, ChangeStep
 from bftkit.host.config.chain_file import CHAIN_FILE, read_chain
 from bftkit.host.network.credentials import read_signing_key
+from bftkit.protocol.wire.auth import SigningKey
 from tests.host.network.loopback_net import LoopbackNet, loopback_net
 from tests.node.state.clusters import until
 
@@ -42,8 +43,10 @@ async def sign_and_submit(net: LoopbackNet, file: object) -> int:
 async def test_every_change_can_be_signed_by_several_operators_in_turn(tmp_path, capsys):
     async with loopback_net(tmp_path, replicas=5, operators=3, threshold=2) as net:
         file, config = tmp_path / "request.json", net.nodes["n0"].runtime.settings.genesis.config
-        assert await command(net, "cluster", "remove", "n4") == CHECK_FAILED
+        assert await command(net, "cluster", "operators", SigningKey.generate().public_key.hex()) == CHECK_FAILED
         assert "1 more from" in capsys.readouterr().err
+        assert await command(net, "cluster", "remove", "n4") == FINE
+        assert "missing 1 of" in capsys.readouterr().out
         for verb in (("cluster", "remove", "n4"), ("cluster", "leader-share", "n1", 2), ("keys", "rotate", "n2")):
             assert await command(net, *verb, "--out", file) == FINE
             assert await sign_and_submit(net, file) == FINE
@@ -93,10 +96,14 @@ async def test_a_new_member_joins_with_two_requests(tmp_path):
         assert await sign_and_submit(net, file) == FINE
         assert not (net.directory / "n4" / "bftkit.toml").exists()
         assert await command(net, "cluster", "add", "n4", "--out", file) == FINE
+        genesis = net.directory / "n4" / "genesis.toml"  # the edits in a newcomer's copy are not requests
+        genesis.write_text(genesis.read_text().replace('engine = "pbft"', 'engine = "hotstuff"'))
         await net.start("n4")
         assert await sign_and_submit(net, file) == FINE
         await net.until_epoch(2)
         assert len(net.nodes["n4"].runtime.settings.membership) == 5
+        await net.nodes["n4"].ready()
+        assert not (await net.nodes["n4"].status()).approvals
 
 
 async def test_a_pending_change_is_cancelled_with_the_same_threshold(tmp_path, capsys):

@@ -8,12 +8,13 @@ from msgspec.structs import replace
 
 from bftkit.admin.backup.from_members import BARRIERS_PER_POLL, POLL_S, BackupOptions, open_session
 from bftkit.admin.operator import NO_KEY, Operator
-from bftkit.admin.request_file import keys_of_operators, read_operator_keys
+from bftkit.admin.request_file import keys_of_operators
 from bftkit.client.admin_messages import AdminResponse
 from bftkit.client.client import Client
 from bftkit.client.config import client_parts
 from bftkit.core.epoch import EpochConfig
 from bftkit.errors import ConfigurationError, MalformedMessage, NotReady
+from bftkit.host.network.credentials import read_operator_keys
 from bftkit.node.backup.compaction import COMPACTION_STAGES, CompactionStage, replicas_of_operator
 from bftkit.node.backup.server import signed_snapshot_request
 from bftkit.protocol.wire.sanitize import printable

@@ -29,7 +29,7 @@ from bftkit.admin.backup.writing import (
     writing_backup,
 )
 from bftkit.admin.operator import NO_KEY, Operator
-from bftkit.admin.request_file import keys_of_operators, read_operator_keys
+from bftkit.admin.request_file import keys_of_operators
 from bftkit.client.admin import ClientAdmin
 from bftkit.client.admin_messages import (
     AdminResponse,
@@ -41,6 +41,7 @@ from bftkit.core.checkpoint import Checkpoint, CheckpointCertificate
 from bftkit.core.merkle import MerkleRoot
 from bftkit.errors import BftkitError, ConfigurationError, MalformedMessage, NotReady, Rejected
 from bftkit.host.clock import SystemClock
+from bftkit.host.network.credentials import read_operator_keys
 from bftkit.node.backup.compaction import replicas_of_operator
 from bftkit.node.backup.file import BackupManifest
 from bftkit.node.backup.server import BACKUP_CHUNKS, SNAPSHOT_LISTS, SnapshotList, signed_snapshot_request

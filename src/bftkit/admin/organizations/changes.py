@@ -13,13 +13,13 @@ from bftkit.admin.operator import Operator
 from bftkit.admin.organizations.next_key import NEXT_KEY_FILE
 from bftkit.admin.organizations.public_file import Organization
 from bftkit.admin.organizations.risks import default_threshold
-from bftkit.admin.testnet import OPERATOR_DIR, OPERATOR_KEY_FILE
+from bftkit.admin.testnet import OPERATOR_KEY_FILE
 from bftkit.client.reconfigure import NextConfig
 from bftkit.core.authority import Authority
 from bftkit.core.epoch import EpochConfig, Operators
 from bftkit.core.quorum import Quorum
 from bftkit.errors import ConfigurationError, Rejected
-from bftkit.host.network.credentials import AUTHORITY_FILE, read_signing_key, write_signing_key
+from bftkit.host.network.credentials import AUTHORITY_FILE, OPERATOR_DIR, read_signing_key, write_signing_key
 from bftkit.protocol.wire.auth import SigningKey
 
 RELOAD_S = 5.0

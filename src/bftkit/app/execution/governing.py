@@ -17,7 +17,14 @@ from bftkit.errors import Rejected
 from bftkit.protocol.error_codes import ErrorCode, rejection
 from bftkit.protocol.reconfig.admission import admission_problem
 from bftkit.protocol.reconfig.change import Change
-from bftkit.protocol.reconfig.commands import AnyControl, ChangeState, ChangeStateMachine, ProposeChange, ReportEvidence
+from bftkit.protocol.reconfig.commands import (
+    AnyControl,
+    ApproveChange,
+    ChangeState,
+    ChangeStateMachine,
+    ProposeChange,
+    ReportEvidence,
+)
 from bftkit.protocol.reconfig.governance import (
     MAX_REQUESTS,
     ChangeOutcome,
@@ -313,7 +320,7 @@ class GovernedBlock:
         if self._height >= change.expires:
             self._finish(ErrorCode.REQUEST_EXPIRED)
         elif log.state.over and log.is_closed(change.digest()):
-            if isinstance(command, ProposeChange) and before.open is not None:
+            if isinstance(command, ProposeChange | ApproveChange) and before.open is not None:
                 self._change = None  # the operators' change takes precedence; the next attempt has another digest
             else:
                 self._finish(ErrorCode.REQUEST_CANCELLED)

@@ -161,8 +161,9 @@ def kubernetes(directory: Path, offline: bool, timeout: float, as_json: bool) ->
     """Regenerate the Helm chart, values and secrets after changing members, keys or tokens in DIRECTORY.
 
     Members that respond are recorded as having run. With the new secrets, they refuse to start on an empty volume.
+    If the engine in the genesis.toml of DIRECTORY has been edited, this also requests the hot swap.
     """
-    from bftkit.admin.kubernetes import KUBERNETES_DIR, record_running, write_chart_files
+    from bftkit.admin.kubernetes import KUBERNETES_DIR, record_running, swap_if_edited, write_chart_files
     from bftkit.admin.node_dir import has_run
 
     if offline:
@@ -170,6 +171,8 @@ def kubernetes(directory: Path, offline: bool, timeout: float, as_json: bool) ->
     try:
         if not offline:
             anyio.run(record_running, directory, timeout)
+            if outcome := anyio.run(swap_if_edited, directory, timeout):
+                print_progress(outcome)
     except (NotReady, HandshakeRefused) as error:
         error.add_note("--offline writes the files without asking the members")
         raise

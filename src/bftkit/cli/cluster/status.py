@@ -13,6 +13,7 @@ from bftkit.cli.cluster.location import ClusterLocation, cluster_option
 from bftkit.cli.main import FINE, UNREACHABLE
 from bftkit.cli.options import emit, json_option, print_progress, table, timeout_option, wrapped
 from bftkit.client.internals import ClientInternals
+from bftkit.client.status.approvals import approvals_in
 from bftkit.client.status.causes import Diagnosis, diagnose, grouped, refused_connections, tolerance_in
 from bftkit.client.status.node_status import NodeStatus, SilentNode
 from bftkit.core.epoch import EpochConfig
@@ -39,11 +40,13 @@ def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool
 
     If the cluster cannot commit, the first line gives the reason and the exit code is 3.
     """
-    replicas = anyio.run(_status, cluster, timeout)
+    replicas, config = anyio.run(_status, cluster, timeout)
+    approvals = approvals_in(replicas, config) if config else []
     whole, diagnosis = replica_documents(replicas), diagnose(replicas)
     tolerance = tolerance_in(replicas)
     lines = [
         *_table(whole),
+        *map(str, approvals),
         *wrapped(tolerance.sentences() if tolerance else ()),
         *_generation_lines(replicas),
         *wrapped(_version_lines(replicas)),
@@ -53,7 +56,8 @@ def status(cluster: ClusterLocation, timeout: float, stages: bool, as_json: bool
         lines.insert(0, diagnosis.summary)
     if stages:
         lines += ["", *_stages_table(whole).splitlines()]
-    return _report(diagnosis, whole, lines, as_json=as_json, tolerance=msgspec.to_builtins(tolerance))
+    more = msgspec.to_builtins({"tolerance": tolerance, "approvals": approvals})
+    return _report(diagnosis, whole, lines, as_json=as_json, **more)
 
 
 def _report(
@@ -123,6 +127,8 @@ def _table(replicas: Sequence[dict[str, Any]]) -> list[str]:
             notes.append(f"{replica['id']} is waiting for {replica['waiting_for']}")
         if replica["change"]:
             notes.append(f"{replica['id']}, pending reconfiguration: {replica['change']}")
+        if replica.get("refused_edit"):
+            notes.append(f"{replica['id']}: {replica['refused_edit']}")
         if replica.get("backfill"):
             notes.append(f"{replica['id']}, history: {replica['backfill']}")
     return [*table(SHOWN, rows).splitlines(), *notes]
@@ -144,12 +150,12 @@ def explain(cluster: ClusterLocation, timeout: float, as_json: bool) -> int:
     return _report(diagnosis, whole, [diagnosis.summary, *lines, *refused_connections(statuses)], as_json=as_json)
 
 
-async def _status(cluster: ClusterLocation, timeout: float) -> list[NodeStatus | SilentNode]:
+async def _status(cluster: ClusterLocation, timeout: float) -> tuple[list[NodeStatus | SilentNode], EpochConfig | None]:
     async with cluster.client(as_operator=True, sessions=0, open_timeout_s=timeout) as client:
         statuses = await client.admin.status(timeout=timeout)
         if (config := ClientInternals(client).config) is not None:
             print_warnings(config)
-        return statuses
+        return statuses, config
 
 
 def print_warnings(config: EpochConfig) -> None:

@@ -86,10 +86,9 @@ def operator_keys(cluster: ClusterLocation, files: Sequence[Path], genesis: "Gen
     Raises:
         ConfigurationError: No operator key was found.
     """
-    from bftkit.admin.request_file import keys_of_operators, read_operator_keys
-    from bftkit.admin.testnet import OPERATOR_DIR
+    from bftkit.admin.request_file import keys_of_operators
     from bftkit.errors import ConfigurationError
-    from bftkit.host.network.credentials import read_private_key
+    from bftkit.host.network.credentials import OPERATOR_DIR, read_operator_keys, read_private_key
 
     if files:
         return [read_private_key(path) for path in files]
@@ -157,7 +156,7 @@ async def _submit(request: "RequestFile", cluster: ClusterLocation, timeout: flo
 def cancel_change(*, requested: Path | None, out: Path | None, cluster: ClusterLocation, as_json: bool) -> int:
     """Cancel the pending reconfiguration, for example when a member is not ready for it.
 
-    This needs as many operator keys in the cluster directory as a reconfiguration does. If some keys are elsewhere, use
+    If several operators must sign, this withdraws your own approval. To cancel a request file, use
     `--of REQUEST --out FILE` to create a file for `engine sign` and `engine submit`.
     """
     import msgspec
@@ -183,5 +182,7 @@ async def _cancel(request: "RequestFile", cluster: ClusterLocation) -> Printed:
 
 async def _cancel_pending(operator: "Operator") -> Printed:
     """Cancel the pending reconfiguration with the keys in the cluster directory."""
+    if await operator.withdraw():
+        return {"withdrawn": True}, "your approval is withdrawn"
     await operator.cancel_change()
     return CANCELLED

@@ -51,7 +51,7 @@ def swap_engine(engine: str, options: Pairs, moment: dict[str, Any], allow_downg
     """Hot-swap the running cluster to ENGINE, or change the current engine's options.
 
     State, clients and pending commands are preserved. The request is signed with the operator key in the cluster
-    directory. If several operators must sign, use --out to write a request for `engine sign` and `engine submit`.
+    directory. If several operators must sign, each runs the same command, and the members collect the signatures.
     """
     from bftkit.admin.operator import next_engine
     from bftkit.client.reconfigure import SwapRequest
@@ -68,9 +68,8 @@ class _Swap(EpochChange):
     async def make(self, operator: "Operator", conditions: "ChangeConditions", timeout: float) -> dict[str, Any]:
         import msgspec
 
-        await operator.refresh()
-        before = operator.genesis.config.engine
         record = await operator.change(self.next_config, conditions, timeout=timeout)
+        before = operator.configs[record.epoch - 1].engine
         return {"from": before, **msgspec.to_builtins(await operator.with_pause(record))}
 
     def words(self, report: dict[str, Any]) -> str:

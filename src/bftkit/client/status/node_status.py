@@ -140,6 +140,25 @@ class HeldEvidence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     evidence: Evidence
 
 
+class ApprovedChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A reconfiguration that at least one operator has approved. `str()` describes it on one line."""
+
+    change: Text
+    """The change's digest in hexadecimal. Approvals count together only if it is equal."""
+    what: LongText
+    threshold: Integer
+    """Number of approvals that the change needs."""
+    approved: Annotated[tuple[Text, ...], Meta(max_length=MAX_MEMBERS)]
+    """The operators that approve, each named by its organization, its member or the start of its key."""
+    missing: Annotated[tuple[Text, ...], Meta(max_length=MAX_MEMBERS)]
+    """The other operators."""
+
+    def __str__(self) -> str:
+        needed = self.threshold - len(self.approved)
+        missing = f"; missing {needed} of {', '.join(self.missing)}" if needed > 0 else ""
+        return f"{self.what}: approved by {', '.join(self.approved)}{missing} (change {self.change[:12]})"
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a node's progress, connections and health.
 
@@ -158,6 +177,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     application_version: Integer
     change: LongText | None
     """Phase of a pending reconfiguration."""
+    approvals: Annotated[tuple[ApprovedChange, ...], Meta(max_length=MAX_MEMBERS)] = ()
+    """The reconfigurations that operators have approved in this epoch."""
+    refused_edit: LongText | None = None
+    """Why an edit of the engine in the node's configuration has not led to a request for a hot swap."""
     view: Integer
     """The engine's view, term or round."""
     mode: LongText
@@ -215,7 +238,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     insecure: bool | None
     tls: bool | None
     """Whether connections use TLS, or None if the node does not use a network."""
-    frozen: Freeze | None
+    frozen: Freeze | None = None
     stall: LongText | None = None
     """The disk sync or command that has been stuck for several seconds.
 

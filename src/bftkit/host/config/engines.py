@@ -19,14 +19,22 @@ Engines = Mapping[str, EngineSpec]
 DEFAULT_ENGINE = ClusterSection(id="x").engine
 
 
-def check_engine(file: ConfigFile, cluster: Values, engines: Engines) -> Values:
-    """Validate the initial engine's name and options, and return the options with defaults filled in."""
-    name = cluster.get("engine", DEFAULT_ENGINE)
-    if name not in engines:
-        hint = did_you_mean(name, engines) or "no engine is installed"
-        file.note(("cluster", "engine"), f'the engine "{name}" is not installed', hint)
-        return {}
-    return _check_options(file, ("engine_options",), file.content.get("engine_options", {}), engines[name].options_type)
+def check_engine(file: ConfigFile, cluster: Values, engines: Engines) -> tuple[str, Values]:
+    """Validate the configured and the first engine, and return the first one with its default options filled in."""
+
+    def check(key: str, name: str, place: KeyPath, options: Any) -> tuple[str, Values]:
+        if name not in engines:
+            hint = did_you_mean(name, engines) or "no engine is installed"
+            file.note(("cluster", key), f'the engine "{name}" is not installed', hint)
+            return name, {}
+        return name, _check_options(file, place, options, engines[name].options_type)
+
+    name, options = cluster.get("engine", DEFAULT_ENGINE), file.content.get("engine_options", {})
+    configured = check("engine", name, ("engine_options",), options)
+    first, first_options = cluster.get("first_engine_name"), cluster.get("first_engine_options", {})
+    if not first or (first, first_options) == (name, options):
+        return configured
+    return check("first_engine_name", first, ("cluster", "first_engine_options"), first_options)
 
 
 def _check_options(file: ConfigFile, place: KeyPath, raw: Any, options_type: type[msgspec.Struct]) -> Values:

@@ -14,7 +14,7 @@ from bftkit.core.leader_schedule import MAX_LEADER_SHARE
 from bftkit.core.limits import HIGHEST
 from bftkit.core.membership import Member, name_problem
 from bftkit.core.public_key import public_key_problem
-from bftkit.host.config.schema import AT_HEIGHT, CLUSTER_CHANGE, RESTART, key, reachable_address_rule
+from bftkit.host.config.schema import AT_HEIGHT, CLUSTER_CHANGE, HOT_SWAP, RESTART, key, reachable_address_rule
 
 _APPLICATION = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*")
 
@@ -73,7 +73,16 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True):
     """`[cluster]`: the name of the group, its engine and its application."""
 
     id: Annotated[str, key("Name of the cluster. Every signature covers it.", CLUSTER_CHANGE, name_problem)]
-    engine: Annotated[str, key("Consensus engine, as listed by `bftkit engine list`.", CLUSTER_CHANGE)] = "pbft"
+    engine: Annotated[str, key("Consensus engine, as listed by `bftkit engine list`.", HOT_SWAP)] = "pbft"
+    first_engine_name: Annotated[
+        str,
+        key(
+            "Engine that the cluster first starts with. It stays the same after a hot swap. If it is empty, the "
+            "cluster starts with `engine` and its options.",
+            CLUSTER_CHANGE,
+        ),
+    ] = ""
+    first_engine_options: Annotated[dict[str, Any], key("Options of first_engine_name.", CLUSTER_CHANGE)] = {}
     first_fault_model: Annotated[
         Literal["byzantine", "crash"],
         key(
@@ -386,7 +395,10 @@ class StartSection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GenesisConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of `genesis.toml`."""
+    """The contents of `genesis.toml`.
+
+    After loading, `cluster.engine` and `engine_options` are those of the first epoch, even if they have been edited.
+    """
 
     cluster: ClusterSection
     engine_options: dict[str, Any] = {}

@@ -22,7 +22,6 @@ from bftkit.host.config.addresses import check_addresses
 from bftkit.host.config.chain_file import GENESIS_FILE
 from bftkit.host.config.comparison import differing_settings
 from bftkit.host.config.engines import (
-    DEFAULT_ENGINE,
     Engines,
     check_engine,
     check_schedule,
@@ -275,11 +274,11 @@ def _read_genesis(path: Path, engines: Engines, problems: list[Problem]) -> Gene
     values = file.table((), file.content, GenesisConfig)
     # `values` lacks each invalid key, so the defaults take its place and the checks below can still run.
     cluster, limits = values.get("cluster", {}), msgspec.convert(values.get("limits", {}), LimitsSection).limits()
-    values["engine_options"] = check_engine(file, cluster, engines)
+    cluster["engine"], values["engine_options"] = check_engine(file, cluster, engines)
     members = values.get("members", [])
     _check_duplicates(file, members)
     _check_operators(file, values.get("operators", {}))
-    engine = engines.get(cluster.get("engine", DEFAULT_ENGINE))
+    engine = engines.get(cluster["engine"])
     if engine is not None and "members" in values:
         _check_quorum(file, len(members), engine.fault_model, cluster.get("min_faults"))
         if _errors(problems) == before:

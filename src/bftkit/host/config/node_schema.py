@@ -163,7 +163,7 @@ class KeysSection(msgspec.Struct, frozen=True, kw_only=True):
     operator: Annotated[
         str,
         key(
-            "Private key of an operator, for a node that proposes the hot swaps scheduled in [[epochs]]. Optional.",
+            "Private key of an operator, with which the node signs edits of the engine and [[epochs]]. Optional.",
             RESTART,
             _optional_file_rule,
         ),

@@ -146,6 +146,7 @@ def consensus_settings(genesis: GenesisConfig) -> list[tuple[str, str]]:
     cluster = msgspec.structs.asdict(genesis.cluster) | {"application_name": genesis.cluster.required_application()}
     if not genesis.cluster.application_governs:
         del cluster["application_governs"]  # members of an earlier release do not know the key
+    del cluster["first_engine_name"], cluster["first_engine_options"]  # the loader has applied them
     found = [("cluster." + name, value) for name, value in cluster.items() if name != "application"]
     found += [("engine_options." + name, value) for name, value in genesis.engine_options.items()]
     found += [("limits." + name, value) for name, value in msgspec.structs.asdict(genesis.limits).items()]

@@ -25,6 +25,8 @@ CLUSTER_CHANGE: Final = "cluster change"
 In a running cluster, only a reconfiguration can change such a value: see `bftkit engine swap`, `bftkit cluster` and
 `bftkit keys rotate`. Some keys can never be changed.
 """
+HOT_SWAP: Final = "by a hot swap"
+"""Marks a setting whose edit requests a hot swap."""
 AT_HEIGHT: Final = "at its height"
 """Marks a setting that the node reads shortly before its scheduled height or time."""
 

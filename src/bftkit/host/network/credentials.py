@@ -24,6 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from bftkit.core.authority import CERTIFICATE_NAME, Authority, CertificateRole, Grant
 from bftkit.core.bounds import Name
+from bftkit.core.statement import PrivateKey
 from bftkit.errors import BftkitError, ConfigurationError, HandshakeRefused, TemporaryProblem
 from bftkit.host.clock import SystemClock
 from bftkit.host.network.hsm import TokenKey, create_token_key
@@ -38,6 +39,8 @@ AUTHORITY_FILE: Final = "authority.json"
 """Name of the file that records the authority's name and cluster, next to its key."""
 AUTHORITY_KEY_FILE: Final = "authority.key"
 """File name of the CA's private key, which only the operator holds."""
+OPERATOR_DIR = "operator"
+"""Subdirectory of the cluster directory that holds the operator's credentials."""
 CERTIFICATE_FILE: Final = "certificate.pem"
 """File name of a node's, client's or operator's certificate."""
 CERTIFICATE_KEY_FILE: Final = "certificate.key"
@@ -664,3 +667,8 @@ def _parsing(kind: type[BftkitError], problem: str) -> Iterator[None]:
         yield
     except Exception as error:
         raise kind(problem) from error
+
+
+def read_operator_keys(where: Path) -> list[PrivateKey]:
+    """Return the operator keys stored in a cluster directory."""
+    return [read_private_key(path) for path in sorted((where / OPERATOR_DIR).glob("*.key"))]

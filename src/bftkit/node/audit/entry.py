@@ -56,6 +56,8 @@ class AuditAction(Enum):
     """A client submitted an operator's reconfiguration request to this node."""
     CHANGE_ORDERED = "change.ordered"
     """The group ordered an operator's reconfiguration request."""
+    APPROVAL_LODGED = "approval.lodged"
+    """The group recorded which reconfiguration an operator approves, or that the operator approves none."""
     CHANGE_CANCELLED = "change.cancelled"
     """The group ordered the cancellation of a reconfiguration."""
     CHANGE_COMMITTED = "change.sealed"
@@ -98,6 +100,7 @@ CONTROLS: dict[AuditAction, str] = {
     AuditAction.ENGINE_REQUESTED: "A.8.9",
     AuditAction.CHANGE_SUBMITTED: "A.8.2",
     AuditAction.CHANGE_ORDERED: "A.8.32",
+    AuditAction.APPROVAL_LODGED: "A.8.32",
     AuditAction.CHANGE_CANCELLED: "A.8.32",
     AuditAction.CHANGE_COMMITTED: "A.8.32",
     AuditAction.CHANGE_EXPIRED: "A.8.32",

@@ -16,6 +16,7 @@ from bftkit.host.evidence import equivocation_problem
 from bftkit.node.audit.entry import Actor, Anchor, AuditAction, Event
 from bftkit.protocol.reconfig.change import REQUEST_KIND
 from bftkit.protocol.reconfig.commands import (
+    ApproveChange,
     CancelChange,
     ChangeState,
     CommitChange,
@@ -79,6 +80,12 @@ def log_followed(config: EpochConfig, followed: Followed) -> Event | None:
             return (
                 None if _is_known(before, request.change.digest()) else event._replace(outcome="refused", reason=reason)
             )
+        case ApproveChange():
+            if after.open is not None and after.open.prepared_at == height:
+                return log_followed(config, followed._replace(command=ProposeChange(command.epoch, after.open.request)))
+            if after.approvals == before.approvals:
+                return log_followed(config, followed._replace(command=None))
+            return request_event(AuditAction.APPROVAL_LODGED, config, command)
         case CancelChange(_, change):
             event = request_event(AuditAction.CHANGE_CANCELLED, config, command)
             return None if before.is_closed(change) else event
@@ -104,11 +111,19 @@ def _is_known(state: ChangeState, change: bytes) -> bool:
     return state.is_closed(change) or (state.open is not None and state.open.change.digest() == change)
 
 
-def request_event(action: AuditAction, config: EpochConfig, command: ProposeChange | CancelChange) -> Event:
+def request_event(
+    action: AuditAction, config: EpochConfig, command: ProposeChange | ApproveChange | CancelChange
+) -> Event:
     """Return the audit event for a valid operator request in the epoch that `config` describes."""
     if isinstance(command, CancelChange):
         actors = operators_of(config, command.authorization)
         return Event(action, _name(command.change), actors, details={"change": command.change.hex()})
+    if isinstance(command, ApproveChange):
+        actors = (Actor("operator", key=config.operators.keys[command.operator].hex()),)
+        # One operator alone chooses this change, so its content is recorded only once enough operators approve it.
+        digest = command.approval().change
+        subject = _name(digest) if digest else "no change"
+        return Event(action, subject, actors, details={"change": digest.hex() or None, "number": command.number})
     change = command.request.change
     details = {
         "change": change.digest().hex(),

@@ -37,7 +37,7 @@ from bftkit.node.audit.throttle import Throttle
 from bftkit.node.audit.writer import AuditWriter
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
-from bftkit.protocol.reconfig.commands import CancelChange, ProposeChange
+from bftkit.protocol.reconfig.commands import ApproveChange, CancelChange, ProposeChange
 from bftkit.protocol.reconfig.proposal import EngineProposal
 from bftkit.replication.replica.replica import Replica
 from bftkit.replication.replica.rollback.incarnation import ProgressMark
@@ -175,7 +175,9 @@ class AuditRecorder:
 
     # -- local events -----------------------------------------------------------------------------
 
-    def asked(self, command: ProposeChange | CancelChange, problem: str | None, asker: ClientConnection | None) -> None:
+    def asked(
+        self, command: ProposeChange | ApproveChange | CancelChange, problem: str | None, asker: ClientConnection | None
+    ) -> None:
         """Record an operator request to this node.
 
         `asker` is None for in-process requests.

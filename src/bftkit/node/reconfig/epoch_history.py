@@ -35,6 +35,7 @@ def epoch_history(changes: Changes, height: int, after: int, nonce: bytes = b"")
         pauses_ms=changes.pauses(after),
         nonce=nonce if replica.confirmations.may_confirm else b"",
         is_from_application=pending is not None and pending.request.is_from_application,
+        approvals=() if nonce else replica.changes.state.approvals,  # a lease renewal does not need them
     )
 
 

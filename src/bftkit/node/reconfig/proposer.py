@@ -1,4 +1,4 @@
-"""Propose reconfigurations automatically in response to genesis file edits and scheduled entries.
+"""Propose the hot swaps that a genesis file schedules.
 
 Proposals are signed with the node's operator key. A node without an operator key logs the command that operators must
 run instead.
@@ -13,7 +13,6 @@ import msgspec
 from bftkit.client.reconfigure import SwapRequest, date_of, with_engine
 from bftkit.errors import ClientError, EngineError
 from bftkit.host.log_lines import log_event
-from bftkit.node.monitoring.audit_recorder import AuditRecorder
 from bftkit.node.reconfig.reconfigure import Changes
 from bftkit.protocol.reconfig.proposal import EngineProposal
 from bftkit.replication.replica.replica import Replica
@@ -32,7 +31,7 @@ A refusal may be temporary, because another change may be pending or a member ma
 class Proposer:
     """Proposes changes to a node's group, and logs the outcomes."""
 
-    def __init__(self, changes: Changes, audit: AuditRecorder, *, has_key: bool) -> None:
+    def __init__(self, changes: Changes, *, has_key: bool) -> None:
         """Create a proposer.
 
         `has_key` indicates whether the node holds an operator key.
@@ -41,8 +40,6 @@ class Proposer:
         self.replica: Replica = changes.replica
         self.name: str = self.replica.settings.name
         self.has_key = has_key
-        self._audit = audit
-        self._recorded: EngineProposal | None = None
 
     async def propose(self, proposal: EngineProposal) -> bool:
         """Propose a reconfiguration and wait for the outcome.
@@ -74,29 +71,6 @@ class Proposer:
 
     def _log(self, event: str, engine: str, detail: str, level: int = logging.INFO) -> None:
         log_event(_LOGGER, level, self.name, event, detail, engine=engine)
-
-    async def propose_edit(self, requested: EngineProposal) -> bool:
-        """Propose the engine specified in an edited genesis file, unless the group is already running that engine.
-
-        Returns False if another change is in progress, in which case the caller should retry later.
-        """
-        epoch = self.replica.settings.epoch
-        phase = self.changes.blocking_phase() if self.has_key else None
-        if not phase and not requested.options and requested.engine == self.replica.settings.spec.name:
-            return True
-        # The caller repeats a request until it is settled, but the audit log needs it only once.
-        if requested is not self._recorded:
-            self._recorded = requested
-            self._audit.engine_requested(requested, is_proposed=self.has_key)
-            if phase:
-                detail = f"{requested.why}: another change is in progress ({phase.text})"
-                self._log("cluster_change", requested.engine, detail)
-        if phase:
-            return False
-        if await self.propose(requested) or not self.has_key:
-            return True
-        # A refusal is final only if no other change was pending, because that change may have caused it.
-        return epoch == self.replica.settings.epoch and not self.changes.blocking_phase()
 
     async def has(self, engine: str, options: Mapping[str, Any]) -> bool:
         """Return whether the group is running `engine` with the given options.

@@ -11,18 +11,24 @@ import anyio.to_thread
 
 from bftkit.client.admin_messages import ChangePhase, ChangeStep, OperatorsCommand
 from bftkit.client.reconfigure import (
+    LODGE_RETRY_S,
     PAUSE_KNOWN_S,
     ChangePending,
     EpochRecord,
     SwapRequest,
+    approvable,
+    approve,
     cancel,
     change_to,
     date_of,
     epoch_records,
     milliseconds,
     prepare,
+    require_approved,
     with_engine,
 )
+from bftkit.client.status.approvals import approved_changes
+from bftkit.client.status.node_status import ApprovedChange
 from bftkit.core.engine import EngineSpec
 from bftkit.core.epoch import EpochConfig
 from bftkit.core.statement import PrivateKey
@@ -30,8 +36,16 @@ from bftkit.errors import ConfigurationError, EngineError, NotReady, Rejected
 from bftkit.node.components import NodeComponents
 from bftkit.node.frontend.client_listener import ClientConnection
 from bftkit.node.monitoring.audit_recorder import AuditRecorder
+from bftkit.protocol.reconfig.approvals import signatures_for
 from bftkit.protocol.reconfig.change import Change, authorization_problem, change_problem
-from bftkit.protocol.reconfig.commands import AnyControl, ProposeChange, control_claims, control_problem
+from bftkit.protocol.reconfig.commands import (
+    AnyControl,
+    ApproveChange,
+    ProposeChange,
+    approval_problem,
+    control_claims,
+    control_problem,
+)
 from bftkit.protocol.reconfig.tolerance import Tolerance, tolerance_of, with_signers
 from bftkit.protocol.reconfig.trust import first_fork
 from bftkit.replication.member.member import MemberMachine
@@ -152,18 +166,23 @@ class Changes:
         if command.epoch != genesis.config.epoch:
             return f"the command is for epoch {command.epoch}, but the node is in epoch {genesis.config.epoch}"
         # Any client can send a proposal, so its signatures are verified before its configuration is examined.
-        proposal = command.request if isinstance(command, ProposeChange) else None
-        if proposal is None:
-            problem = control_problem(genesis, command)
-        else:
-            problem = authorization_problem(genesis.config, proposal.change.statement(), proposal.authorization)
+        change: Change | None
+        match command:
+            case ProposeChange(_, request):
+                change = request.change
+                problem = authorization_problem(genesis.config, change.statement(), request.authorization)
+            case ApproveChange():
+                change, problem = command.change, approval_problem(genesis.config, command)
+            case _:
+                change, problem = None, control_problem(genesis, command)
         if problem is not None:
             return problem
         if not all(self._verify(*claim) for claim in control_claims(genesis, command)):
             return "a signature is not valid"
-        if proposal is not None and (problem := change_problem(genesis, proposal.change)):
+        if change is not None and (problem := change_problem(genesis, change)):
             return problem
-        if replica.epoch_end.position is not None:
+        # An approval is sent repeatedly, and may itself have ended the epoch.
+        if replica.epoch_end.position is not None and not isinstance(command, ApproveChange):
             return f"epoch {genesis.config.epoch} has just ended"
         if not replica.settings.has_vote:
             return NO_VOTE.text
@@ -188,7 +207,8 @@ class Changes:
         """
         self._require_effect(command, asker)
         self._audit.asked(command, None, asker)
-        self._handle(OrderControlCommand(self._parts.clock.now_ms(), command))
+        if self.replica.epoch_end.position is None:
+            self._handle(OrderControlCommand(self._parts.clock.now_ms(), command))
 
     def pause_governing(self, duration_ms: int) -> bytes:
         """Stop signing the application's reconfiguration requests for a while, and return an empty response body."""
@@ -207,34 +227,81 @@ class Changes:
         """Request a hot swap, wait until this node runs the new engine, and return the new epoch.
 
         `keys` are the operator keys to sign with and default to the node's own. The change is cancelled if members are
-        not ready within `timeout` seconds; None waits indefinitely.
+        not ready within `timeout` seconds; None waits indefinitely. If the keys do not reach the threshold, their
+        approvals are lodged instead, and remain after the timeout.
 
         Raises:
             Rejected: The change was refused, was cancelled or expired.
-            ChangePending: The change was not ordered in time, but may still take effect.
+            ChangePending: The change needs more approvals or was not ordered in time, but may still take effect.
             NotReady: The node stopped before the outcome was known.
         """
         keys = keys or self._parts.operators
-        try:
-            spec = await self.find(request.engine)
-        except EngineError as error:
-            raise Rejected(str(error)) from error
-        replica = self.replica
+        change, replica = await self.plan(request), self.replica
         genesis = replica.settings.genesis
-        config = with_engine(genesis.config, spec, request.options)
-        change = change_to(config, request, replica.commits.height, self.shown_ms())
+        if 0 < len(keys) < genesis.config.operators.threshold:
+            with anyio.move_on_after(timeout):
+                change = self.to_approve(change, request)
+                if await self.lodge(change, keys):
+                    require_approved(genesis.config, replica.changes.state.approvals, change)
+                return await self._outcome(change, keys, None)
+            raise ChangePending("timed out waiting for the approved change; it may still take effect")
         pending = replica.changes.open
         # If another operator has requested the same change, wait for that one.
         if pending is not None and pending.change != change and self.blocking_phase():
             raise Rejected(f"a change to {pending.change.config.engine} is in progress: wait for it or cancel it")
-        command = prepare(genesis, change, keys)
-        self._require_effect(command)
-        try:
-            check_engine_builds(replica.settings, config, spec)
-        except ValueError as error:
-            raise Rejected(f"this node cannot run {spec.name} in the next epoch: {error}") from error
-        self.order(command)
+        self.order(prepare(genesis, change, keys))
         return await self._outcome(change, keys, timeout)
+
+    async def plan(self, request: SwapRequest) -> Change:
+        """Return the unsigned change for a hot swap, or raise Rejected if this node cannot run the engine."""
+        try:
+            spec = await self.find(request.engine)
+        except EngineError as error:
+            raise Rejected(str(error)) from error
+        settings = self.replica.settings
+        config = with_engine(settings.genesis.config, spec, request.options)
+        change = change_to(config, request, self.replica.commits.height, self.shown_ms())
+        if change_problem(settings.genesis, change) is None:  # otherwise, `order` records and raises the problem
+            try:
+                check_engine_builds(settings, config, spec)
+            except ValueError as error:
+                raise Rejected(f"this node cannot run {spec.name} in the next epoch: {error}") from error
+        return change
+
+    def to_approve(self, change: Change, request: SwapRequest) -> Change:
+        """Return the variant of a planned change that all operators approve."""
+        variants = approvable(self.replica.settings.genesis.config, change, request)
+        return next(each for each in variants if not self.replica.changes.is_closed(each.digest()))
+
+    async def lodge(self, change: Change | None, keys: Sequence[PrivateKey]) -> bool:
+        """Approve `change` with each key, or withdraw the approvals if it is None, and wait until the log has them.
+
+        Returns:
+            False if the epoch has ended in the meantime.
+
+        Raises:
+            Rejected: The approval is invalid.
+            NotReady: The node has stopped.
+        """
+        genesis, log = self.replica.settings.genesis, self.replica.changes
+        for key in keys:
+            command = approve(genesis, change, key, log.state.approvals)
+            signers = signatures_for(log.state.approvals, command.approval().change)
+            # A repetition only helps to open a change that reached the threshold while another one was pending.
+            if command.operator in signers and (log.open is not None or len(signers) < command.threshold):
+                continue
+            while log.state.epoch == command.epoch and not log.is_redundant(0, command):
+                if self._has_stopped:
+                    raise NotReady("the node has stopped before the approval was ordered")
+                self.order(command)
+                await anyio.sleep(LODGE_RETRY_S)
+        return log.state.epoch == genesis.config.epoch
+
+    def approved(self) -> tuple[ApprovedChange, ...]:
+        """Return the changes that operators approve and that have not been cancelled."""
+        state = self.replica.changes.state
+        approvals = tuple(each for each in state.approvals if not state.is_closed(each.change))
+        return approved_changes(self.replica.settings.genesis.config, approvals)
 
     async def _outcome(self, change: Change, keys: Sequence[PrivateKey], timeout: float | None) -> EpochRecord:
         """Wait until a submitted change takes effect on this node or has definitely failed.

@@ -30,6 +30,9 @@ from bftkit.protocol.error_codes import ErrorCode, rejection
 CHANGE_KIND = "change"
 """Statement kind that operators sign to request a reconfiguration."""
 
+APPROVAL_KIND = "approval"
+"""Statement kind that operators sign to let the log collect their signatures for a reconfiguration."""
+
 CANCEL_KIND = "cancel"
 """Statement kind that operators sign to cancel a reconfiguration."""
 
@@ -107,6 +110,11 @@ def cancel_statement(change: bytes) -> Statement:
     return Statement(CANCEL_KIND, 0, 0, change)
 
 
+def approval_statement(change: bytes) -> Statement:
+    """Return the statement that an operator lodges to approve the change with the given digest."""
+    return Statement(APPROVAL_KIND, 0, 0, change)
+
+
 def request_statement(change: bytes) -> Statement:
     """Return the statement by which a member confirms that its application requested this change."""
     return Statement(REQUEST_KIND, 0, 0, change)
@@ -126,6 +134,11 @@ class ChangeRequest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     def is_from_application(self) -> bool:
         """Whether the members signed the change on behalf of the application."""
         return self.authorization.statement.kind == REQUEST_KIND
+
+    @property
+    def is_from_approvals(self) -> bool:
+        """Whether the log collected the operators' signatures."""
+        return self.authorization.statement.kind == APPROVAL_KIND
 
 
 def config_after(config: EpochConfig, spec: EngineSpec, options: Any) -> EpochConfig:

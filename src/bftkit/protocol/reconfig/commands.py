@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from bftkit.core.authority import Authorities
-from bftkit.core.bounds import Digest, Number, PublicKey
+from bftkit.core.bounds import Digest, Number, PublicKey, Signature
 from bftkit.core.certificate import QuorumCertificate, certificate_problem
 from bftkit.core.checkpoint import ROOT_KIND
 from bftkit.core.epoch import EpochConfig, Genesis, Limits
@@ -21,10 +21,20 @@ from bftkit.core.membership import Names
 from bftkit.core.quorum import Quorum
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.core.votes import Evidence
+from bftkit.protocol.reconfig.approvals import (
+    LODGE_KIND,
+    MAX_APPROVALS,
+    SHOWN_OPTIONS_BYTES,
+    Approval,
+    Approvals,
+    approval_of,
+    signatures_for,
+)
 from bftkit.protocol.reconfig.change import (
     REQUEST_KIND,
     Change,
     ChangeRequest,
+    approval_statement,
     authorization_problem,
     authorizing_keys,
     cancel_statement,
@@ -73,6 +83,38 @@ class ProposeChange(ControlCommand, frozen=True, tag="prepare"):
     request: ChangeRequest
 
 
+class ApproveChange(ControlCommand, frozen=True, tag="approve"):
+    """Command that replaces one operator's approval, and opens the change if enough operators now approve it."""
+
+    operator: Number
+    """Index of the operator's key in the epoch's configuration."""
+    number: Number
+    """The command takes effect only if this is higher than in the operator's previous command."""
+    change: Change | None
+    """The approved change, or None to withdraw the approval."""
+    # `ChangeStateMachine` does not know the configuration, so the command repeats two of its values.
+    threshold: Number
+    operators: Number
+    """Number of operators in the epoch."""
+    change_signature: Signature = b""
+    """Signature of the `approval_statement`, which becomes part of the epoch transition."""
+    signature: Signature = b""
+    """Signature of `statement`."""
+
+    def statement(self) -> Statement:
+        """Return the statement that binds the operator's decision to the command's number."""
+        return Statement(LODGE_KIND, self.number, 0, b"" if self.change is None else self.change.digest())
+
+    def approval(self) -> Approval:
+        """Return the entry that the state keeps for this command."""
+        if (change := self.change) is None:
+            return Approval(self.operator, self.number)
+        config = change.config
+        options = config.options if len(config.options) <= SHOWN_OPTIONS_BYTES else b""
+        shown = config.engine, options, config.application_version, change.allow_missing
+        return Approval(self.operator, self.number, change.digest(), self.change_signature, *shown)
+
+
 class CommitChange(ControlCommand, frozen=True, tag="seal"):
     """Command that ends the epoch, with proof that the required members are ready.
 
@@ -102,7 +144,7 @@ class ReportEvidence(ControlCommand, frozen=True, tag="evidence"):
     evidence: Evidence
 
 
-AnyControl = ProposeChange | CommitChange | CancelChange | ReportEvidence
+AnyControl = ProposeChange | ApproveChange | CommitChange | CancelChange | ReportEvidence
 """Union of all control command types."""
 
 _decoder: msgspec.msgpack.Decoder[tuple[AnyControl]] = msgspec.msgpack.Decoder(tuple[AnyControl])
@@ -180,6 +222,18 @@ def evidence_problem(evidence: Evidence, engine_kinds: Collection[str]) -> str |
     return None
 
 
+def approval_problem(config: EpochConfig, command: ApproveChange) -> str | None:
+    """Return why an approval is invalid, or None. The caller must still check its change and its signatures."""
+    operators = config.operators
+    if (command.threshold, command.operators) != (operators.threshold, len(operators.keys)):
+        return "the approval is for another set of operators"
+    if command.operator >= len(operators.keys):
+        return "the approval is not from an operator"
+    if command.number > MAX_APPROVALS + (command.change is None):
+        return f"this operator has changed its approval {MAX_APPROVALS} times in this epoch: use `--out FILE` instead"
+    return None
+
+
 def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
     """Return why a command must not be ordered in this epoch, or None.
 
@@ -191,6 +245,9 @@ def control_problem(genesis: Genesis, command: AnyControl) -> str | None:
             return change_problem(genesis, request.change) or authorization_problem(
                 config, request.change.statement(), request.authorization
             )
+        case ApproveChange(change=approved):
+            problem = approval_problem(config, command)
+            return problem or (None if approved is None else change_problem(genesis, approved))
         case CancelChange(_, change, authorization):
             return authorization_problem(config, cancel_statement(change), authorization)
         case ReportEvidence(_, public_key, evidence):
@@ -219,6 +276,11 @@ def control_claims(genesis: Genesis, command: AnyControl) -> Iterator[KeySignatu
         case ReportEvidence(_, public_key, evidence):
             for _, statement, signature in evidence.claims():
                 yield KeySignature(public_key, statement_bytes(domain, statement), signature)
+        case ApproveChange(_, operator, _, approved):
+            yield KeySignature(operators[operator], statement_bytes(domain, command.statement()), command.signature)
+            if approved is not None:
+                content = statement_bytes(domain, approval_statement(approved.digest()))
+                yield KeySignature(operators[operator], content, command.change_signature)
         case CancelChange(_, _, authorization):
             yield from certificate_claims(domain, authorization, operators)
         case CommitChange(_, change, ready):
@@ -231,7 +293,7 @@ class OpenChange(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
     request: ChangeRequest
     prepared_at: Number
-    """Height of the `ProposeChange` command that opened the change."""
+    """Height of the command that opened the change."""
     ends_at: Number = 0
     """Last height of the epoch, or 0 until the `CommitChange` command is ordered."""
 
@@ -270,6 +332,8 @@ class ChangeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
     Forgetting such a change would let any client replay it. A false positive only requires a new request.
     """
+    approvals: Approvals = ()
+    """The latest approval of each operator that has lodged one in this epoch."""
 
     def is_closed(self, change: bytes) -> bool:
         """Return whether the change with this digest can no longer be proposed."""
@@ -316,6 +380,9 @@ class ChangeStateMachine:
     The first `ProposeChange` wins. A change proposed while another is pending is closed immediately. Its operators are
     told that it was rejected, so no member may be able to replay it later. As an exception, the operators' change
     displaces the application's, because clients could otherwise block the operators with changes that never complete.
+
+    An `ApproveChange` that completes the threshold opens its change in the same way. Such a change is pending only for
+    as long as enough operators approve it.
 
     The first `CommitChange` for the pending change ends the epoch, at the height in `Change.at` or at the command's own
     height, whichever is later. No replica acts on the change before that height, so it can be cancelled until then.
@@ -371,6 +438,8 @@ class ChangeStateMachine:
                 elif not self.is_closed(change.digest()) and height < change.expires:
                     self._close(height)
                     self.state = msgspec.structs.replace(self.state, open=OpenChange(request, height))
+            case ApproveChange():
+                self._approve(height, command)
             case CancelChange(_, digest, _):
                 if state.open is not None and state.open.change.digest() == digest:
                     self._close(height)
@@ -388,6 +457,22 @@ class ChangeStateMachine:
             case ReportEvidence():
                 return  # it concerns the application alone
 
+    def _approve(self, height: int, command: ApproveChange) -> None:
+        if self.is_redundant(height, command):
+            return
+        pending, change = self.state.open, command.change
+        approvals = (*(each for each in self.state.approvals if each.operator != command.operator), command.approval())
+        if pending is not None and pending.request.is_from_approvals:
+            # The change is not ruled out, because one operator could then block it by approving and withdrawing.
+            is_approved = len(signatures_for(approvals, pending.change.digest())) >= command.threshold
+            pending = pending if is_approved else None
+        self.state = msgspec.structs.replace(self.state, open=pending, approvals=approvals)
+        if change is None or (pending is not None and not pending.request.is_from_application):
+            return
+        if len(signatures := signatures_for(approvals, change.digest())) >= command.threshold:
+            certificate = QuorumCertificate.of(approval_statement(change.digest()), signatures, command.operators)
+            self._apply(height, ProposeChange(command.epoch, ChangeRequest(change, certificate)))
+
     def _close(self, height: int) -> None:
         change = self.state.open
         if change is None:
@@ -400,7 +485,9 @@ class ChangeStateMachine:
         return self.state.is_closed(change)
 
     def is_redundant(self, height: int, command: AnyControl) -> bool:
-        """Return whether a command repeats a proposal or a cancellation that can have no effect after `height`."""
+        """Return whether an operator's command is a repetition that can have no effect after `height`."""
+        if isinstance(command, ApproveChange):
+            return command.number <= approval_of(self.state.approvals, command.operator).number
         if isinstance(command, ProposeChange):
             change = command.request.change
             is_pending = self.open is not None and self.open.change == change

@@ -24,6 +24,7 @@ from bftkit.core.quorum import FaultModel, Quorum
 from bftkit.core.statement import Statement, statement_bytes
 from bftkit.protocol.reconfig.change import (
     ChangeRequest,
+    approval_statement,
     authorization_problem,
     authorizing_keys,
     change_problem,
@@ -171,8 +172,10 @@ def link_problem(genesis: Genesis, link: EpochTransition) -> str | None:
     start = link.start
     if start.position <= genesis.start.position or start.height <= genesis.start.height:
         return "the link ends the epoch before anything was ordered in it"
+    # Only a transition accepts lodged signatures. In a proposal, they could include one that has been withdrawn.
+    statement = approval_statement(change.digest()) if link.request.is_from_approvals else change.statement()
     problem = change_problem(genesis, change) or authorization_problem(
-        genesis.config, change.statement(), link.request.authorization
+        genesis.config, statement, link.request.authorization
     )
     return problem or _signers_problem(genesis, link)
 

@@ -78,7 +78,10 @@ PERMISSIONS = (
     Permission("look up a transaction", _CLIENTS, ("FindTransaction",)),
     Permission("read blocks and proofs", _READERS, ("GetBlocks", "GetBodies", "ProveBatch", "ProveRow")),
     Permission(
-        "deliver a signed reconfiguration", _ANY_ORGANIZATION, ("SubmitChange",), "the signatures of enough operators"
+        "deliver a signed reconfiguration",
+        _ANY_ORGANIZATION,
+        ("SubmitChange",),
+        "the signatures of enough operators, or of one operator for its own approval",
     ),
     Permission(
         "fetch a backup, or compact",

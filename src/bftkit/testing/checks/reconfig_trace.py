@@ -5,7 +5,14 @@ from typing import Any
 from bftkit.core.ids import ReplicaIndex
 from bftkit.core.quorum import FaultModel
 from bftkit.core.statement import Statement
-from bftkit.protocol.reconfig.commands import READY_KIND, CancelChange, CommitChange, ProposeChange, ReportEvidence
+from bftkit.protocol.reconfig.commands import (
+    READY_KIND,
+    ApproveChange,
+    CancelChange,
+    CommitChange,
+    ProposeChange,
+    ReportEvidence,
+)
 from bftkit.protocol.reconfig.epoch_chain import HANDOFF_KIND, EpochTransition
 from bftkit.replication.replica.outputs import Execute
 from bftkit.replication.replica.replica import Replica
@@ -51,7 +58,7 @@ class ChangeTrace:
         for height, ref in enumerate(execute.refs, execute.first_height):
             if ref.control and height not in self.log and member in self._nodes:
                 command = self._nodes[member].replica.bodies.commands.get(ref.digest)
-                if command is not None and not isinstance(command, ReportEvidence):
+                if command is not None and not isinstance(command, ReportEvidence | ApproveChange):
                     self.log[height] = _command(height, command)
 
     def signs(self, member: ReplicaIndex, statement: Statement, epoch: int) -> None:

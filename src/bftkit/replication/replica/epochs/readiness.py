@@ -17,6 +17,7 @@ from bftkit.core.ids import ReplicaIndex
 from bftkit.protocol.reconfig.change import handoff_signers
 from bftkit.protocol.reconfig.commands import (
     AnyControl,
+    ApproveChange,
     CancelChange,
     ChangeStateMachine,
     CommitChange,
@@ -232,6 +233,8 @@ def _subject(command: AnyControl) -> object:
     """Identify an operator's command regardless of its signatures, of which each signer can make many variants."""
     if isinstance(command, ProposeChange):
         return command.request.change.statement()
+    if isinstance(command, ApproveChange):
+        return command.operator  # one batch at a time, so that an operator cannot fill the slots of the others
     return command.change if isinstance(command, CancelChange) else command
 
 
