@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import errno
 import resource
+import sqlite3
 import sys
+import warnings
+import zoneinfo
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from decimal import Decimal, getcontext, localcontext
+from functools import partial
 from typing import Any
 
 import pytest
@@ -130,6 +135,8 @@ def test_a_result_that_is_not_bytes_is_a_type_error(kind, wrong):
         MemoryError(),
         OSError(errno.ENOSPC, "no space"),
         FileNotFoundError(errno.ENOENT, "gone"),
+        ModuleNotFoundError("numpy"),
+        SystemError(),
         SystemExit(3),
         KeyboardInterrupt(),
         ExceptionGroup("deep", [KeyError(), ExceptionGroup("inner", [MemoryError()])]),
@@ -140,6 +147,77 @@ def test_an_exception_that_may_concern_one_machine_alone_stops_the_node(kind, er
     with pytest.raises(ApplicationError, match=rf'at command {HEIGHT}/1\. .* add "{HEIGHT}/1" to skip') as raised:
         run(kind(bad=raising(error)), b"a", b"bad")
     assert raised.value.__cause__ is error
+
+
+def rejecting(effect: Callable[[], Any]) -> Callable[[], Any]:
+    def wrapped() -> Any:
+        try:
+            return effect()
+        except BaseException:
+            raise Rejected("invalid") from None
+
+    return wrapped
+
+
+def test_a_fault_of_the_machine_stops_the_node_even_if_it_is_wrapped():
+    caused = ValueError()
+    caused.__cause__ = OSError(errno.EIO, "disk")
+    for effect in (rejecting(rejecting(raising(MemoryError()))), raising(caused)):
+        with pytest.raises(ApplicationError):
+            run(Single(bad=effect), b"bad")
+
+
+def test_other_chains_of_exceptions_are_results():
+    cyclic = KeyError()
+    cyclic.__cause__ = cyclic
+    try:
+        raise OSError(errno.EIO, "the surrounding program handles this")
+    except OSError:
+        results = run(Single(a=raising(cyclic), b=rejecting(sys.exit)), b"a", b"b")
+    assert [each.exception for each in results] == ["KeyError", "Rejected"]
+
+
+def test_a_warning_stops_the_node_only_if_a_filter_raises_it():
+    with warnings.catch_warnings():
+        warnings.resetwarnings()
+        assert run(Single(bad=raising(UserWarning())), b"bad")[0].exception == "UserWarning"
+        warnings.simplefilter("error")
+        with pytest.raises(ApplicationError):
+            run(Single(bad=partial(warnings.warn, "old")), b"bad")
+
+
+def test_sqlite_stops_the_node_only_for_its_storage():
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("PRAGMA max_page_count = 1")
+        assert run(Single(bad=partial(database.execute, "nonsense")), b"bad")[0].exception == "OperationalError"
+        with pytest.raises(ApplicationError, match="full"):
+            run(Single(bad=partial(database.execute, "CREATE TABLE t (a)")), b"bad")
+
+
+def test_every_invalid_zone_name_has_the_same_result():
+    for name in ("Europe", "x" * 300, "No/Where", "", "a/" * 400 + "b", "../x", "zone.tab", "UTC/x", "__init__/x"):
+        look_up = partial(zoneinfo.ZoneInfo, name)
+        results = run(Single(bare=look_up, caught=rejecting(look_up)), b"bare", b"caught")
+        assert [each.exception for each in results] == ["ZoneInfoNotFoundError", "Rejected"]
+
+
+def test_a_machine_without_time_zones_stops(monkeypatch):
+    monkeypatch.setitem(sys.modules, "tzdata.zoneinfo", None)
+    zoneinfo.reset_tzpath([])
+    try:
+        with pytest.raises(ApplicationError):
+            run(Single(bad=partial(zoneinfo.ZoneInfo.no_cache, "Japan")), b"bad")
+    finally:
+        zoneinfo.reset_tzpath()
+
+
+def test_a_changed_limit_on_the_digits_of_integers_is_refused():
+    sys.set_int_max_str_digits(0)
+    try:
+        with pytest.raises(ConfigurationError, match="int_max_str_digits"):
+            require_machine(Counter())
+    finally:
+        sys.set_int_max_str_digits(sys.int_info.default_max_str_digits)
 
 
 # --- apply_batch -----------------------------------------------------------------------------------------------------

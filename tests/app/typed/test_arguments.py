@@ -102,7 +102,7 @@ VALUES: dict[Any, st.SearchStrategy[Any]] = {
     int: INTEGERS,
     Annotated[int, msgspec.Meta(ge=0)]: INTEGERS.map(abs),
     float: st.floats(allow_nan=False),
-    Decimal: st.decimals(allow_nan=False),
+    Decimal: st.builds("{}e{}".format, st.integers(-(10**50), 10**50), st.integers(-100, 49)).map(Decimal),
     str: TEXTS,
     str | None: st.none() | TEXTS,
     int | None: st.none() | INTEGERS,

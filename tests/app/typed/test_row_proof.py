@@ -255,6 +255,9 @@ async def test_a_key_from_the_command_line_proves_the_row_of_an_equal_key(tmp_pa
     async with Cluster.in_memory(1, Exchange, engine="raft") as cluster:
         await cluster.within(PATIENCE_S).call(Exchange.place, offer)
         (await cluster.prove(Exchange.offers, key, timeout=PATIENCE_S)).save(tmp_path / "proof")
+        huge = await cluster.prove(Exchange.offers, (Side.BUY, Decimal("1e999999999"), *offer[2:]), timeout=PATIENCE_S)
+    with pytest.raises(NotProved, match="malformed"):
+        RowProof.decode(huge.encode(), Exchange.offers)
     typed, plain = RowProof.load(tmp_path / "proof", Exchange.offers), RowProof.load(tmp_path / "proof")
     assert (typed.key, typed.verify(cluster.genesis), plain.verify(cluster.genesis)) == (offer, 1, 1)
     assert as_plain(typed.key) == as_plain(plain.key) == ["buy", "1.5", "2030-01-02", "2030-01-01T00:00:00Z"]

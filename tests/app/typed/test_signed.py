@@ -274,7 +274,7 @@ def test_the_digit_limit_of_the_interpreter_does_not_matter():
     expected, limit = Member().run(data), sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(640)
     try:
-        assert Member().run(data) == expected == ["EXECUTED"]
+        assert Member().run(data) == expected == ["invalid arguments"]
     finally:
         sys.set_int_max_str_digits(limit)
 

@@ -6,7 +6,8 @@ from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.app.execution.user_code import CommandRunner
 from bftkit.core.batch import CommittedBatch
 from bftkit.errors import ApplicationError
-from tests.app.typed import test_nesting
+from tests.app.execution import test_user_code
+from tests.app.typed import test_extreme_values, test_nesting
 from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
 
 
@@ -95,6 +96,30 @@ MUTANTS = (
         "bftkit.app.typed.values:ValueCodec.encode",
         rewriting("not self._may_nest and", "False and"),
         fails(test_nesting.test_a_value_that_a_command_nests_too_deeply_fails_alike_at_every_depth, "result", None),
+    ),
+    Mutant(
+        "user code: a decimal has any exponent",
+        "No argument makes a command exhaust the memory by formatting it.",
+        "bftkit.app.typed.values:require_bounded_decimals",
+        lambda original: lambda value: None,
+        fails(
+            test_extreme_values.test_every_entrance_refuses_an_unbounded_decimal_before_application_code_sees_it,
+            "1e-101",
+        ),
+    ),
+    Mutant(
+        "user code: a wrapped fault of the machine is a result",
+        "A replica without memory stops, even if the command raises another exception instead.",
+        "bftkit.app.execution.user_code:is_local",
+        rewriting("(*inner, *earlier)", "inner"),
+        fails(test_user_code.test_a_fault_of_the_machine_stops_the_node_even_if_it_is_wrapped),
+    ),
+    Mutant(
+        "user code: an unknown zone is a fault of the machine",
+        "The name of a time zone cannot stop a member.",
+        "bftkit.app.execution.user_code:_is_unknown_zone",
+        lambda original: lambda error: False,
+        fails(test_user_code.test_every_invalid_zone_name_has_the_same_result),
     ),
 )
 """All of them."""

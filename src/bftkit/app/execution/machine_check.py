@@ -22,6 +22,11 @@ def require_machine(machine: Any) -> None:
             f"recursion limit too high: sys.getrecursionlimit() is {sys.getrecursionlimit():,}; it must be at most "
             f"{HIGHEST_LIMIT:,}, so that commands have the same stack space on all members"
         )
+    if sys.get_int_max_str_digits() != sys.int_info.default_max_str_digits:
+        raise ConfigurationError(
+            f"sys.get_int_max_str_digits() is {sys.get_int_max_str_digits():,}; it must have its default value, so "
+            "that `int` and `str` fail for the same numbers on all members"
+        )
     name = type(machine).__name__
     missing = [method for method in _REQUIRED if not callable(getattr(machine, method, None))]
     if missing:

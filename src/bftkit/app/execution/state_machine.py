@@ -60,9 +60,8 @@ class StateMachine(Protocol):
         `max_result_bytes` becomes a `CommandFailed` of kind "ResultTooLarge". State changes are not rolled back in any
         of these cases.
 
-        The node stops only on exceptions that may be specific to this machine: `MemoryError`, an `OSError` with `errno`
-        set, and anything that is not an `Exception`, such as `SystemExit`. Raise such an `OSError` if your own database
-        fails.
+        The node stops only on exceptions that may be specific to this machine, such as `MemoryError`, `ImportError`,
+        `SystemExit` and an `OSError` with `errno` set. Raise such an `OSError` if your own database fails.
 
         Args:
             command: The bytes that the client submitted.

@@ -7,12 +7,14 @@ exhaustion, disk failure or process exit.
 
 import errno
 import sys
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
 from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext, setcontext
 from functools import partial
+from traceback import walk_stack, walk_tb
 from typing import Any, ParamSpec, TypeVar
 
 import msgspec
@@ -79,6 +81,9 @@ _DECIMALS = Context(
     traps=[DivisionByZero, Overflow, InvalidOperation],
 )
 """Python's default decimal context, pinned because the embedding program may have changed it."""
+
+_INVALID_PATH = errno.EINVAL, errno.EISDIR, errno.ENAMETOOLONG, errno.ENOTDIR
+_SQLITE_FAULTS = "BUSY", "CANTOPEN", "CORRUPT", "FULL", "IOERR", "NOTADB", "READONLY"
 
 _NO_GROUP = nullcontext()
 _LABEL_BYTES = len(TRANSACTION_LABEL)
@@ -453,23 +458,61 @@ def _within_limit(result: Result, limits: Limits) -> Result:
 
 
 def is_local(error: BaseException) -> bool:
-    """Return whether an exception may be specific to this machine, in which case the node must stop."""
-    errors = [error]
+    """Return whether an exception, or one that led to it, may be specific to this machine, so that the node must stop.
+
+    See decision 0141.
+    """
+    errors, seen = [error], {id(error)}
     for each in errors:  # iterative, because recursion could overflow at different depths on different replicas
-        if isinstance(each, BaseExceptionGroup):
-            errors += each.exceptions
-        elif (
-            isinstance(each, MemoryError)
-            or not isinstance(each, Exception)
-            # `datetime.fromtimestamp` reports a large argument as EOVERFLOW, on every machine.
-            or (isinstance(each, OSError) and each.errno not in (None, errno.EOVERFLOW))
-        ):
+        if _is_unknown_zone(each):
+            continue
+        if _concerns_machine(each):
             return True
+        earlier = [each.__cause__]
+        # The program around the node may be handling an exception of its own, further up the stack.
+        if (handled := each.__context__) is not None and (trace := handled.__traceback__) is not None:
+            is_outside = any(frame is trace.tb_frame for frame, _ in walk_stack(sys._getframe()))
+            earlier += [] if is_outside else [handled]
+        inner = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        for other in (*inner, *earlier):
+            # An exit that the application has handled is control flow, as in `argparse`.
+            if other is not None and not isinstance(other, SystemExit | GeneratorExit) and id(other) not in seen:
+                seen.add(id(other))
+                errors.append(other)
     return False
+
+
+def _concerns_machine(error: BaseException) -> bool:
+    if isinstance(error, OSError):
+        # `datetime.fromtimestamp` reports a large argument as EOVERFLOW, on every machine.
+        return error.errno not in (None, errno.EOVERFLOW)
+    if isinstance(error, Warning):
+        return any(action == "error" and isinstance(error, kind) for action, _, kind, *_ in warnings.filters)
+    if type(error).__module__ == "sqlite3":
+        return getattr(error, "sqlite_errorname", "").removeprefix("SQLITE_").startswith(_SQLITE_FAULTS)
+    return isinstance(error, MemoryError | ImportError | SystemError) or not isinstance(error, Exception)
+
+
+def _is_unknown_zone(error: BaseException) -> bool:
+    """Return whether `ZoneInfo` raised an exception because its argument does not name a time zone.
+
+    The name becomes a path and a module name, so the exception's type depends on how the zones are installed.
+    """
+    if not any(frame.f_globals.get("__package__") == "zoneinfo" for frame, _ in walk_tb(error.__traceback__)):
+        return False
+    if _concerns_machine(error) and getattr(error, "errno", None) not in _INVALID_PATH:
+        return False
+    try:
+        sys.modules["zoneinfo"].ZoneInfo.no_cache("UTC")
+    except (KeyError, OSError):  # this machine has no zones at all, so the name may be valid
+        return False
+    return True
 
 
 def failure_of(error: BaseException) -> CommandFailure:
     """Convert an exception into a result that is identical on every replica."""
+    if _is_unknown_zone(error):
+        error = sys.modules["zoneinfo"].ZoneInfoNotFoundError()
     # Omit the message, which may contain a memory address or depend on set order.
     if type(error) is Rejected and str(error.code).startswith(LIBRARY_CODES):
         return CommandFailure("", "", parameters_of(error.code), parameters_of(*error.parameters[:MAX_PARAMETERS]))

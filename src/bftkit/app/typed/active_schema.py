@@ -33,7 +33,7 @@ from bftkit.app.typed.schema import (
 from bftkit.app.typed.shapes import Shape, normalized, wire_type, with_decimals_as_text
 from bftkit.app.typed.table import indexes_in
 from bftkit.app.typed.transaction import ObjectState
-from bftkit.app.typed.values import ValueCodec, refuse_decimal_nan
+from bftkit.app.typed.values import ValueCodec, require_bounded_decimals
 from bftkit.core.ids import DECODE_ERRORS, canonical
 from bftkit.errors import ConfigurationError, Rejected, StorageError
 from bftkit.protocol.reconfig.change import MAX_SCHEMA_BYTES
@@ -91,7 +91,7 @@ class Calls:
                 wire = self._after_scan[procedure](data)
             if procedure.has_decimals:
                 self._require_ascii_decimals[procedure](data)
-                refuse_decimal_nan(wire)
+                require_bounded_decimals(wire)
             # Decode the normalized form: classes differ in how they treat a missing tag or a duplicate name.
             return procedure, procedure.decode(dump(wire) if procedure.has_maps else data)
         except Exception as error:

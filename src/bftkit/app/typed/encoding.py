@@ -20,6 +20,12 @@ MAX_ARGUMENT_BITS = 256
 The limit exists because arithmetic on longer integers could stall all members.
 """
 
+MAX_DECIMAL_DIGITS = 100
+"""Maximum number of digits on each side of the point in a `Decimal` argument.
+
+Formatting, rounding or converting a decimal takes time and memory for every digit that its exponent implies.
+"""
+
 MAX_COLLIDING_KEYS = 256
 """Maximum number of collision-prone keys, such as UUIDs and tuples, in a dictionary argument.
 

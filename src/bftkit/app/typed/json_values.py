@@ -12,7 +12,7 @@ import reprlib
 from binascii import unhexlify
 from collections.abc import Mapping
 from contextlib import suppress
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from typing import Any, NoReturn
 
 import msgspec
@@ -20,7 +20,7 @@ import msgspec
 from bftkit.app.typed.encoding import MAX_COLLIDING_KEYS, TOO_MANY_KEYS, decoder_for, dump
 from bftkit.app.typed.procedures import Procedure
 from bftkit.app.typed.shapes import ANY, Shape, rename, wire_type
-from bftkit.app.typed.values import BELOW_A_MICROSECOND, Layout, with_defaults
+from bftkit.app.typed.values import BELOW_A_MICROSECOND, Layout, require_bounded_decimals, with_defaults
 
 LARGEST_SAFE_INTEGER = (1 << 53) - 1
 INTEGER_PATTERN = "^-?(0|[1-9][0-9]*)$"
@@ -151,11 +151,19 @@ def value_from_json(value: Any, layout: Layout) -> Any:
     return with_defaults(layout.decode(dump(_plain(value, layout.shape, "$"))))
 
 
+def _require_bounded_decimal(value: Any, shape: Shape) -> None:
+    """Check the limits of a decimal before the `__post_init__` of an enclosing object can compute with it."""
+    if type(value) in (str, int, Decimal) and any(each.kind == "Decimal" for each in shape.alternatives):
+        with suppress(InvalidOperation):  # the decoder names the malformed value
+            require_bounded_decimals(Decimal(value))
+
+
 def _plain(value: Any, shape: Shape, path: str) -> Any:
     """Convert a JSON value to msgpack types.
 
     Values of the wrong type are left for the decoder to reject.
     """
+    _require_bounded_decimal(value, shape)
     if isinstance(value, list):
         own = shape.alternative_for(value) or ANY
         shapes = own.item_shapes(len(value))

@@ -26,7 +26,7 @@ from bftkit.app.typed.values import (
     class_attributes,
     encoding_problem,
     equality_is_whole,
-    refuse_decimal_nan,
+    require_bounded_decimals,
     require_bounded_flags,
     require_encodable,
     require_unchanged,
@@ -397,7 +397,7 @@ class Procedure:
                 data = without_defaults(self.name, self.layout.decode_wire(data), self._defaults)
             arrived = msgspec.structs.astuple(self.decode(data))
             if self.has_decimals:
-                refuse_decimal_nan(arrived)
+                require_bounded_decimals(arrived)
             if not self._equality_is_whole or arrived != arguments:
                 require_unchanged(arguments, arrived)
         except (msgspec.MsgspecError, ArithmeticError, RecursionError, TypeError, UnicodeError) as error:

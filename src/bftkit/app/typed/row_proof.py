@@ -19,6 +19,7 @@ from bftkit.app.typed.keys import decode_key, encode_key
 from bftkit.app.typed.replicated import StateField
 from bftkit.app.typed.schema import FieldSchema, decode_field_schema, field_differences, schema_row_of
 from bftkit.app.typed.table import Table
+from bftkit.app.typed.values import require_bounded_decimals
 from bftkit.core.bounds import Payload
 from bftkit.core.checkpoint import CheckpointCertificate
 from bftkit.core.epoch import Genesis
@@ -379,4 +380,5 @@ def _decode_evidence(data: bytes) -> RowEvidence:
     table, key = decode_key(evidence.row)
     if key is None or encode_key(table, key) != evidence.row:
         raise ValueError("malformed row key: its encoding is not canonical")
+    require_bounded_decimals(key)  # a client can prove the absence of any key
     return evidence

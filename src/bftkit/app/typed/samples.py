@@ -36,7 +36,6 @@ _SIMPLE: dict[type[types.Type], Callable[[Random], Any]] = {
     types.BoolType: lambda random: random.random() < 0.5,
     types.BytesType: lambda random: random.randbytes(random.randrange(4)),
     types.DateType: lambda random: date(2026, random.randint(1, 12), random.randint(1, 28)),
-    types.DateTimeType: lambda random: datetime(2026, 1, random.randint(1, 28), random.randrange(24), tzinfo=UTC),
     types.DecimalType: lambda random: Decimal(random.randint(-300, 2_000)) / 100,
     types.FloatType: lambda random: random.choice((random.randint(-3, 20) / 4, 0.1, 1e300)),
     types.StrType: lambda random: random.choice(NAMES),
@@ -54,6 +53,10 @@ def random_value(kind: types.Type, random: Random) -> Any:
     match kind:
         case types.Metadata():
             return random_value(kind.type, random)
+        case types.DateTimeType():
+            # Converting a naive time consults the machine's time zone, which `check-app` must get to see.
+            is_aware = random.random() < 0.75 if kind.tz is None else kind.tz
+            return datetime(2026, 1, random.randint(1, 28), random.randrange(24), tzinfo=UTC if is_aware else None)
         case types.IntType():
             value = random.choice((random.randint(-3, 20), random.randint(0, 5), random.randint(-(1 << 63), 1 << 62)))
             return max(kind.ge or value, min(kind.le or value, value))

@@ -21,6 +21,7 @@ from msgspec import inspect as types
 
 from bftkit.app.execution.user_code import is_local
 from bftkit.app.typed.encoding import (
+    MAX_DECIMAL_DIGITS,
     MAX_DEPTH,
     decode_plain,
     decoder_for,
@@ -284,16 +285,16 @@ def _is_same(one: Any, other: Any) -> bool:
     return repr(one) == repr(other) or bool(one == other)  # NaN equals nothing
 
 
-def refuse_decimal_nan(value: Any) -> None:
-    """Raise TypeError if a value contains a Decimal NaN.
-
-    NaNs are unsafe because comparing them can raise, and because they allow duplicate dictionary keys.
-    """
-    if isinstance(value, Decimal) and value.is_nan():
-        raise TypeError("a Decimal argument cannot be NaN")
+def require_bounded_decimals(value: Any) -> None:
+    """Raise TypeError if a value contains a Decimal that is not finite or exceeds `MAX_DECIMAL_DIGITS`."""
+    if isinstance(value, Decimal):
+        if not isinstance(exponent := value.as_tuple().exponent, int):
+            raise TypeError("a Decimal argument cannot be NaN or infinite")
+        if exponent < -MAX_DECIMAL_DIGITS or value.adjusted() >= MAX_DECIMAL_DIGITS:
+            raise TypeError(f"a Decimal argument has at most {MAX_DECIMAL_DIGITS} digits on each side of the point")
     for item in contents_of(value):
         if type(item) not in _SIMPLE:
-            refuse_decimal_nan(item)
+            require_bounded_decimals(item)
 
 
 def equality_is_whole(annotation: Any) -> bool:
