@@ -7,7 +7,7 @@ from bftkit.app.execution.user_code import CommandRunner
 from bftkit.core.batch import CommittedBatch
 from bftkit.errors import ApplicationError
 from tests.app.execution import test_user_code
-from tests.app.typed import test_extreme_values, test_nesting
+from tests.app.typed import test_extreme_values, test_nesting, test_outside_state
 from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
 
 
@@ -120,6 +120,13 @@ MUTANTS = (
         "bftkit.app.execution.user_code:_is_unknown_zone",
         lambda original: lambda error: False,
         fails(test_user_code.test_every_invalid_zone_name_has_the_same_result),
+    ),
+    Mutant(
+        "user code: commands share their context",
+        "Nothing that one call sets reaches another.",
+        "bftkit.app.execution.user_code:CommandRunner._run_each",
+        rewriting("decimals.copy()", "(decimals := decimals if results else decimals.copy())"),
+        fails(test_outside_state.test_the_calls_of_one_request_do_not_share_their_context),
     ),
 )
 """All of them."""

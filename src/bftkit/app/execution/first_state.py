@@ -2,6 +2,7 @@
 
 from bftkit.app.execution.context import CommandContext
 from bftkit.app.execution.governing import in_group
+from bftkit.app.execution.hooks import hooks_of
 from bftkit.app.execution.state_machine import StateMachine, application_name, schema_of
 from bftkit.app.execution.user_code import call_in, shown
 from bftkit.core.checkpoint import EMPTY_CHECKPOINT
@@ -48,7 +49,7 @@ def run_genesis(
         return
     try:
         with in_group(governed):
-            call_in(CommandContext(None, version, limits), hook, values)
+            call_in(CommandContext(None, version, limits), hooks_of(machine).decimal_context, hook, values)
     except ConfigurationError:
         raise
     except (Exception, SystemExit) as error:

@@ -5,10 +5,12 @@ Due timers run before the commands, and end-of-block hooks run after them.
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
+from decimal import Context
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from bftkit.app.execution.blocks import milliseconds_of
+from bftkit.app.execution.decimals import DEFAULT_DECIMALS
 from bftkit.app.execution.governing import GroupView
 
 AT_ONCE = 0
@@ -34,6 +36,11 @@ class BlockHooks(Protocol):
     @property
     def timers(self) -> object:
         """The timer table used by `schedule`, or None if the application is not typed."""
+        ...
+
+    @property
+    def decimal_context(self) -> Context:
+        """The decimal context of which each call gets a copy."""
         ...
 
     @property
@@ -67,6 +74,11 @@ class BlockHooks(Protocol):
         ...
 
 
+def hooks_of(machine: Any) -> BlockHooks:
+    """Return the hooks of a typed or byte-level state machine."""
+    return getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
+
+
 def group_hooks(hooks: BlockHooks, group: GroupView) -> Iterator[Hook]:
     """Yield the `on_change` and `on_evidence` calls, which run first in a block."""
     for outcome in group.outcomes:
@@ -79,6 +91,7 @@ class BytesHooks:
     """The optional methods `next_due`, `on_time`, `end_of_block`, `on_change` and `on_evidence` of a `StateMachine`."""
 
     timers: object = None
+    decimal_context: Context = DEFAULT_DECIMALS
 
     def __init__(self, machine: Any) -> None:
         self._machine = machine

@@ -11,8 +11,8 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
-from contextvars import copy_context
-from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow, localcontext, setcontext
+from contextvars import Context as Variables, copy_context
+from decimal import Context, setcontext
 from functools import partial
 from traceback import walk_stack, walk_tb
 from typing import Any, ParamSpec, TypeVar
@@ -23,7 +23,7 @@ from bftkit.app.execution.blocks import BlockHeader, block_limits, current_block
 from bftkit.app.execution.context import CommandContext, executing, set_context
 from bftkit.app.execution.events import BlockEvents, current_events
 from bftkit.app.execution.governing import GroupCalls, GroupView, in_group
-from bftkit.app.execution.hooks import BlockHooks, BytesHooks, Hook, group_hooks
+from bftkit.app.execution.hooks import BlockHooks, Hook, group_hooks, hooks_of
 from bftkit.app.execution.requests import CommandFailure, Result
 from bftkit.app.execution.sessions import RESULT_OVERHEAD_BYTES
 from bftkit.app.execution.state_machine import CHECK_METHODS, SCHEMA_QUERY, schema_of
@@ -69,18 +69,6 @@ WRAPPER_FRAMES = 20
 
 LOOP_FRAMES = 52
 """Upper bound on the stack frames between a node's event loop entry point and `at_fixed_depth`."""
-
-_DECIMALS = Context(
-    prec=28,
-    rounding=ROUND_HALF_EVEN,
-    Emin=-999_999,
-    Emax=999_999,
-    capitals=1,
-    clamp=0,
-    flags=[],
-    traps=[DivisionByZero, Overflow, InvalidOperation],
-)
-"""Python's default decimal context, pinned because the embedding program may have changed it."""
 
 _INVALID_PATH = errno.EINVAL, errno.EISDIR, errno.ENAMETOOLONG, errno.ENOTDIR
 _SQLITE_FAULTS = "BUSY", "CANTOPEN", "CORRUPT", "FULL", "IOERR", "NOTADB", "READONLY"
@@ -147,7 +135,7 @@ class CommandRunner:
         self._report = report
         self._progress: tuple[int, list[Result]] | None = None
         """The height of the batch being executed, and the results collected so far."""
-        self._hooks: BlockHooks = getattr(machine, "__bftkit_hooks__", None) or BytesHooks(machine)
+        self._hooks: BlockHooks = hooks_of(machine)
         self._config = config
         self.cluster_id = cluster_id
         self.takes_evidence: bool = bool(self._hooks.on_evidence)
@@ -235,7 +223,7 @@ class CommandRunner:
         self.group_calls = None if group is None else GroupCalls(group, header.height, header.time_ms)
         try:
             with _NO_GROUP if group is None else in_group(group.config, self):
-                # The block's context variables, including the decimal context, are discarded with this copy.
+                # The block's context variables are discarded with this copy.
                 copy_context().run(at_fixed_depth, partial(self._run, header, version, limits, runs), results)
         except StateFailure as failure:
             raise failure.error from None
@@ -258,12 +246,12 @@ class CommandRunner:
                 break
         for client, holder, commands, room in runs:
             set_context(CommandContext(client, version, limits, holder, self.cluster_id))
-            setcontext(_DECIMALS.copy())
             began = self.timer() if self.timer else 0
             if self._apply_batch is None:
                 self._run_each(commands, room, height, limits, results)
             else:
-                self._run_portions(self._apply_batch, commands, room, height, limits, results)
+                variables = isolated(hooks.decimal_context)
+                variables.run(self._run_portions, self._apply_batch, commands, room, height, limits, results)
             if self.timer:
                 self.spent_s[holder] += self.timer() - began
         hooks.after_commands()
@@ -279,8 +267,7 @@ class CommandRunner:
         set_context(CommandContext(hook.client, version, limits))
         self._hook, began = index, self.timer() if self.timer else 0
         try:
-            with localcontext(_DECIMALS):
-                hook.call()
+            isolated(self._hooks.decimal_context).run(hook.call)
         except BaseException as error:
             self.hook_failures.append((hook.name, self._failure(error, height, index)))
         finally:
@@ -292,6 +279,7 @@ class CommandRunner:
         self, commands: Sequence[bytes], room: int, height: int, limits: Limits, results: list[Result]
     ) -> None:
         apply, skip, longest = self._apply, self.skip, limits.max_result_bytes
+        decimals = self._hooks.decimal_context
         for command in commands:
             if room <= 0:
                 return
@@ -299,7 +287,9 @@ class CommandRunner:
                 result: Result = SKIPPED
             else:
                 try:
-                    result = apply(command)
+                    variables = copy_context()  # `isolated`, inlined for speed
+                    variables.run(setcontext, decimals.copy())
+                    result = variables.run(apply, command)
                     if type(result) is not bytes:
                         raise TypeError(f"apply() must return bytes, not {type(result).__name__}")
                 except BaseException as error:
@@ -401,15 +391,14 @@ class CommandRunner:
         # A query changes no state, so even an exception that concerns this machine alone need not stop the node.
         running, began = RunningQuery(), self.timer() if self.timer else 0
         try:
-            with localcontext(_DECIMALS):
-                try:
-                    self.running_query = running
-                    answer = query(request)
-                finally:
-                    running.thread = self.running_query = None
-                    if self.timer:
-                        self.spent_s[self.reader] += self.timer() - began
-                    self.reader = ""
+            try:
+                self.running_query = running
+                answer = isolated(self._hooks.decimal_context).run(query, request)
+            finally:
+                running.thread = self.running_query = None
+                if self.timer:
+                    self.spent_s[self.reader] += self.timer() - began
+                self.reader = ""
             if running.is_interrupted:  # the query may have caught the exception and returned a partial answer
                 raise QueryInterrupted
             if type(answer) is not bytes:
@@ -534,11 +523,18 @@ def call(what: str, function: Callable[P, T], /, *arguments: P.args, **options: 
         raise ApplicationError(f"{what}: {shown(error)}") from error
 
 
-def call_in(context: CommandContext, function: Callable[[A], T], argument: A) -> T:
+def isolated(decimals: Context) -> Variables:
+    """Return private copies of the context variables and of a decimal context, in which to run one call."""
+    variables = copy_context()
+    variables.run(setcontext, decimals.copy())
+    return variables
+
+
+def call_in(context: CommandContext, decimals: Context, function: Callable[[A], T], argument: A) -> T:
     """Call a function outside a block, in `context` and with the stack depth and decimal settings of a command."""
-    with executing(b""), localcontext(_DECIMALS):
-        set_context(context)
-        return at_fixed_depth(function, argument)
+    variables = isolated(decimals)
+    variables.run(set_context, context)
+    return variables.run(at_fixed_depth, function, argument)
 
 
 def shown(error: BaseException) -> str:

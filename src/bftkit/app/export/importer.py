@@ -5,6 +5,7 @@ Rows are written through `Table`, as a command writes them, so limits apply and 
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from decimal import localcontext
 from typing import Any, get_args
 
 import msgspec
@@ -46,7 +47,7 @@ class RowImporter:
         self._state.limits, self._state.initial = context.limits, {}  # without the rows from `__init__`
         token = current_block.set((header, self._machine.timers, context.limits))
         try:
-            with executing(b""):
+            with executing(b""), localcontext(self._machine.decimal_context):
                 set_context(context)
                 self._machine.schema.begin()
                 self._machine.schema.binding()

@@ -1,6 +1,7 @@
 """Adapt a typed application to the state machine interface used by the node, the simulator and the tools."""
 
 from collections.abc import Callable, Iterable, Iterator
+from decimal import Context
 from functools import cache, partial
 from hashlib import sha256
 from random import Random
@@ -20,6 +21,7 @@ from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_me
 from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
+from bftkit.app.typed.outside_state import decimal_context_of
 from bftkit.app.typed.procedures import Procedure, procedures_of, sampler_of, validate_check
 from bftkit.app.typed.replay import KEYED_CALL, ClaimOutcome, ClaimState, ReplayRecords, keyed_call_in
 from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
@@ -198,6 +200,7 @@ class TypedMachine:
             )
         self.application = application
         self.interface: Interface = interface_of(application_class(application))
+        self.decimal_context: Context = decimal_context_of([part.owner for part in self.interface.parts])
         self.__bftkit_name__: str = self.interface.name
         self.__bftkit_class__: type = type(application)
         self.application_version: int = self.interface.version

@@ -8,6 +8,7 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from copy import copy
+from decimal import getcontext
 from functools import cache, cached_property, partial, wraps
 from random import Random
 from threading import get_ident
@@ -15,9 +16,10 @@ from typing import Any, Concatenate, Literal, ParamSpec, Protocol, Self, TypeVar
 
 import msgspec
 
-from bftkit.app.execution.user_code import run_check
+from bftkit.app.execution.user_code import isolated, run_check
 from bftkit.app.typed.checks import active_checks, declare_check
 from bftkit.app.typed.encoding import dump, require_bounded
+from bftkit.app.typed.replicated import PART
 from bftkit.app.typed.schema import MethodSchema
 from bftkit.app.typed.transaction import STATE, ObjectState
 from bftkit.app.typed.values import (
@@ -194,10 +196,12 @@ def _marked(mark: _Mark, method: F) -> F:
             procedure_of(call).results.encode(result)  # an ill-typed result fails the call, as on a node
             return result
 
+        part = application.__dict__.get(PART)
+        variables = isolated((application if part is None else part.classes[0]).__bftkit_decimals__ or getcontext())
         try:
             if is_command:
-                run_checks(application, arguments, options)
-            return state.run(checked, may_write=is_command)
+                variables.run(run_checks, application, arguments, options)
+            return variables.run(state.run, checked, may_write=is_command)
         except StateFailure as failure:
             raise failure.error from None
 

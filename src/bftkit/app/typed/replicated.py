@@ -8,6 +8,7 @@ import inspect
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from decimal import Context, getcontext
 from functools import cached_property
 from threading import get_ident
 from types import NoneType
@@ -15,6 +16,7 @@ from typing import Annotated, Any, ClassVar, Self, get_args, get_origin
 
 import msgspec
 
+from bftkit.app.execution.decimals import bounded_copy
 from bftkit.app.typed.indexes.declaration import Columns, Index, declare
 from bftkit.app.typed.indexes.entries import TableIndexes
 from bftkit.app.typed.indexes.lookup import Lookup
@@ -70,14 +72,26 @@ class Replicated:
     ``class Bank(Replicated, name="bank")`` declares the name by which the cluster and its backups know the application.
     Subclasses inherit it. The default is the class name.
 
+    ``class Bank(Replicated, decimal_context=Context(prec=60))`` declares the `decimal` context in which each call
+    starts. Subclasses inherit it. The default has Python's 28 digits.
+
     ``class Bank(Replicated, events=[Paid])`` declares the classes that `emit` accepts. The events of base classes and
     of parts are declared too.
     """
 
+    __bftkit_decimals__: ClassVar[Context | None] = None
+    __bftkit_decimals_at_import__: ClassVar[Context]
     __bftkit_name__: ClassVar[str | None] = None
     __bftkit_events__: ClassVar[tuple[type, ...]] = ()
 
-    def __init_subclass__(cls, *, name: str | None = None, events: Iterable[type] = (), **options: Any) -> None:
+    def __init_subclass__(
+        cls,
+        *,
+        name: str | None = None,
+        events: Iterable[type] = (),
+        decimal_context: Context | None = None,
+        **options: Any,
+    ) -> None:
         super().__init_subclass__(**options)
         inherited = (each for base in cls.__bases__ for each in getattr(base, "__bftkit_events__", ()))
         cls.__bftkit_events__ = (*inherited, *events)
@@ -85,6 +99,11 @@ class Replicated:
             if type(name) is not str or not name:
                 raise TypeError(f'the name of {cls.__name__} must be a non-empty string, such as name="bank"')
             cls.__bftkit_name__ = name
+        cls.__bftkit_decimals_at_import__ = getcontext().copy()
+        if decimal_context is not None:
+            if type(decimal_context) is not Context:
+                raise TypeError(f"the decimal_context of {cls.__name__} must be a decimal.Context")
+            cls.__bftkit_decimals__ = bounded_copy(decimal_context)
         annotations = _own_annotations(cls)
         for attribute, value in cls.__dict__.items():
             if isinstance(value, Index) and attribute not in annotations:

@@ -1,0 +1,36 @@
+"""The decimal context in which each call starts (decision 0142)."""
+
+from decimal import ROUND_HALF_EVEN, Context, DivisionByZero, InvalidOperation, Overflow
+
+MAX_EXPONENT = 9_999
+"""Maximum exponent of a computed `Decimal`.
+
+Repeated multiplication would otherwise reach a million digits, which take many seconds to convert to an integer.
+"""
+
+
+def bounded_copy(context: Context) -> Context:
+    """Return a copy of a context without flags, which raises Overflow beyond `MAX_EXPONENT`."""
+    copy = context.copy()
+    copy.clear_flags()
+    if copy.Emax > MAX_EXPONENT:
+        copy.Emax, copy.traps[Overflow] = MAX_EXPONENT, True
+    return copy
+
+
+def have_equal_settings(one: Context, other: Context) -> bool:
+    """Return whether calls would compute the same values in both contexts."""
+    return repr(bounded_copy(one)) == repr(bounded_copy(other))
+
+
+DEFAULT_DECIMALS = Context(
+    prec=28,
+    rounding=ROUND_HALF_EVEN,
+    Emin=-999_999,
+    Emax=MAX_EXPONENT,
+    capitals=1,
+    clamp=0,
+    flags=[],
+    traps=[DivisionByZero, Overflow, InvalidOperation],
+)
+"""Python's default settings, pinned because the embedding program may have changed them."""
