@@ -50,13 +50,13 @@ def numbered(*names):
     return program(Table[int, row], list(enumerate(map(row, names))))
 
 
-USERS = dict.fromkeys(range(40), User("Bern"))
+USERS = {key: User("Bern") for key in range(40)}
 PROGRAMS = {
     "field": lambda: (program(Table[int, User], USERS), program(Table[int, User], USERS, fee=(int, 0, 5))),
     "table": lambda: (program(Table[int, User]), program(Table[int, User], guests=(Table[int, User], {}, USERS))),
     "attribute": lambda: (
         program(Table[int, User], USERS),
-        program(Table[int, AgedUser], dict.fromkeys(USERS, AgedUser("Bern", 30))),
+        program(Table[int, AgedUser], {key: AgedUser("Bern", 30) for key in USERS}),
     ),
     "attribute of a field": lambda: (
         program(Table[int, int], chair=(User, User("Bern"), User("Bern"))),

@@ -6,7 +6,8 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import reduce
-from typing import Annotated, Any, Literal, NamedTuple, TypedDict
+from types import GenericAlias
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict, cast
 from uuid import UUID
 
 import msgspec
@@ -293,7 +294,7 @@ class Society(Replicated):
     people: Annotated[Table[int, User], Index("age")]
 
     def __init__(self):
-        self.members.users[1] = self.people[9] = User(age=5)
+        self.members.users[1], self.people[9] = User(age=5), User(age=5)
         self.members.users[1].age = 0
 
 
@@ -334,10 +335,12 @@ def test_a_lookup_sees_that_a_deleted_attribute_has_its_default(club):
 
 
 def test_a_lookup_that_overflows_the_stack_leaves_no_entries_behind():
-    @dataclass
+    deep: Any = reduce(lambda inner, _: GenericAlias(tuple, (inner, ...)), range(61), cast(Any, int))
+
+    @dataclass(frozen=True)  # so that the lookup decodes the row without encoding it first
     class Nested:
         age: int
-        notes: Any = None
+        notes: deep = ()
 
     def look_up_near_the_limit(users):
         with suppress(RecursionError):
@@ -348,7 +351,7 @@ def test_a_lookup_that_overflows_the_stack_leaves_no_entries_behind():
             bool(users.filter(age=1))
 
     def change(users):
-        users[1], users[2] = Nested(1), Nested(2, reduce(lambda inner, _: [inner], range(60), list[Any]()))
+        users[1], users[2] = Nested(1), Nested(2, reduce(lambda inner, _: (inner,), range(60), tuple[Any, ...]()))
         look_up_near_the_limit(users)
         del users[1]
         assert keys(users.order_by("age")) == [2]

@@ -1,4 +1,4 @@
-"""The rule for all fields: values are stored, not shared, and a command that raises has changed nothing."""
+"""The rule for all fields: no object survives its command, and a command that raises has changed nothing."""
 
 from __future__ import annotations
 
@@ -111,16 +111,14 @@ def change_everything(ledger):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_values_are_stored_and_not_shared(way):
+def test_no_object_survives_its_command(way):
     ledger, outside = started(way), []
 
     def share(self):
-        self.right = self.left
+        self.right = list(self.left)
         self.left.append(2)
-        mine = Account(1)
-        self.accounts["a"] = self.accounts["b"] = mine
-        mine.balance = 99
-        self.accounts["a"].notes.append(self.left)
+        self.accounts["a"], self.accounts["b"] = Account(1), Account(1)
+        self.accounts["a"].notes.append(list(self.left))
         outside.extend([self.left, self.accounts["eve"]])
 
     ledger.run(share)
@@ -388,7 +386,7 @@ def test_a_large_field_is_reported_once():
     assert reports == []
     for _ in range(2):
         node.run(lambda self: self.left.extend([0] * 20))
-        node.run(lambda self: setattr(self, "right", self.left))
+        node.run(lambda self: setattr(self, "right", list(self.left)))
     assert reports == [("left", True), ("right", True)]
 
 

@@ -7,7 +7,7 @@ from bftkit.app.execution.user_code import CommandRunner
 from bftkit.core.batch import CommittedBatch
 from bftkit.errors import ApplicationError
 from tests.app.execution import test_user_code
-from tests.app.typed import test_extreme_values, test_nesting, test_outside_state
+from tests.app.typed import test_extreme_values, test_nesting, test_objects, test_outside_state
 from tests.mutants.runner import DirectCheck, Mutant, fails, rewriting
 
 
@@ -127,6 +127,27 @@ MUTANTS = (
         "bftkit.app.execution.user_code:CommandRunner._run_each",
         rewriting("decimals.copy()", "(decimals := decimals if results else decimals.copy())"),
         fails(test_outside_state.test_the_calls_of_one_request_do_not_share_their_context),
+    ),
+    Mutant(
+        "user code: an assignment stores a copy",
+        "A change to a row is saved even after the row was assigned.",
+        "bftkit.app.typed.transaction:ObjectState.store",
+        rewriting("codec.can_change", "False"),
+        fails(test_objects.assert_like_plain_objects, [test_objects.DEPOSIT]),
+    ),
+    Mutant(
+        "user code: two rows share an object",
+        "A command fails if later calls would not share what it shares.",
+        "bftkit.app.typed.transaction:ObjectState._save",
+        rewriting("id(each) in holders", "False"),
+        fails(test_objects.assert_like_plain_objects, [["self.last = self.rows[0] = x"]]),
+    ),
+    Mutant(
+        "user code: a row changes its template",
+        "A module's constant is the same after a call as after a restart.",
+        "bftkit.app.typed.objects:restorer",
+        lambda original: lambda part: lambda: None,
+        fails(test_objects.test_a_constant_that_becomes_a_row_carries_nothing_into_the_next_call),
     ),
 )
 """All of them."""

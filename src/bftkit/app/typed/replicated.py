@@ -63,7 +63,7 @@ class Replicated:
     iterate over them in a different order.
 
     Use a `Table` for data that grows. Any other field needs a default and is stored as one row, which is decoded in
-    full on access. Values are copied on assignment and must match their annotations. A command that raises is rolled
+    full on access. Values must match their annotations, and cannot share objects. A command that raises is rolled
     back, and a query cannot change anything. The same holds when a test calls the methods of an object directly.
 
     A field whose type is another such class, ``locks: Locks``, is a *part*. Its rows are stored under that field, and
@@ -332,9 +332,7 @@ class StateField:
             state.store(field.row, field.values, value, field.default)
         elif isinstance(value, Mapping):
             if (table := self.__get__(application)) is not value:
-                rows = list(value.items())
-                table.clear()
-                table.update(rows)
+                state.tables[field] = table.__bftkit_assign__(value)
         else:
             raise TypeError(f"cannot assign {type(value).__name__} to table {self._title}: expected a mapping")
 

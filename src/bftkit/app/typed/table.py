@@ -3,9 +3,9 @@
 import operator
 import sys
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
-from functools import cache
+from functools import cache, partial
 from threading import get_ident
-from typing import Any, ClassVar, Generic, TypedDict, TypeVar, Unpack, overload
+from typing import Any, ClassVar, Generic, TypedDict, TypeVar, Unpack, cast, overload
 
 from bftkit.app.typed.indexes.backfill import BACKFILL_ROW, backfills_in
 from bftkit.app.typed.indexes.entries import IndexSchema
@@ -62,9 +62,9 @@ class Table(MutableMapping[K, V]):
     operation loads only the rows that it uses. The library creates the table from the annotation; do not call the
     constructor. To find rows by their attributes, declare an `Index`.
 
-    An assignment stores a copy, and raises TypeError if the value has the wrong type. A row that a command has read is
-    stored again when the command returns, so it can be changed in place. A scan sees the changes that are made while it
-    runs.
+    An assignment raises TypeError if the value has the wrong type. A row that a command has read or assigned is stored
+    again when the command returns, so it can be changed in place. At that point, two rows must not share a mutable
+    object. A scan sees the changes that are made while it runs.
 
     Args:
         state: The application state that stores the rows.
@@ -270,6 +270,28 @@ class Table(MutableMapping[K, V]):
         """
         return self.filter().order_by(attribute, *others)
 
+    def __bftkit_assign__(self, rows: Mapping[K, V]) -> "Table[K, V]":
+        """Assign a mapping to the table's field, and return the table that the field has from now on.
+
+        In plain Python, the field would become `rows`, and this table would keep the old rows. The transaction fails
+        if it relies on either.
+        """
+        state, field = self._state, self._field
+        if isinstance(rows, Table):
+            raise TypeError(f"cannot assign a table to {field}: two fields cannot share a table; assign `dict(table)`")
+        items = list(rows.items())
+        self.clear()
+        self.update(items)
+
+        def require_unchanged() -> None:
+            if isinstance(rows, dict) and list(rows.items()) != items:
+                raise TypeError(f"a dict was changed after it was assigned to {field}: change the table instead")
+
+        state.before_commit.append(require_unchanged)
+        state.cleanups[id(self)] = partial(setattr, self, "_state", state)
+        self._state = cast(ObjectState, _Replaced(state, field))
+        return Table(state, field, self._keys, self._rows, self._lookup)
+
     def _key(self, row: bytes, data: bytes) -> Any:
         return self._keys.decode(row)
 
@@ -286,6 +308,18 @@ class Table(MutableMapping[K, V]):
 
     def __repr__(self) -> str:
         return f"<Table {self._field}>"
+
+
+class _Replaced:
+    """Takes the place of a table's state from an assignment to its field until the end of the transaction."""
+
+    def __init__(self, state: ObjectState, field: str) -> None:
+        self._state, self._field = state, field
+
+    def __getattr__(self, name: str) -> Any:
+        if self._state.thread == get_ident():
+            raise RuntimeError(f"the table {self._field} was replaced: copy its rows with `dict` before the assignment")
+        return getattr(self._state, name)  # another thread waits for the transaction
 
 
 def _limit_of(scan: Scan) -> int:

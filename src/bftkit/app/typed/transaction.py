@@ -1,8 +1,8 @@
 """Run each call to a typed class as an atomic transaction on its rows.
 
-A command works on copies. Assigned values are encoded immediately. Values that the command reads are encoded again when
-it returns, so they may be modified in place. No object survives between commands, so a freshly restarted replica
-behaves exactly like a long-running one.
+Assigned values are encoded immediately. Values that a command has read or assigned are encoded again when it returns,
+so they may be modified in place. No object survives between commands, so a freshly restarted replica behaves exactly
+like a long-running one.
 
 Writes reach the tree only when the command succeeds, so failed commands and queries cannot affect its shape.
 """
@@ -16,6 +16,7 @@ import msgspec
 from bftkit.app.typed.indexes.assignments import LoadedRows
 from bftkit.app.typed.indexes.entries import RowChange, TableIndexes
 from bftkit.app.typed.keys import after_prefix, decode_key, shown_key
+from bftkit.app.typed.objects import mutable_objects, require_declared, restorer
 from bftkit.app.typed.values import ValueCodec
 from bftkit.core.epoch import Limits
 from bftkit.errors import BftkitError, ConfigurationError, StorageError
@@ -95,7 +96,13 @@ class ObjectState:
         self.may_write: bool = False
         """Whether the current transaction may change the state."""
         self._opened: dict[bytes, _Opened] = {}
-        """Decoded values that the transaction has read and may modify in place, by key."""
+        """The values that the transaction has read or assigned, and may modify in place, by key."""
+        self._assigned: list[bytes] = []
+        """The keys that the transaction has added to `_opened` by assignment."""
+        self.before_commit: list[Callable[[], None]] = []
+        """Functions that can fail the transaction by raising."""
+        self.cleanups: dict[int, Callable[[], None]] = {}
+        """Functions that restore an object when the transaction ends, by the object's `id`."""
         self._written: dict[bytes, bytes | None] = {}
         self._cleared: tuple[bytes, ...] = ()
         """Key prefixes of the tables that the transaction has cleared."""
@@ -133,13 +140,19 @@ class ObjectState:
                 self.may_write = may_write
                 result = function(*arguments)
                 if may_write and rows.failure is None:
+                    for check in self.before_commit:
+                        check()
                     self._save({} if keeps_objects else self._opened)
             except BaseException:
+                for key in self._assigned:
+                    self._opened.pop(key, None)
                 self._reset()
                 self._loaded = {}
                 raise
             finally:
                 self.thread = None
+                while self.cleanups:
+                    self.cleanups.popitem()[1]()
                 if (self._opened or self._loaded) and not keeps_objects:
                     self._opened, self._loaded = {}, {}
                 if rows.failure is not None:
@@ -163,10 +176,21 @@ class ObjectState:
             raise failure.error from None
 
     def _save(self, opened: dict[bytes, _Opened]) -> None:
+        holders: dict[int, bytes] = {}
         for key, (value, codec, default) in opened.items():
             if codec.is_mutable:
                 writer, absent = self.restricted.get(codec, (codec, default)) if self.restricted else (codec, default)
-                self._write(key, writer.encode(value), absent)
+                self._write(key, data := writer.encode(value), absent)
+                if codec.can_change:
+                    require_declared(objects := mutable_objects(value), codec.decode, data)
+                    for each in objects:
+                        if id(each) in holders:
+                            raise TypeError(
+                                f"{shown_key(holders[id(each)])} and {shown_key(key)} contain the same "
+                                f"{type(each).__name__} object, which later calls would not share: store a "
+                                "`copy.deepcopy` of it"
+                            )
+                        holders[id(each)] = key
         if self.absent_fields:
             self._drop_absent()
         if self.indexes and self._written:
@@ -183,6 +207,7 @@ class ObjectState:
                 del self._written[key]
 
     def _reset(self) -> None:
+        self._assigned, self.before_commit = [], []
         self._written, self._last_read = {}, _NOTHING_READ
         self._cleared, self._scratch, self._unscanned, self._unindexed = (), None, [], None
 
@@ -335,7 +360,7 @@ class ObjectState:
     def store(
         self, key: bytes, codec: ValueCodec, value: Any, default: bytes | None = None, table: bytes = b""
     ) -> None:
-        """Store a copy of a value.
+        """Store a value, including the changes that the transaction makes to it later.
 
         A plain field has a `default`. For a table row, `table` is the key of the row that holds the table's length.
 
@@ -343,14 +368,25 @@ class ObjectState:
             TypeError: The value has the wrong type.
         """
         self._require_writable()
+        opened = value, codec, default
         if codec in self.restricted:
             if codec in self.key_checks:
                 self.key_checks[codec](key)
             codec, default = self.restricted[codec]
         self._write(key, codec.encode(value), default, table)
-        # After `row = table[key]` and `table[key] = row`, later changes to `row` are still saved.
-        if key in self._opened and self._opened[key][0] is not value:
+        if key in self._opened:
+            if self._opened[key][0] is value:
+                return
             del self._opened[key]
+        if codec.can_change:
+            # The value may be a constant of its module, which must be the same in the next call as after a restart.
+            for each in () if self.initial is None else mutable_objects(value):
+                if id(each) not in self.cleanups:
+                    self.cleanups[id(each)] = restorer(each)
+            if self._loaded and (loaded := self._loaded.get(_table_of(key))):
+                loaded.unsaved[key] = None
+            self._opened[key] = opened
+            self._assigned.append(key)
 
     def delete(self, key: bytes, table: bytes) -> bool:
         """Delete a table row and return whether it existed."""

@@ -30,6 +30,7 @@ from bftkit.app.typed.encoding import (
     is_nested_too_deep,
     raised_by_user,
 )
+from bftkit.app.typed.objects import is_mutable_class
 from bftkit.app.typed.shapes import Shape, contents_of, has_missing_hook, rename, shape_of, type_info, wire_type
 from bftkit.errors import ConfigurationError
 
@@ -94,7 +95,11 @@ class ValueCodec:
         self._is_stored = is_stored
         parts = list(_parts(annotation))
         self.is_mutable: bool = any(isinstance(part, _MUTABLE) for part in parts)
-        """Whether values of this type are mutable."""
+        """Whether values of this type contain objects or mutable containers."""
+        self.can_change: bool = any(
+            is_mutable_class(_class_of(part) or list) for part in parts if isinstance(part, _MUTABLE)
+        )
+        """Whether a value can be changed in place, unlike a frozen object with immutable attributes."""
         self._may_nest = any(isinstance(part, types.AnyType | types.RawType) for part in parts)
         self._equality_is_whole = equality_is_whole(annotation)
         self._has_post_init = any(hasattr(_class_of(part), "__post_init__") for part in parts)

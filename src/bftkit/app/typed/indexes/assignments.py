@@ -21,8 +21,8 @@ _METHODS = "__setattr__", "__delattr__"
 class _Subscription:
     value: object
     """The row, whose `id` must not be reused while the subscription exists."""
-    key: bytes
-    unsaved: dict[bytes, None]
+    places: dict[tuple[int, bytes], dict[bytes, None]]
+    """The `unsaved` of each table that holds the row, by its `id` and the key. A row that is being moved has two."""
 
 
 _SUBSCRIPTIONS: WeakValueDictionary[int, _Subscription] = WeakValueDictionary()
@@ -62,7 +62,8 @@ def _reporting(owner: Any, method: str) -> Callable[..., None]:
 
     def change(self: Any, name: str, *value: object) -> None:
         if (subscription := _SUBSCRIPTIONS.get(id(self))) is not None:
-            subscription.unsaved[subscription.key] = None
+            for (_, key), unsaved in subscription.places.copy().items():
+                unsaved[key] = None
         if original is not None:
             original(self, name, *value)
         elif type(self) is not owner and _is_frozen(
@@ -86,4 +87,5 @@ class LoadedRows:
 
     def follow(self, key: bytes, value: object) -> None:
         """Add `key` to `unsaved` whenever an attribute of `value` is assigned."""
-        self._subscriptions[key] = _SUBSCRIPTIONS[id(value)] = _Subscription(value, key, self.unsaved)
+        subscription = self._subscriptions[key] = _SUBSCRIPTIONS.setdefault(id(value), _Subscription(value, {}))
+        subscription.places[id(self.unsaved), key] = self.unsaved
