@@ -1,7 +1,13 @@
 """Nothing outside the fields passes from one call to another, or silently from the program to a call."""
 
+from collections import deque
 from contextvars import ContextVar
+from dataclasses import dataclass
 from decimal import ROUND_DOWN, Context, Decimal, getcontext, localcontext
+from functools import cache, cached_property
+from itertools import count
+from types import MappingProxyType
+from typing import ClassVar, Protocol
 
 import pytest
 
@@ -94,3 +100,87 @@ def test_a_part_cannot_have_another_context():
 def test_repeated_multiplication_overflows_before_conversions_become_slow():
     with pytest.raises(CommandFailed, match="Overflow"):
         Sandbox(Savings(balance=Decimal("1e9990"))).call(Savings.grow, Decimal("1e99"))
+
+
+CALLS = 0
+
+
+def count_globally(self):
+    global CALLS  # noqa: PLW0603
+    CALLS = 1
+
+
+def with_attribute(value):
+    return type("Keeper", (Savings,), {"__annotations__": {"kept": ClassVar}, "kept": value})
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [],
+        deque(),
+        count(),
+        (MappingProxyType({1: {}}),),
+        cached_property(lambda self: self.balance),
+        property(cache(lambda self: self.balance)),
+        query(cache(lambda self: self.balance)),
+        lambda self, seen=[]: seen,
+        count_globally,
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_class_with_a_place_for_other_state_is_refused(value):
+    with pytest.raises(ConfigurationError, match=r"Keeper\.kept would keep state outside the fields"):
+        Sandbox(with_attribute(value)())
+
+
+def test_slots_instance_attributes_and_class_attributes_of_rows_are_refused():
+    @dataclass
+    class Row:
+        kept = []
+
+    class Holder(Savings):
+        row: Row | None = None
+
+    vars(savings := Savings())["kept"] = []
+    for application in (Holder(), savings, type("Slotted", (Savings,), {"__slots__": ("kept",)})()):
+        with pytest.raises(ConfigurationError, match="kept"):
+            Sandbox(application)
+
+
+class Runnable(Protocol):
+    def run(self, script: str) -> None: ...
+
+
+class Leaky(Runnable, Replicated):
+    RATES: ClassVar = MappingProxyType({"tea": (1, 2)})
+    double = staticmethod(cache(lambda number: 2 * number))
+    visits: Counter
+
+    @command
+    def run(self, script: str) -> None:
+        self.visits.add(1)
+        exec(script)
+
+    @query
+    def collect(self, seen: list[int] = []) -> int:  # noqa: B006
+        seen.append(0)
+        return len(seen)
+
+
+@pytest.mark.parametrize(
+    "script",
+    ["vars(self)['kept'] = 1", "object.__setattr__(self.visits, 'kept', 1); 1 / 0", "type(self).kept = 1"],
+)
+def test_a_call_that_sets_another_attribute_fails_and_leaves_nothing(script):
+    sandbox = Sandbox(leaky := Leaky())
+    with pytest.raises(CommandFailed) as failure:
+        sandbox.call(Leaky.run, script)
+    assert "replicated" in str(failure.value.__cause__)
+    assert (hasattr(leaky, "kept"), hasattr(leaky.visits, "kept"), leaky.visits.total) == (False, False, 0)
+
+
+def test_each_call_gets_its_own_default_arguments():
+    sandbox = Sandbox(Leaky())
+    sandbox.call(Leaky.run, "assert self.collect() == self.collect() == 1")
+    assert sandbox.call(Leaky.collect) == sandbox.call(Leaky.collect) == 1

@@ -149,5 +149,22 @@ MUTANTS = (
         lambda original: lambda part: lambda: None,
         fails(test_objects.test_a_constant_that_becomes_a_row_carries_nothing_into_the_next_call),
     ),
+    Mutant(
+        "user code: an instance keeps other attributes",
+        "Only fields pass from one call to the next.",
+        "bftkit.app.typed.transaction:ObjectState._refuse_attributes",
+        lambda original: lambda self: None,
+        fails(
+            test_outside_state.test_a_call_that_sets_another_attribute_fails_and_leaves_nothing,
+            "vars(self)['kept'] = 1",
+        ),
+    ),
+    Mutant(
+        "user code: a class has mutable attributes",
+        "Only fields pass from one call to the next.",
+        "bftkit.app.typed.outside_state:_problem_with",
+        lambda original: lambda attribute: None,
+        fails(test_outside_state.test_a_class_with_a_place_for_other_state_is_refused, []),
+    ),
 )
 """All of them."""

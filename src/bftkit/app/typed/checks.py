@@ -10,8 +10,8 @@ from functools import cache
 from types import MethodType
 from typing import Any, TypeVar
 
-from bftkit.app.typed.replicated import PART, Part, Replicated
-from bftkit.app.typed.transaction import STATE
+from bftkit.app.typed.replicated import Part, Replicated
+from bftkit.app.typed.transaction import PART, STATE
 from bftkit.app.typed.values import class_attributes
 from bftkit.errors import ConfigurationError
 

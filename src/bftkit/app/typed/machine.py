@@ -21,15 +21,22 @@ from bftkit.app.typed.first_state import GenesisMethod, call_genesis, genesis_me
 from bftkit.app.typed.hooks import END_OF_BLOCK, ON_CHANGE, ON_EVIDENCE, marked_hooks
 from bftkit.app.typed.indexes.entries import INDEX_ROWS
 from bftkit.app.typed.keys import decode_key, shown_key
-from bftkit.app.typed.outside_state import decimal_context_of
+from bftkit.app.typed.outside_state import decimal_context_of, require_stateless
 from bftkit.app.typed.procedures import Procedure, procedures_of, sampler_of, validate_check
 from bftkit.app.typed.replay import KEYED_CALL, ClaimOutcome, ClaimState, ReplayRecords, keyed_call_in
-from bftkit.app.typed.replicated import PART, Part, Replicated, StateField
+from bftkit.app.typed.replicated import Part, Replicated, StateField
 from bftkit.app.typed.samples import random_call
 from bftkit.app.typed.schema import SCHEMA_ROW, Schema, changes, decode_schema
 from bftkit.app.typed.signed import verified_call
 from bftkit.app.typed.timers import LIBRARY_FIELDS, Timers
-from bftkit.app.typed.transaction import STATE, ObjectState, ReportLargeField
+from bftkit.app.typed.transaction import (
+    LIBRARY_ATTRIBUTES,
+    PART,
+    STATE,
+    ObjectState,
+    ReportLargeField,
+    undeclared_attribute,
+)
 from bftkit.app.typed.values import ValueCodec
 from bftkit.errors import ApplicationError, ConfigurationError, Rejected
 from bftkit.protocol.error_codes import ErrorCode, rejection
@@ -64,6 +71,8 @@ class Interface:
             raise ConfigurationError(f"reserved part name in {owner.__name__}: bftkit; rename the part")
         for field in self.fields.values():
             _ = field.values, field.default  # accessing these properties validates the field
+        rows = (each for field in self.fields.values() for each in field.values.classes)
+        require_stateless((part.owner for part in self.parts), rows)
         self.part_of: dict[Procedure, Part] = _place_procedures(self.parts)
         """The part that implements each command and query."""
         procedures = list(self.part_of)
@@ -198,6 +207,8 @@ class TypedMachine:
                 f"cannot run this {type(application).__name__} instance: it is a part of a larger application; pass "
                 "the whole application to the node"
             )
+        if undeclared := sorted(application.__dict__.keys() - LIBRARY_ATTRIBUTES):
+            raise ConfigurationError(undeclared_attribute(application, undeclared[0]))
         self.application = application
         self.interface: Interface = interface_of(application_class(application))
         self.decimal_context: Context = decimal_context_of([part.owner for part in self.interface.parts])

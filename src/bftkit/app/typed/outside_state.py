@@ -1,11 +1,79 @@
 """Refuse a class whose calls would depend on state outside its fields, which is not replicated (decision 0142)."""
 
-from collections.abc import Sequence
+import dis
+import inspect
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet, Sequence
+from dataclasses import fields, is_dataclass
 from decimal import Context, getcontext
+from enum import Enum
+from functools import cached_property
+from random import Random
+from types import MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 from bftkit.app.execution.decimals import DEFAULT_DECIMALS, have_equal_settings
+from bftkit.app.typed.objects import is_mutable_class
+from bftkit.app.typed.shapes import contents_of
+from bftkit.app.typed.values import class_attributes
 from bftkit.errors import ConfigurationError
+
+_MUTABLE = MutableMapping, MutableSequence, MutableSet, Iterator, Random, SimpleNamespace
+_ASSIGNS_GLOBAL = dis.opmap["STORE_GLOBAL"]
+
+
+def require_stateless(parts: Iterable[type], rows: Iterable[type]) -> None:
+    """Raise ConfigurationError if a class has a place outside its fields in which a call could leave a value.
+
+    Args:
+        parts: The application's class and those of its parts.
+        rows: The classes of the objects in their fields.
+    """
+    for owner, is_row in (*((each, False) for each in parts), *((each, True) for each in rows)):
+        for name, value in class_attributes(owner).items():
+            if name.startswith("__") or (is_row and _belongs_to_row(owner, name, value)):
+                continue
+            if problem := _problem_with(value):
+                raise ConfigurationError(f"{owner.__name__}.{name} would keep state outside the fields: {problem}")
+
+
+def _belongs_to_row(owner: type, name: str, value: Any) -> bool:
+    """Return whether a class attribute is a default, or holds data that ends with the call, as the row does."""
+    is_default = is_dataclass(owner) and any(field.name == name for field in fields(owner))
+    return is_default or isinstance(value, cached_property | MemberDescriptorType)
+
+
+def _problem_with(attribute: Any) -> str | None:
+    value: Any = attribute.fget if isinstance(attribute, property) else attribute
+    if isinstance(value, MemberDescriptorType):
+        return "replace the slot with a field"
+    if _is_mutable(value):
+        return "make it a field, or an immutable constant such as a tuple, a frozenset or a MappingProxyType"
+    # A static method cannot read the fields, so it may have a cache.
+    is_static = isinstance(value, staticmethod | classmethod)
+    method = inspect.unwrap(value, stop=lambda each: hasattr(each, "cache_info") and not is_static)
+    if isinstance(method, cached_property) or hasattr(method, "cache_info"):
+        return "remove the cache, which a restarted member would not have"
+    if inspect.isfunction(method):
+        if _ASSIGNS_GLOBAL in method.__code__.co_code[::2]:
+            return "replace the global variable with a field"
+        # The library supplies the arguments of the methods that it has marked.
+        if has_mutable_defaults(method) and not any(name.startswith("__bftkit_") for name in dir(value)):
+            return "replace its mutable default argument with None"
+    return None
+
+
+def _is_mutable(value: Any) -> bool:
+    if isinstance(value, type | Enum):
+        return False
+    if isinstance(value, _MUTABLE) or is_mutable_class(type(value)):
+        return True
+    return any(map(_is_mutable, value.values() if isinstance(value, Mapping) else contents_of(value)))
+
+
+def has_mutable_defaults(method: Any) -> bool:
+    """Return whether a call can change a default argument, which Python shares between the calls of a method."""
+    function = inspect.unwrap(method)
+    return _is_mutable((function.__defaults__, *(function.__kwdefaults__ or {}).values()))
 
 
 def decimal_context_of(classes: Sequence[Any]) -> Context:

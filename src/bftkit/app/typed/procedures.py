@@ -7,7 +7,7 @@ annotations, so no bytes from a client or a peer can create an object that the a
 import inspect
 import re
 from collections.abc import Callable, Iterator
-from copy import copy
+from copy import copy, deepcopy
 from decimal import getcontext
 from functools import cache, cached_property, partial, wraps
 from random import Random
@@ -19,9 +19,9 @@ import msgspec
 from bftkit.app.execution.user_code import isolated, run_check
 from bftkit.app.typed.checks import active_checks, declare_check
 from bftkit.app.typed.encoding import dump, require_bounded
-from bftkit.app.typed.replicated import PART
+from bftkit.app.typed.outside_state import has_mutable_defaults
 from bftkit.app.typed.schema import MethodSchema
-from bftkit.app.typed.transaction import STATE, ObjectState
+from bftkit.app.typed.transaction import PART, STATE, ObjectState
 from bftkit.app.typed.values import (
     Layout,
     ValueCodec,
@@ -166,6 +166,7 @@ def _refuse_check(name: str, method: object) -> None:
 def _marked(mark: _Mark, method: F) -> F:
     """Wrap a method so that a direct call runs as a transaction, just like a call from the node."""
     is_command, name = mark.kind == "command", mark.former_name or method.__name__
+    copies_defaults = has_mutable_defaults(method)
 
     def run_checks(application: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> None:
         checks = active_checks(application, name)
@@ -181,6 +182,11 @@ def _marked(mark: _Mark, method: F) -> F:
     @wraps(method)
     def call(application: Any, /, *arguments: Any, **options: Any) -> Any:
         state: ObjectState = application.__dict__[STATE]
+        if copies_defaults:
+            bound = inspect.signature(method).bind(application, *arguments, **options)
+            for key, parameter in bound.signature.parameters.items():
+                bound.arguments.setdefault(key, deepcopy(parameter.default))
+            arguments, options = bound.args[1:], bound.kwargs
         if state.thread == get_ident():
             if is_command:
                 run_checks(application, arguments, options)

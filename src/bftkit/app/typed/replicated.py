@@ -12,7 +12,7 @@ from decimal import Context, getcontext
 from functools import cached_property
 from threading import get_ident
 from types import NoneType
-from typing import Annotated, Any, ClassVar, Self, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol, Self, get_args, get_origin
 
 import msgspec
 
@@ -24,21 +24,40 @@ from bftkit.app.typed.keys import KeyCodec, field_key
 from bftkit.app.typed.schema import FieldSchema
 from bftkit.app.typed.shapes import FORMER_NAME, RETIRED, shape_of
 from bftkit.app.typed.table import Table
-from bftkit.app.typed.transaction import MISSING, STATE, ObjectState
+from bftkit.app.typed.transaction import MISSING, PART, STATE, ObjectState, undeclared_attribute
 from bftkit.app.typed.values import ValueCodec, class_attributes, type_hints
 from bftkit.errors import ConfigurationError
+from bftkit.protocol.error_codes import is_replicated
 
 _VALUES = (int, float, str, bytes, list, dict, tuple, set, NoneType)
 """Value types that mark an unannotated class attribute as a field whose annotation was forgotten."""
-
-PART = "__bftkit_part__"
-"""Name of the attribute in which a nested `Replicated` instance stores its `Part`."""
 
 _INDEX_EXAMPLE = 'write, for example, `Annotated[Table[int, User], Index("email")]`'
 _CLASS_VARIABLE = re.compile(r"(ForwardRef\(')?(\w+\.)?ClassVar\b")
 
 
-class Replicated:
+if TYPE_CHECKING:
+    from abc import ABCMeta as _ProtocolClass
+else:
+    _ProtocolClass = type(Protocol)
+
+
+class _ConstantClass(_ProtocolClass):
+    """Keeps calls from assigning class attributes. Its base lets a class derive from an ABC or a Protocol too."""
+
+    __instancecheck__ = type.__instancecheck__
+    __subclasscheck__ = type.__subclasscheck__
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # Python and `__init_subclass__` set the exempt attributes, also if a call imports a class.
+        if is_replicated.get() and not (name.startswith(("__", "_abc_")) or isinstance(value, StateField)):
+            raise AttributeError(
+                f"cannot assign {self.__name__}.{name}: class attributes are not replicated; use a field"
+            )
+        super().__setattr__(name, value)
+
+
+class Replicated(metaclass=_ConstantClass):
     """An application whose fields are the replicated state, and whose methods are commands and queries.
 
     ::
@@ -143,7 +162,7 @@ class Replicated:
         if not hasattr(field, "__set__"):
             if isinstance(field, _PartOfClass):
                 raise TypeError(f"cannot assign to part {type(self).__name__}.{name}: set its fields individually")
-            raise AttributeError(f"{type(self).__name__} has no field {name}: only annotated fields are replicated")
+            raise AttributeError(undeclared_attribute(self, name))
         super().__setattr__(name, value)
 
 
@@ -368,11 +387,15 @@ class Part:
 
     def of(self, application: Replicated) -> Replicated:
         """Return an instance of this part that shares the application's rows and transaction."""
-        if not self.prefix:
-            return application
-        part: Replicated = object.__new__(self.owner)
-        part.__dict__.update({STATE: application.__dict__[STATE], PART: self})
-        return part
+        state: ObjectState = application.__dict__[STATE]
+        if self not in state.instances:
+            if self.prefix:
+                application = object.__new__(self.owner)
+                application.__dict__.update({STATE: state, PART: self})
+            with state.rows.lock:  # a transaction on another thread may be iterating
+                state.instances[self] = application
+        instance: Replicated = state.instances[self]
+        return instance
 
 
 class _PartOfClass:

@@ -30,6 +30,12 @@ R = TypeVar("R")
 STATE = "__bftkit_state__"
 """Name of the attribute in which each `Replicated` instance stores its `ObjectState`."""
 
+PART = "__bftkit_part__"
+"""Name of the attribute in which a nested `Replicated` instance stores its `Part`."""
+
+LIBRARY_ATTRIBUTES = frozenset({STATE, PART})
+"""The only attributes that a `Replicated` instance may have."""
+
 LARGE_FIELD_BYTES = 16_384
 """Size in bytes above which a plain field triggers a warning.
 
@@ -89,6 +95,8 @@ class ObjectState:
         """Identifier of the thread that is running the current transaction, if any."""
         self.tables: dict[object, Any] = {}
         """The `Table` object of each field that has been accessed."""
+        self.instances: dict[object, Any] = {}
+        """The instance of the application and of each accessed part, by `Part`."""
         self.last_key: tuple[object, object, bytes] = _NO_KEY
         """The table, key and encoded key of the transaction's latest row access."""
         self.page_version: int = 0
@@ -97,8 +105,7 @@ class ObjectState:
         """Whether the current transaction may change the state."""
         self._opened: dict[bytes, _Opened] = {}
         """The values that the transaction has read or assigned, and may modify in place, by key."""
-        self._assigned: list[bytes] = []
-        """The keys that the transaction has added to `_opened` by assignment."""
+        self._assigned: list[bytes] = []  # the keys that the transaction has added to `_opened` by assignment
         self.before_commit: list[Callable[[], None]] = []
         """Functions that can fail the transaction by raising."""
         self.cleanups: dict[int, Callable[[], None]] = {}
@@ -138,7 +145,12 @@ class ObjectState:
                     self._save(self._opened)
                     self._opened, self._loaded = {}, {}
                 self.may_write = may_write
-                result = function(*arguments)
+                try:
+                    result = function(*arguments)
+                finally:
+                    for instance in self.instances.values():
+                        if not instance.__dict__.keys() <= LIBRARY_ATTRIBUTES:
+                            self._refuse_attributes()
                 if may_write and rows.failure is None:
                     for check in self.before_commit:
                         check()
@@ -174,6 +186,14 @@ class ObjectState:
             return self.run(function, *arguments, may_write=is_own, keeps_objects=is_own)
         except StateFailure as failure:
             raise failure.error from None
+
+    def _refuse_attributes(self) -> NoReturn:
+        """Remove the attributes that a call has set by bypassing `__setattr__`, and fail the call."""
+        instances = self.instances.values()
+        found = [(each, name) for each in instances for name in vars(each) if name not in LIBRARY_ATTRIBUTES]
+        for instance, name in found:
+            vars(instance).pop(name, None)
+        raise AttributeError(undeclared_attribute(*found[0]))
 
     def _save(self, opened: dict[bytes, _Opened]) -> None:
         holders: dict[int, bytes] = {}
@@ -459,6 +479,11 @@ class ObjectState:
 def _table_of(key: bytes) -> bytes:
     """Return the key prefix of the table that a row belongs to."""
     return key[: key.find(0) + 1]
+
+
+def undeclared_attribute(instance: object, name: str) -> str:
+    """Return the error message for an attribute that is not a field."""
+    return f"{type(instance).__name__} has no field {name}: only annotated fields are replicated"
 
 
 def large_field_warning(field: str, size: int) -> str:

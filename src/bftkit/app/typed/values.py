@@ -100,6 +100,8 @@ class ValueCodec:
             is_mutable_class(_class_of(part) or list) for part in parts if isinstance(part, _MUTABLE)
         )
         """Whether a value can be changed in place, unlike a frozen object with immutable attributes."""
+        self.classes: list[type] = [_class_of(part) for part in parts if isinstance(part, _OBJECTS)]
+        """The classes of the objects that a value can contain."""
         self._may_nest = any(isinstance(part, types.AnyType | types.RawType) for part in parts)
         self._equality_is_whole = equality_is_whole(annotation)
         self._has_post_init = any(hasattr(_class_of(part), "__post_init__") for part in parts)
