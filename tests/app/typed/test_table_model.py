@@ -158,7 +158,7 @@ class AgainstDictionary(RuleBasedStateMachine):
         else:
             codes = [item.code for item in model.values() if item.code]
             if len(set(codes)) < len(codes):
-                assert all("duplicate value" in repr(shop.call(Shop.run, steps, False)) for shop in self.members)
+                assert all("duplicate_value" in repr(shop.call(Shop.run, steps, False)) for shop in self.members)
                 return
             assert self.steady.call(Shop.run, steps, False) == self.twin.run(steps, False) == expected
             self.model = model
